@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_core::types::{Known, try_yes};
 use muster_kube::KubeReader;
+use muster_kube::objects::pod::Pod;
 use muster_kube::objects::{List, Object};
 use muster_sys::edge::http::{Http, HttpRequest};
 use serde::Deserialize;
@@ -188,16 +189,15 @@ pub async fn system(api: &KubeReader<'_>) -> Known<Vec<Lacking>> {
 
 /// Why a pod of this workload does not run: one of its containers waits, or it has no Node.
 fn cause(workload: &str, pods: &[u8]) -> Option<String> {
-    let list: List<Object<IgnoredAny, serde_json::Value>> = serde_json::from_slice(pods).ok()?;
+    let list: List<Pod> = serde_json::from_slice(pods).ok()?;
     let begin = format!("{}-", workload.split_once('/')?.1);
     list.items.iter().filter(|pod| pod.metadata.name.starts_with(&begin)).find_map(|pod| {
-        let each = |key: &str| pod.status[key].as_array().into_iter().flatten();
-        let waiting = each("containerStatuses").map(|one| &one["state"]["waiting"]);
-        let unplaced = each("conditions").filter(|one| one["type"] == "PodScheduled");
-        waiting.chain(unplaced).find_map(|one| {
-            let reason = one["reason"].as_str()?;
+        let waiting = pod.list_waits().map(|one| (&one.reason, &one.message));
+        let unplaced = pod.status.conditions.find("PodScheduled").map(|one| (&one.reason, &one.message));
+        waiting.chain(unplaced).find_map(|(reason, message)| {
+            let reason = reason.as_deref()?;
             Some(muster_core::types::brief(
-                &one["message"].as_str().map_or(reason.into(), |text| format!("{reason}: {text}")),
+                &message.as_ref().map_or(reason.into(), |text| format!("{reason}: {text}")),
             ))
         })
     })
@@ -227,7 +227,9 @@ go_goroutines 99
     fn a_workload_without_a_pod_gets_the_reason_of_its_own_pod() {
         let waits = |name: &str, reason: &str| {
             let state = serde_json::json!({ "waiting": { "reason": reason, "message": "not found" } });
-            serde_json::json!({ "metadata": { "name": name }, "status": { "containerStatuses": [{ "state": state }] } })
+            let metadata =
+                serde_json::json!({ "name": name, "namespace": "n", "uid": "u", "resourceVersion": "1" });
+            serde_json::json!({ "metadata": metadata, "status": { "containerStatuses": [{ "state": state }] } })
         };
         let pods =
             serde_json::json!({ "items": [waits("other-1", "Error"), waits("coredns-1", "ErrImagePull")] });
@@ -287,18 +289,18 @@ go_goroutines 99
     #[test]
     fn what_lacks_pods_is_named_as_kubectl_takes_it() {
         let list = br#"{"items":[
-            {"metadata":{"name":"coredns"},"status":{"replicas":1,"unavailableReplicas":1}},
-            {"metadata":{"name":"metrics-server"},"status":{"replicas":1}},
-            {"metadata":{"name":"svclb"},"status":{"numberUnavailable":2}},
-            {"metadata":{"name":"new"}}]}"#;
+            {"metadata":{"name":"coredns","uid":"u","resourceVersion":"1"},"status":{"replicas":1,"unavailableReplicas":1}},
+            {"metadata":{"name":"metrics-server","uid":"u","resourceVersion":"1"},"status":{"replicas":1}},
+            {"metadata":{"name":"svclb","uid":"u","resourceVersion":"1"},"status":{"numberUnavailable":2}},
+            {"metadata":{"name":"new","uid":"u","resourceVersion":"1"}}]}"#;
         let names: Vec<_> =
             lacking("deployment", list).unwrap().into_iter().map(|one| (one.name, one.pods)).collect();
         assert_eq!(names, [("deployment/coredns".to_owned(), 1), ("deployment/svclb".to_owned(), 2)]);
         assert!(lacking("deployment", b"{}").is_err());
         let jobs = br#"{"items":[
-            {"metadata":{"name":"helm-install-traefik"},"status":{"active":1}},
-            {"metadata":{"name":"helm-install-traefik-crd"},"status":{"succeeded":1}},
-            {"metadata":{"name":"backup"},"status":{"active":1}}]}"#;
+            {"metadata":{"name":"helm-install-traefik","uid":"u","resourceVersion":"1"},"status":{"active":1}},
+            {"metadata":{"name":"helm-install-traefik-crd","uid":"u","resourceVersion":"1"},"status":{"succeeded":1}},
+            {"metadata":{"name":"backup","uid":"u","resourceVersion":"1"},"status":{"active":1}}]}"#;
         let names: Vec<_> = lacking("job", jobs).unwrap().into_iter().map(|one| one.name).collect();
         assert_eq!(names, ["job/helm-install-traefik"]);
     }

@@ -15,6 +15,11 @@ use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use self::traefik::TraefikValues;
+use super::objects::deployment::{Autoscaler, Budget, Deployment, Template, TemplateSpec, Toleration};
+use super::objects::node::{Node, Taint};
+use super::objects::pod::Pod;
+use super::objects::selector::has_labels;
+use super::objects::{List, Managed, Object};
 use super::{KubeApi, KubeError, KubeReader};
 
 /// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
@@ -31,90 +36,54 @@ const MOST_BYTES: usize = 4 << 20;
 /// CoreDNS stops at once, and every kube-proxy must first learn that it will.
 const COREDNS_STOP_DELAY_SECONDS: u64 = 5;
 
-pub(super) fn list_items(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-pub(super) fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-fn find_condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
-    list_items(&object["status"]["conditions"]).find(|condition| condition["type"] == kind)
-}
-
-pub(super) fn is_ready(object: &Value) -> bool {
-    find_condition(object, "Ready").is_some_and(|condition| condition["status"] == "True")
-}
-
-/// A map of labels, as the value of `labelSelector` in a URL.
-fn encode_selector(labels: &Value) -> String {
-    let pairs = labels.as_object().into_iter().flatten().map(|(key, value)| format!("{key}={}", text(value)));
+/// The labels that select a Deployment's pods, as the value of `labelSelector` in a URL.
+fn encode_selector(deployment: &Deployment) -> String {
+    let labels = deployment.spec.selector.iter().flat_map(|selector| &selector.match_labels);
+    let pairs = labels.map(|(key, value)| format!("{key}={value}"));
     url_encoded(&pairs.collect::<Vec<_>>().join(","))
 }
 
-fn has_labels(object: &Value, wanted: &Value) -> bool {
-    wanted.as_object().into_iter().flatten().all(|(key, value)| object["metadata"]["labels"][key] == *value)
-}
-
-fn is_from_k3s(object: &Value, add_on: AddOn) -> bool {
-    object["metadata"]["annotations"][MANIFEST] == add_on.name()
+fn is_from_k3s(metadata: &Managed, add_on: AddOn) -> bool {
+    metadata.annotation(MANIFEST) == Some(add_on.name())
 }
 
 fn name_budget(add_on: AddOn) -> String {
     format!("muster-{}", add_on.name())
 }
 
-fn selects_pods(budget: &Value, template: &Value) -> bool {
-    let selector = &budget["spec"]["selector"];
-    let holds = |expression: &Value| {
-        let label = &template["metadata"]["labels"][text(&expression["key"])];
-        let is_listed = list_items(&expression["values"]).any(|value| value == label);
-        match text(&expression["operator"]) {
-            "In" => is_listed,
-            "NotIn" => !is_listed,
-            "Exists" => !label.is_null(),
-            _ => label.is_null(),
-        }
+fn selects_pods(budget: &Budget, template: &Template) -> bool {
+    budget.spec.selector.as_ref().is_some_and(|selector| selector.selects(&template.metadata.labels))
+}
+
+fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
+    toleration.key.as_ref().is_none_or(|key| *key == taint.key)
+        && toleration.effect.as_ref().is_none_or(|effect| *effect == taint.effect)
+        && (toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value)
+}
+
+fn takes_pod(node: &Node, pod_spec: &TemplateSpec) -> bool {
+    let is_harmless = |taint: &Taint| {
+        taint.effect == "PreferNoSchedule"
+            || pod_spec.tolerations.iter().any(|toleration| tolerates(toleration, taint))
     };
 
-    selector.is_object()
-        && has_labels(template, &selector["matchLabels"])
-        && list_items(&selector["matchExpressions"]).all(holds)
+    node.status.conditions.is_ready()
+        && !node.spec.unschedulable
+        && has_labels(&node.metadata.labels, &pod_spec.node_selector)
+        && node.spec.taints.iter().all(is_harmless)
 }
 
-fn tolerates(toleration: &Value, taint: &Value) -> bool {
-    let fits = |field: &str| text(&toleration[field]).is_empty() || toleration[field] == taint[field];
-    let fits_value =
-        toleration["operator"] == "Exists" || text(&toleration["value"]) == text(&taint["value"]);
-
-    fits("key") && fits("effect") && fits_value
-}
-
-fn takes_pod(node: &Value, pod_spec: &Value) -> bool {
-    let is_harmless = |taint: &Value| {
-        taint["effect"] == "PreferNoSchedule"
-            || list_items(&pod_spec["tolerations"]).any(|toleration| tolerates(toleration, taint))
-    };
-
-    is_ready(node)
-        && node["spec"]["unschedulable"] != true
-        && has_labels(node, &pod_spec["nodeSelector"])
-        && list_items(&node["spec"]["taints"]).all(is_harmless)
-}
-
-fn read_pod(pod: &Value) -> Option<AddOnPod> {
-    let has_ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
-    if has_ended || !pod["metadata"]["deletionTimestamp"].is_null() {
+fn read_pod(pod: &Pod) -> Option<AddOnPod> {
+    if pod.has_ended() || pod.metadata.is_deleted() {
         return None;
     }
 
+    let scheduled = pod.status.conditions.find("PodScheduled");
     Some(AddOnPod {
-        name: text(&pod["metadata"]["name"]).to_owned(),
-        node: text(&pod["spec"]["nodeName"]).to_owned(),
-        is_ready: is_ready(pod),
-        is_unschedulable: find_condition(pod, "PodScheduled")
-            .is_some_and(|one| one["reason"] == "Unschedulable"),
+        name: pod.metadata.name.clone(),
+        node: pod.spec.node_name.clone().unwrap_or_default(),
+        is_ready: pod.status.conditions.is_ready(),
+        is_unschedulable: scheduled.is_some_and(|one| one.reason.as_deref() == Some("Unschedulable")),
     })
 }
 
@@ -123,46 +92,44 @@ fn build_stop_delay() -> Value {
 }
 
 /// A user may have set the same delay. The API knows Muster 0.5.0 as the field manager `unknown`.
-fn has_musters_stop_delay(deployment: &Value) -> bool {
-    let mut authors = list_items(&deployment["metadata"]["managedFields"])
-        .filter(|writer| writer["fieldsV1"].to_string().contains("f:lifecycle"));
+fn has_musters_stop_delay(deployment: &Deployment) -> bool {
+    let writers = deployment.metadata.managed_fields.iter();
+    let mut authors = writers.filter(|writer| writer.fields.to_string().contains("f:lifecycle"));
 
-    deployment["spec"]["template"]["spec"]["containers"][0]["lifecycle"] == build_stop_delay()
-        && authors.all(|writer| matches!(text(&writer["manager"]), "muster" | "unknown"))
+    deployment.first_container().is_some_and(|container| container.lifecycle == Some(build_stop_delay()))
+        && authors.all(|writer| matches!(writer.manager.as_deref(), Some("muster" | "unknown")))
 }
 
 /// A rollout that has no serving pod, or that Kubernetes has given up on, is not worth waiting for.
-fn is_rolling_out(deployment: &Value) -> bool {
-    let status = &deployment["status"];
-    let count = |field: &str| status[field].as_u64().unwrap_or(0);
-    let has_failed = find_condition(deployment, "Progressing").is_some_and(|one| one["status"] == "False");
-    let is_unfinished = status["observedGeneration"] != deployment["metadata"]["generation"]
-        || count("updatedReplicas") < count("replicas")
-        || count("updatedReplicas") > count("availableReplicas");
+fn is_rolling_out(deployment: &Deployment) -> bool {
+    let status = &deployment.status;
+    let has_failed = status.conditions.find("Progressing").is_some_and(|one| one.status == "False");
+    let is_unfinished = status.observed_generation != deployment.metadata.generation
+        || status.updated_replicas < status.replicas
+        || status.updated_replicas > status.available_replicas;
 
-    is_unfinished && count("availableReplicas") > 0 && !has_failed
+    is_unfinished && status.available_replicas > 0 && !has_failed
 }
 
 /// The patch fails if the Deployment has changed since it was read.
-fn build_coredns_patch(deployment: &Value) -> Value {
-    let version = &deployment["metadata"]["resourceVersion"];
+fn build_coredns_patch(deployment: &Deployment) -> Value {
+    let version = &deployment.metadata.resource_version;
     let mut patch = json!({
         "metadata": { "resourceVersion": version, "annotations": { MARK: "true" } },
         "spec": { "replicas": REPLICAS },
     });
 
-    let container = &deployment["spec"]["template"]["spec"]["containers"][0];
-    if container["lifecycle"].is_null() {
+    if let Some(container) = deployment.first_container().filter(|container| container.lifecycle.is_none()) {
         patch["spec"]["template"]["spec"]["containers"] =
-            json!([{ "name": container["name"], "lifecycle": build_stop_delay() }]);
+            json!([{ "name": container.name, "lifecycle": build_stop_delay() }]);
     }
     patch
 }
 
 /// Kubernetes deletes the budget with its Deployment.
-fn build_budget(add_on: AddOn, deployment: &Value) -> Value {
+fn build_budget(add_on: AddOn, deployment: &Deployment) -> Value {
     let owner = json!({
-        "apiVersion": "apps/v1", "kind": "Deployment", "name": add_on.name(), "uid": deployment["metadata"]["uid"],
+        "apiVersion": "apps/v1", "kind": "Deployment", "name": add_on.name(), "uid": deployment.metadata.uid,
     });
 
     json!({
@@ -171,7 +138,7 @@ fn build_budget(add_on: AddOn, deployment: &Value) -> Value {
         "spec": {
             "maxUnavailable": 1,
             "unhealthyPodEvictionPolicy": "AlwaysAllow",
-            "selector": deployment["spec"]["selector"],
+            "selector": deployment.spec.selector,
         },
     })
 }
@@ -180,87 +147,88 @@ fn build_budget(add_on: AddOn, deployment: &Value) -> Value {
 #[derive(Default)]
 pub struct AddOnObjects {
     pub seen: ClusterSeen,
-    coredns: Value,
-    traefik: Value,
-    traefik_values: TraefikValues,
-    budgets: Value,
+    coredns: Option<Deployment>,
+    traefik: Option<Deployment>,
+    traefik_values: Option<TraefikValues>,
+    budgets: Vec<Budget>,
 }
 
 impl AddOnObjects {
-    fn deployment_of(&self, add_on: AddOn) -> &Value {
-        match add_on {
+    fn deployment_of(&self, add_on: AddOn) -> Result<&Deployment, KubeError> {
+        let deployment = match add_on {
             AddOn::CoreDns => &self.coredns,
             AddOn::Traefik => &self.traefik,
-        }
+        };
+        deployment.as_ref().ok_or_else(|| not_deployed(add_on))
     }
 
-    fn find_budget(&self, add_on: AddOn) -> Option<&Value> {
-        list_items(&self.budgets["items"]).find(|budget| budget["metadata"]["name"] == name_budget(add_on))
+    fn traefik_values(&self) -> Result<&TraefikValues, KubeError> {
+        self.traefik_values.as_ref().ok_or_else(|| not_deployed(AddOn::Traefik))
     }
 
-    fn find_author(&self, add_on: AddOn) -> Author {
-        match add_on {
-            AddOn::CoreDns if self.coredns["metadata"]["annotations"][MARK].is_null() => Author::K3s,
+    fn find_budget(&self, add_on: AddOn) -> Option<&Budget> {
+        self.budgets.iter().find(|budget| budget.metadata.name == name_budget(add_on))
+    }
+
+    fn describe(
+        &self,
+        add_on: AddOn,
+        pods: &[Pod],
+        nodes: &List<Node>,
+        autoscalers: &[Autoscaler],
+    ) -> Result<AddOnSeen, KubeError> {
+        let deployment = self.deployment_of(add_on)?;
+        let template = &deployment.spec.template;
+        let author = match add_on {
+            AddOn::CoreDns if deployment.metadata.annotation(MARK).is_none() => Author::K3s,
             AddOn::CoreDns => Author::Muster,
-            AddOn::Traefik => self.traefik_values.find_author(),
-        }
-    }
+            AddOn::Traefik => self.traefik_values()?.find_author(),
+        };
+        let mut users_budgets = self.budgets.iter().filter(|one| one.metadata.name != name_budget(add_on));
+        let machines = nodes.items.iter().filter(|node| takes_pod(node, &template.spec));
 
-    fn describe(&self, add_on: AddOn, pods: &Value, nodes: &Value, autoscalers: &Value) -> AddOnSeen {
-        let deployment = self.deployment_of(add_on);
-        let template = &deployment["spec"]["template"];
-        let scales_it = |autoscaler: &Value| autoscaler["spec"]["scaleTargetRef"]["name"] == add_on.name();
-        let is_users = |budget: &&Value| budget["metadata"]["name"] != name_budget(add_on);
-        let machines = list_items(&nodes["items"]).filter(|node| takes_pod(node, &template["spec"]));
-
-        AddOnSeen {
+        Ok(AddOnSeen {
             add_on,
-            author: self.find_author(add_on),
-            replicas: deployment["spec"]["replicas"].as_u64().unwrap_or(1),
-            is_autoscaled: list_items(&autoscalers["items"]).any(scales_it),
+            author,
+            replicas: deployment.spec.replicas.unwrap_or(1),
+            is_autoscaled: autoscalers.iter().any(|one| one.spec.scale_target_ref.name == add_on.name()),
             has_stop_delay: add_on == AddOn::CoreDns && has_musters_stop_delay(deployment),
             is_rolling_out: add_on == AddOn::CoreDns && is_rolling_out(deployment),
             has_budget: self.find_budget(add_on).is_some(),
-            has_users_budget: list_items(&self.budgets["items"])
-                .filter(is_users)
-                .any(|budget| selects_pods(budget, template)),
-            pods: list_items(&pods["items"]).filter_map(read_pod).collect(),
-            machines: machines.map(|node| text(&node["metadata"]["name"]).to_owned()).collect(),
-            has_more_machines: !text(&nodes["metadata"]["continue"]).is_empty(),
-        }
+            has_users_budget: users_budgets.any(|budget| selects_pods(budget, template)),
+            pods: pods.iter().filter_map(read_pod).collect(),
+            machines: machines.map(|node| node.metadata.name.clone()).collect(),
+            has_more_machines: nodes.metadata.next_page().is_some(),
+        })
+    }
+}
+
+fn not_deployed(add_on: AddOn) -> KubeError {
+    KubeError::Status {
+        what: format!("a request for {}", add_on.name()),
+        status: 404,
+        message: "k3s has not deployed it".to_owned(),
     }
 }
 
 impl KubeReader<'_> {
-    pub(super) async fn read_json(&self, path: &str) -> Result<Value, KubeError> {
-        self.read(path, MOST_BYTES, path).await
-    }
-
-    /// Returns null if there is no such object.
-    pub(super) async fn find_json(&self, path: &str) -> Result<Value, KubeError> {
-        match self.read_json(path).await {
-            Err(KubeError::Status { status: 404, .. }) => Ok(Value::Null),
-            object => object,
-        }
-    }
-
     /// # Errors
     /// If any object cannot be read. No partial reading is returned.
     pub async fn read_add_ons(&self) -> Result<AddOnObjects, KubeError> {
         let mut found = AddOnObjects {
-            coredns: self.find_json(&format!("{DEPLOYMENTS}/coredns")).await?,
-            traefik: self.find_json(&format!("{DEPLOYMENTS}/traefik")).await?,
+            coredns: self.find_object(&format!("{DEPLOYMENTS}/coredns")).await?,
+            traefik: self.find_object(&format!("{DEPLOYMENTS}/traefik")).await?,
             ..AddOnObjects::default()
         };
 
         let mut deployed = Vec::new();
-        if is_from_k3s(&found.coredns, AddOn::CoreDns) {
+        if found.coredns.as_ref().is_some_and(|coredns| is_from_k3s(&coredns.metadata, AddOn::CoreDns)) {
             deployed.push(AddOn::CoreDns);
         }
-        if !found.traefik.is_null()
+        if found.traefik.is_some()
             && let Some(values) = self.read_traefik_values().await?
         {
-            found.traefik_values = values;
+            found.traefik_values = Some(values);
             deployed.push(AddOn::Traefik);
         }
         if deployed.is_empty() {
@@ -268,18 +236,19 @@ impl KubeReader<'_> {
         }
 
         // Times in this format sort like their texts.
-        let namespace = self.read_json(NAMESPACE).await?;
+        let namespace: Object = self.read_object(NAMESPACE).await?;
         let oldest_new = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
-        found.seen.is_young = text(&namespace["metadata"]["creationTimestamp"]) >= oldest_new.as_str();
-        found.seen.is_marked_as_new = !namespace["metadata"]["annotations"][MARK].is_null();
+        found.seen.is_young =
+            namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= oldest_new);
+        found.seen.is_marked_as_new = namespace.metadata.annotation(MARK).is_some();
 
-        found.budgets = self.read_json(BUDGETS).await?;
-        let autoscalers = self.read_json(AUTOSCALERS).await?;
-        let nodes = self.read_json(FIRST_NODES).await?;
+        found.budgets = self.read_items(BUDGETS).await?;
+        let autoscalers = self.read_items(AUTOSCALERS).await?;
+        let nodes = self.read_object(FIRST_NODES).await?;
         for add_on in deployed {
-            let selector = encode_selector(&found.deployment_of(add_on)["spec"]["selector"]["matchLabels"]);
-            let pods = self.read_json(&format!("{NAMESPACE}/pods?labelSelector={selector}")).await?;
-            let seen = found.describe(add_on, &pods, &nodes, &autoscalers);
+            let selector = encode_selector(found.deployment_of(add_on)?);
+            let pods = self.read_items(&format!("{NAMESPACE}/pods?labelSelector={selector}")).await?;
+            let seen = found.describe(add_on, &pods, &nodes, &autoscalers)?;
             found.seen.add_ons.push(seen);
         }
         Ok(found)
@@ -297,22 +266,25 @@ impl KubeApi<'_> {
                 self.put(WriteMode::Merge, NAMESPACE, &patch, WHAT).await
             }
             Step::Double(AddOn::CoreDns) => {
-                self.put(WriteMode::StrategicMerge, &coredns, &build_coredns_patch(&found.coredns), WHAT)
-                    .await
+                let patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
+                self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
             Step::Double(AddOn::Traefik) | Step::MoveValues => {
-                self.add_traefik_values(&found.traefik_values).await
+                self.add_traefik_values(found.traefik_values()?).await
             }
             Step::RemoveStopDelay => {
-                let name = &found.coredns["spec"]["template"]["spec"]["containers"][0]["name"];
+                let deployment = found.deployment_of(AddOn::CoreDns)?;
+                let Some(name) = deployment.first_container().map(|container| &container.name) else {
+                    return Ok(());
+                };
                 let patch = json!({
-                    "metadata": { "resourceVersion": found.coredns["metadata"]["resourceVersion"] },
+                    "metadata": { "resourceVersion": deployment.metadata.resource_version },
                     "spec": { "template": { "spec": { "containers": [{ "name": name, "lifecycle": null }] } } },
                 });
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
             Step::Release { add_on: AddOn::CoreDns, scales_down } => {
-                let version = &found.coredns["metadata"]["resourceVersion"];
+                let version = &found.deployment_of(AddOn::CoreDns)?.metadata.resource_version;
                 let mut patch =
                     json!({ "metadata": { "resourceVersion": version, "annotations": { MARK: null } } });
                 if *scales_down {
@@ -321,16 +293,16 @@ impl KubeApi<'_> {
                 self.put(WriteMode::Merge, &coredns, &patch, WHAT).await
             }
             Step::Release { add_on: AddOn::Traefik, .. } => {
-                self.remove_traefik_values(&found.traefik_values).await
+                self.remove_traefik_values(found.traefik_values()?).await
             }
             Step::AddBudget(add_on) => {
-                let budget = build_budget(*add_on, found.deployment_of(*add_on));
+                let budget = build_budget(*add_on, found.deployment_of(*add_on)?);
                 self.put(WriteMode::Create, BUDGETS, &budget, WHAT).await
             }
             Step::RemoveBudget(add_on) => {
                 let Some(budget) = found.find_budget(*add_on) else { return Ok(()) };
                 let path = format!("{BUDGETS}/{}", name_budget(*add_on));
-                self.delete(&path, text(&budget["metadata"]["uid"]), WHAT).await.map(drop)
+                self.delete(&path, &budget.metadata.uid, WHAT).await.map(drop)
             }
             Step::Move { pod, .. } => {
                 let eviction =
@@ -342,13 +314,12 @@ impl KubeApi<'_> {
     }
 
     /// Fails if a user has written into the object since it was read.
-    async fn delete_unchanged(&self, collection: &str, object: &Value) -> Result<(), KubeError> {
-        let metadata = &object["metadata"];
+    async fn delete_unchanged(&self, collection: &str, metadata: &Managed) -> Result<(), KubeError> {
         let options = json!({
             "kind": "DeleteOptions", "apiVersion": "v1",
-            "preconditions": { "uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"] },
+            "preconditions": { "uid": metadata.uid, "resourceVersion": metadata.resource_version },
         });
-        let path = format!("{collection}/{}", text(&metadata["name"]));
+        let path = format!("{collection}/{}", metadata.name);
         let answer = self.send_delete(&path, &options, MOST_BYTES).await?;
 
         match answer.status {

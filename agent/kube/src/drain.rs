@@ -9,6 +9,8 @@ use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
+use super::objects::node::Node;
+use super::objects::{List, Refusal, pod};
 use super::{KubeApi, KubeError, message, says_not_found};
 
 /// Most bytes of a list of one machine's pods.
@@ -81,7 +83,9 @@ impl Evictions for KubeApi<'_> {
     async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let what = format!("the pods of node {node}");
         let select = url_encoded(&format!("spec.nodeName={node}"));
-        self.read_with(&format!("/api/v1/pods?fieldSelector={select}"), LIST_BYTES, &what, movable).await
+        let pods: List<_> =
+            self.read(&format!("/api/v1/pods?fieldSelector={select}"), LIST_BYTES, &what).await?;
+        Ok(movable(&pods.items))
     }
 
     async fn evict(&self, pod: &Pod) -> Result<(), String> {
@@ -97,8 +101,7 @@ impl Evictions for KubeApi<'_> {
             return Ok(());
         }
         // Only the cause names the disruption budget.
-        let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        Err(status["details"]["causes"][0]["message"].as_str().map_or_else(|| message(&answer), brief))
+        Err(Refusal::parse(&answer.body).first_cause().map_or_else(|| message(&answer), brief))
     }
 }
 
@@ -173,51 +176,35 @@ async fn evict_all(
 }
 
 /// The label records who cordoned the Node first.
-fn cordoned(node: &Value) -> Value {
-    let before = node["metadata"]["labels"][CORDONED].as_str().unwrap_or("operator");
-    let by = if node["spec"]["unschedulable"] == true { before } else { "muster" };
+fn cordoned(node: &Node) -> Value {
+    let before = node.metadata.label(CORDONED).unwrap_or("operator");
+    let by = if node.spec.unschedulable { before } else { "muster" };
     json!({ "spec": { "unschedulable": true }, "metadata": { "labels": { CORDONED: by } } })
 }
 
-/// The owners of a pod.
-fn owners(pod: &Value) -> impl Iterator<Item = &Value> {
-    pod["metadata"]["ownerReferences"].as_array().into_iter().flatten()
-}
-
-fn list_claims(pod: &Value) -> Vec<String> {
-    let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
-    let volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-
-    let names = volumes.filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
-    names.map(|name| format!("{namespace}/{name}")).collect()
-}
-
-fn movable(body: &[u8]) -> Result<Vec<Pod>, serde_json::Error> {
-    let list: Value = serde_json::from_slice(body)?;
-    let moves = |pod: &&Value| {
-        let meta = &pod["metadata"];
-        let daemon = owners(pod).any(|owner| owner["kind"] == "DaemonSet");
-        let mirror = !meta["annotations"]["kubernetes.io/config.mirror"].is_null();
-        let ended = matches!(pod["status"]["phase"].as_str(), Some("Succeeded" | "Failed"));
+fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
+    let moves = |pod: &&pod::Pod| {
+        let meta = &pod.metadata;
+        let daemon = meta.find_owner("DaemonSet").is_some();
+        let mirror = meta.annotations.contains_key("kubernetes.io/config.mirror");
         // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
-        let is_torn_down = meta["deletionGracePeriodSeconds"].as_u64().is_some_and(|seconds| seconds > 0);
-        let is_test = !meta["labels"][super::test_pod::MARK].is_null();
-        !(daemon || mirror || is_test || ended && !is_torn_down)
+        let is_torn_down = meta.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
+        let is_test = meta.labels.contains_key(super::test_pod::MARK);
+        !(daemon || mirror || is_test || pod.has_ended() && !is_torn_down)
     };
-    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let pods = list["items"].as_array().into_iter().flatten().filter(moves);
-    Ok(pods
+    pods.iter()
+        .filter(moves)
         .map(|pod| Pod {
-            namespace: text(&pod["metadata"]["namespace"]),
-            name: text(&pod["metadata"]["name"]),
-            uid: text(&pod["metadata"]["uid"]),
+            namespace: pod.metadata.namespace.clone(),
+            name: pod.metadata.name.clone(),
+            uid: pod.metadata.uid.clone(),
             refusal: None,
-            controlled: owners(pod).any(|owner| owner["controller"] == true),
-            terminating: !pod["metadata"]["deletionTimestamp"].is_null(),
-            claims: list_claims(pod),
-            grace_ends: pod["metadata"]["deletionTimestamp"].as_str().map(str::to_owned),
+            controlled: pod.metadata.has_controller(),
+            terminating: pod.metadata.is_deleted(),
+            claims: pod.list_claims().map(|name| format!("{}/{name}", pod.metadata.namespace)).collect(),
+            grace_ends: pod.metadata.deletion_timestamp.clone(),
         })
-        .collect())
+        .collect()
 }
 
 #[cfg(test)]
@@ -225,6 +212,7 @@ mod tests {
     use std::cell::RefCell;
 
     use super::*;
+    use crate::objects::testing::stored;
 
     #[test]
     fn pods_of_daemon_sets_files_and_the_past_stay() {
@@ -238,18 +226,18 @@ mod tests {
         };
         let mut done = pod("done", json!({}));
         done["status"]["phase"] = json!("Succeeded");
-        let list = json!({"items": [
-            pod("web", json!({"ownerReferences": [{"kind": "ReplicaSet", "controller": true}]})),
+        let list = [
+            pod("web", json!({"ownerReferences": [{"kind": "ReplicaSet", "name": "a", "controller": true}]})),
             pod("bare", json!({})),
-            pod("daemon", json!({"ownerReferences": [{"kind": "DaemonSet"}]})),
+            pod("daemon", json!({"ownerReferences": [{"kind": "DaemonSet", "name": "a"}]})),
             pod("file", json!({"annotations": {"kubernetes.io/config.mirror": "x"}})),
             done,
-        ]});
-        let names: Vec<String> =
-            movable(list.to_string().as_bytes()).unwrap().into_iter().map(|pod| pod.name).collect();
+        ]
+        .map(stored);
+        let names: Vec<String> = movable(&list).into_iter().map(|pod| pod.name).collect();
         assert_eq!(names, ["web", "bare"]);
         let stays = |pod: &Pod| !pod.controlled;
-        let list = movable(list.to_string().as_bytes()).unwrap();
+        let list = movable(&list);
         assert_eq!(list.iter().filter(|pod| stays(pod)).count(), 1, "an eviction would delete it for good");
     }
 
@@ -258,8 +246,8 @@ mod tests {
         let count = |grace: u32| {
             let meta =
                 json!({ "deletionTimestamp": "2026-01-01T00:00:00Z", "deletionGracePeriodSeconds": grace });
-            let list = json!({ "items": [{ "metadata": meta, "status": { "phase": "Failed" } }] });
-            movable(list.to_string().as_bytes()).unwrap().len()
+            let list = [stored(json!({ "metadata": meta, "status": { "phase": "Failed" } }))];
+            movable(&list).len()
         };
         assert_eq!((count(30), count(0)), (1, 0));
     }
@@ -267,7 +255,7 @@ mod tests {
     #[test]
     fn an_evicted_pod_is_awaited_for_its_grace_period_and_no_longer() {
         let meta = json!({ "namespace": "n", "name": "db", "deletionTimestamp": "1970-01-01T00:10:00Z" });
-        let left = movable(json!({ "items": [{ "metadata": meta }] }).to_string().as_bytes()).unwrap();
+        let left = movable(&[stored(json!({ "metadata": meta }))]);
 
         assert_eq!(stopping_pods(&left, 620).unwrap(), "the grace period of the pod n/db is not over");
         assert_eq!(stopping_pods(&left, 640), None);

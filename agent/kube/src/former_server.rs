@@ -6,6 +6,7 @@ use muster_core::types::NodeId;
 use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED, WantedLabels};
 use serde_json::{Value, json};
 
+use super::objects::node::Node;
 use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
 
 /// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node.
@@ -18,7 +19,7 @@ pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
 }
 
 /// The patch that removes everything that marks a Node as a server's.
-pub fn for_an_agent(node: &Value, machine: &NodeId, k3s: &K3sSettings, labels: &WantedLabels) -> Value {
+pub fn for_an_agent(node: &Node, machine: &NodeId, k3s: &K3sSettings, labels: &WantedLabels) -> Value {
     let mut patch = taints::for_an_agent(node, k3s);
 
     let roles = ["etcd", "control-plane", "master"].map(|role| format!("{ROLE_PREFIX}{role}"));

@@ -10,6 +10,9 @@ use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::objects::node::{Node, Taint};
+use super::objects::pod::Pod;
+use super::objects::{List, Object};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
 
 /// Path of Leases in the namespace of the system.
@@ -18,20 +21,6 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases
 /// Path of the Secret in which k3s keeps the hash of a node's password.
 fn password_path(node: &str) -> String {
     format!("/api/v1/namespaces/kube-system/secrets/{}.node-password.k3s", node.to_lowercase())
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct LeaseObject {
-    metadata: LeaseMetadata,
-    #[serde(default)]
-    spec: LeaseSpec,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct LeaseMetadata {
-    resource_version: String,
 }
 
 #[derive(Deserialize, Default)]
@@ -46,7 +35,8 @@ impl KubeReader<'_> {
     /// Reads a Lease of Muster's. Absent only when the API reports that there is none.
     pub async fn lease(&self, name: &str) -> Known<LeaseSeen> {
         let what = format!("the Lease kube-system/{name}");
-        let object: LeaseObject = try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
+        let object: Object<LeaseSpec> =
+            try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
         Known::Yes(LeaseSeen {
             holder: object.spec.holder_identity.unwrap_or_default(),
             renewed: object.spec.renew_time.unwrap_or_default(),
@@ -58,37 +48,14 @@ impl KubeReader<'_> {
     /// The uid of the Secret with a node's password; absent only when the API reports that there is none. Its
     /// content is not read.
     pub async fn node_password(&self, node: &str) -> Known<String> {
-        #[derive(Deserialize)]
-        struct Secret {
-            metadata: Metadata,
-        }
-        #[derive(Deserialize)]
-        struct Metadata {
-            uid: String,
-        }
         let what = format!("the password of node {node}");
-        self.find::<Secret>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
+        self.find::<Object>(&password_path(node), 256 * 1024, what).await.map(|secret| secret.metadata.uid)
     }
 
     /// The version of each kubelet's Lease, by the name of its Node.
     pub async fn list_kubelet_leases(&self) -> Result<BTreeMap<String, String>, KubeError> {
-        #[derive(Deserialize)]
-        struct List {
-            items: Vec<Item>,
-        }
-        #[derive(Deserialize)]
-        struct Item {
-            metadata: Identity,
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "camelCase")]
-        struct Identity {
-            name: String,
-            resource_version: String,
-        }
-
         let path = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-        let list: List = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
+        let list: List<Object> = self.read(path, 16 * 1024 * 1024, "the kubelets' Leases").await?;
         Ok(list.items.into_iter().map(|item| (item.metadata.name, item.metadata.resource_version)).collect())
     }
 
@@ -101,8 +68,8 @@ impl KubeReader<'_> {
     /// Storage that outlives a pod may need no attachment, as with NFS.
     async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
         let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
-        let pods: Value = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
-        Ok(pods["items"].as_array().into_iter().flatten().any(uses_storage))
+        let pods: List<Pod> = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
+        Ok(pods.items.iter().any(uses_storage))
     }
 }
 
@@ -201,42 +168,39 @@ impl KubeApi<'_> {
         &self,
         name: &str,
         uid: &str,
-        patch: impl FnOnce(&Value) -> Value,
+        patch: impl FnOnce(&Node) -> Value,
     ) -> Result<(), KubeError> {
-        let node: Value =
+        let node: Node =
             self.read(&format!("/api/v1/nodes/{name}"), 1024 * 1024, &format!("node {name}")).await?;
         self.merge_node(name, patch(&node), Some(uid)).await
     }
 }
 
-fn uses_storage(pod: &Value) -> bool {
+fn uses_storage(pod: &Pod) -> bool {
     /// The kinds of volumes to which no pod on another machine can write.
     const PRIVATE: [&str; 7] =
         ["configMap", "secret", "projected", "downwardAPI", "emptyDir", "hostPath", "image"];
 
-    let mut volumes = pod["spec"]["volumes"].as_array().into_iter().flatten();
-    volumes.any(|volume| PRIVATE.iter().all(|kind| volume.get(kind).is_none()))
+    pod.spec.volumes.iter().any(|volume| PRIVATE.iter().all(|kind| !volume.other_fields.contains_key(*kind)))
 }
 
 /// An operator's cordon stays.
-fn uncordoned(node: &Value) -> Value {
+fn uncordoned(node: &Node) -> Value {
     let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
-    if node["metadata"]["labels"][CORDONED] == "muster" {
+    if node.metadata.label(CORDONED) == Some("muster") {
         patch["spec"] = json!({ "unschedulable": null });
     }
     patch
 }
 
 /// The patch for a Node whose machine is permanently gone, or is back.
-fn told_gone(node: &Value, gone: bool) -> Value {
-    let others = node["spec"]["taints"].as_array().into_iter().flatten();
-    let mut taints: Vec<Value> = others.filter(|taint| taint["key"] != OUT_OF_SERVICE).cloned().collect();
-    if gone {
-        taints.push(json!({ "key": OUT_OF_SERVICE, "value": "nodeshutdown", "effect": "NoExecute" }));
-    }
+fn told_gone(node: &Node, gone: bool) -> Value {
+    let own = gone.then(|| Taint::new(OUT_OF_SERVICE, Some("nodeshutdown"), "NoExecute"));
+    let others = node.spec.taints.iter().filter(|taint| taint.key != OUT_OF_SERVICE);
+    let taints: Vec<&Taint> = others.chain(&own).collect();
     json!({
         "metadata": {
-            "resourceVersion": node["metadata"]["resourceVersion"],
+            "resourceVersion": node.metadata.resource_version,
             "labels": { DESTROYED: gone.then_some("true") },
         },
         "spec": { "taints": taints }
@@ -246,19 +210,20 @@ fn told_gone(node: &Value, gone: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::testing::stored;
 
     #[test]
     fn the_taints_of_others_stay_when_a_machine_is_gone_and_when_it_is_back() {
         let unreachable = json!({ "key": "node.kubernetes.io/unreachable", "effect": "NoExecute" });
         let node = json!({ "metadata": { "resourceVersion": "7" }, "spec": { "taints": [unreachable] } });
-        let gone = told_gone(&node, true);
+        let gone = told_gone(&stored(node), true);
         assert_eq!(gone["metadata"], json!({ "resourceVersion": "7", "labels": { DESTROYED: "true" } }));
         let keys = |fields: &Value| {
             let taints = fields["spec"]["taints"].as_array().unwrap().iter();
             taints.map(|taint| taint["key"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
         };
         assert_eq!(keys(&gone), ["node.kubernetes.io/unreachable", OUT_OF_SERVICE]);
-        let again = json!({ "metadata": { "resourceVersion": "8" }, "spec": gone["spec"] });
+        let again = stored(json!({ "metadata": { "resourceVersion": "8" }, "spec": gone["spec"] }));
         assert_eq!(keys(&told_gone(&again, true)).len(), 2, "told twice, and there once");
         let back = told_gone(&again, false);
         assert_eq!(

@@ -28,10 +28,10 @@ use muster_core::types::{Known, NodeReady, brief, url_encoded};
 use muster_sys::edge::http::{HttpError, HttpResponse};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::Value;
 
 pub use self::client::{DataDirectory, KubeApi, KubeReader};
-use self::objects::{Condition, List, Object};
+use self::objects::node::Node;
+use self::objects::{List, Refusal};
 
 /// The annotation with which a server names its keys for Secrets.
 pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
@@ -71,7 +71,7 @@ pub enum KubeError {
 
 /// A node, as far as Muster looks at it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "NodeObject")]
+#[serde(from = "Node")]
 pub struct NodeInfo {
     pub name: String,
     /// The uid, which distinguishes a node from another one that later took its name.
@@ -117,61 +117,22 @@ impl NodeInfo {
     }
 }
 
-type NodeObject = Object<Spec, NodeStatus>;
-
-#[derive(Deserialize, Default)]
-struct Spec {
-    #[serde(rename = "podCIDRs", default)]
-    pods: Vec<String>,
-    #[serde(default)]
-    taints: Vec<Taint>,
-}
-
-#[derive(Deserialize)]
-struct Taint {
-    key: String,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct NodeStatus {
-    conditions: Vec<Condition>,
-    addresses: Vec<NodeAddress>,
-    node_info: System,
-    volumes_attached: Vec<IgnoredAny>,
-}
-
-#[derive(Deserialize)]
-struct NodeAddress {
-    #[serde(rename = "type")]
-    kind: String,
-    address: String,
-}
-
-#[derive(Deserialize, Default)]
-#[serde(rename_all = "camelCase", default)]
-struct System {
-    kubelet_version: String,
-    #[serde(rename = "bootID")]
-    boot_id: String,
-}
-
-impl From<NodeObject> for NodeInfo {
-    fn from(node: NodeObject) -> Self {
-        let condition = node.status.conditions.iter().find(|condition| condition.kind == "Ready");
+impl From<Node> for NodeInfo {
+    fn from(node: Node) -> Self {
+        let condition = node.status.conditions.find("Ready");
         let reported = condition.and_then(|condition| condition.reported.clone());
         let ready = match condition {
             None => Known::Absent,
             Some(condition) => Known::Yes(match condition.status.as_str() {
                 "True" => NodeReady::Ready,
                 "False" => NodeReady::NotReady,
-                _ => NodeReady::Unheard(brief(&condition.reason).into()),
+                _ => NodeReady::Unheard(condition.reason.as_deref().map(brief).unwrap_or_default().into()),
             }),
         };
-        let not_ready =
-            node.status.conditions.iter().find(|one| one.kind == "Ready" && one.status == "False");
-        let not_ready =
-            not_ready.map(|one| one.message.chars().filter(|c| !c.is_control()).take(300).collect());
+        let not_ready = condition.filter(|one| one.status == "False").map(|one| {
+            let letters = one.message.iter().flat_map(|message| message.chars());
+            letters.filter(|c| !c.is_control()).take(300).collect()
+        });
         let (annotations, labels) = (node.metadata.annotations, node.metadata.labels);
         let internal = node.status.addresses.into_iter().filter(|address| address.kind == "InternalIP");
         let kept = |key: &str| {
@@ -194,7 +155,7 @@ impl From<NodeObject> for NodeInfo {
             boot_id: node.status.node_info.boot_id,
             reported,
             not_ready,
-            pods: node.spec.pods,
+            pods: node.spec.pod_networks,
             taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),
             volumes: !node.status.volumes_attached.is_empty(),
             annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
@@ -239,6 +200,22 @@ impl KubeReader<'_> {
                 Known::unknown(what, format!("the API answered {}: {}", answer.status, message(&answer)))
             }
             Err(error) => Known::unknown(what, error.to_string()),
+        }
+    }
+
+    async fn read_object<T: DeserializeOwned>(&self, path: &str) -> Result<T, KubeError> {
+        self.read(path, PAGE_BYTES, path).await
+    }
+
+    async fn read_items<T: DeserializeOwned>(&self, path: &str) -> Result<Vec<T>, KubeError> {
+        self.read_object(path).await.map(|list: List<T>| list.items)
+    }
+
+    /// `None` if the API knows no such object, or no such kind.
+    async fn find_object<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, KubeError> {
+        match self.read_object(path).await {
+            Err(KubeError::Status { status: 404, .. }) => Ok(None),
+            object => object.map(Some),
         }
     }
 
@@ -337,8 +314,7 @@ impl KubeApi<'_> {
 /// Parses a page of nodes and the query token for the next page, if any.
 pub fn read_page<T: DeserializeOwned>(body: &[u8]) -> serde_json::Result<(Vec<T>, Option<String>)> {
     let List { items, metadata } = serde_json::from_slice(body)?;
-    let more = (!metadata.next.is_empty()).then(|| url_encoded(&metadata.next));
-    Ok((items, more))
+    Ok((items, metadata.next_page().map(url_encoded)))
 }
 
 pub fn refused(what: &str, answer: &HttpResponse) -> KubeError {
@@ -347,10 +323,9 @@ pub fn refused(what: &str, answer: &HttpResponse) -> KubeError {
 
 /// A 404 that comes from the API's registry, and not from a stub listener or a proxy in front of it.
 pub fn says_not_found(body: &[u8]) -> bool {
-    serde_json::from_slice::<Value>(body).is_ok_and(|status| status["reason"] == "NotFound")
+    Refusal::parse(body).reason.as_deref() == Some("NotFound")
 }
 
 fn message(answer: &HttpResponse) -> String {
-    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    status["message"].as_str().map_or_else(|| answer.excerpt(), brief)
+    Refusal::parse(&answer.body).message.as_deref().map_or_else(|| answer.excerpt(), brief)
 }

@@ -4,9 +4,11 @@ use std::net::SocketAddr;
 
 use muster_core::decide::pod_test::network::{Policies, Target};
 use muster_core::types::url_encoded;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
-use super::add_ons::{is_ready, list_items, text};
+use super::objects::Object;
+use super::objects::pod::Pod;
 use super::{KubeError, KubeReader, test_pod};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
@@ -31,44 +33,72 @@ pub struct SourcePod {
     pub uid: String,
 }
 
+#[derive(Default, Deserialize)]
+struct ServiceSpec {
+    #[serde(rename = "clusterIP")]
+    address: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Endpoints {
+    #[serde(default)]
+    subsets: Vec<EndpointSubset>,
+}
+
+#[derive(Deserialize)]
+struct EndpointSubset {
+    /// Those of the ready pods.
+    addresses: Option<IgnoredAny>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PolicySpec {
+    policy_types: Vec<String>,
+}
+
 /// The pods with an address of their own that are not about to end.
-fn list_steady_pods(pods: &Value) -> impl Iterator<Item = &Value> {
-    list_items(&pods["items"]).filter(|pod| {
-        is_ready(pod)
-            && pod["spec"]["hostNetwork"] != true
-            && pod["spec"]["restartPolicy"] == "Always"
-            && pod["metadata"]["deletionTimestamp"].is_null()
-            && pod["metadata"]["labels"][test_pod::MARK].is_null()
+fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
+    pods.iter().filter(|pod| {
+        pod.status.conditions.is_ready()
+            && !pod.spec.host_network
+            && pod.spec.restart_policy.as_deref() == Some("Always")
+            && !pod.metadata.is_deleted()
+            && pod.metadata.label(test_pod::MARK).is_none()
     })
 }
 
-fn parse_address(ip: &Value, port: u16) -> Option<SocketAddr> {
-    Some(SocketAddr::new(text(ip).parse().ok()?, port))
+fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
+    Some(SocketAddr::new(ip?.parse().ok()?, port))
 }
 
-fn read_policies(policies: &Value) -> Policies {
+fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
     let restrict = |direction: &str| {
-        let mut all = list_items(&policies["items"]).flat_map(|one| list_items(&one["spec"]["policyTypes"]));
+        let mut all = policies.iter().flat_map(|one| &one.spec.policy_types);
         all.any(|kind| kind == direction)
     };
     Policies { ingress: restrict("Ingress"), egress: restrict("Egress") }
 }
 
 impl KubeReader<'_> {
-    async fn list_system_pods(&self, node: &str) -> Result<Value, KubeError> {
+    async fn list_system_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let selector = url_encoded(&format!("spec.nodeName={node}"));
-        self.read_json(&format!("{PODS}&fieldSelector={selector}")).await
+        self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
     }
 
     /// DNS without a ready pod is no target: that is a workload that is down, or one that is still starting.
     async fn find_dns_address(&self, controller: &Self) -> Result<Option<SocketAddr>, KubeError> {
-        let endpoints = controller.find_json(DNS_ENDPOINTS).await?;
-        if list_items(&endpoints["subsets"]).all(|subset| subset["addresses"].is_null()) {
+        let endpoints: Option<Endpoints> = controller.find_object(DNS_ENDPOINTS).await?;
+        if endpoints.iter().flat_map(|one| &one.subsets).all(|subset| subset.addresses.is_none()) {
             return Ok(None);
         }
 
-        let service = self.find_json(DNS_SERVICE).await?;
-        Ok(parse_address(&service["spec"]["clusterIP"], 53))
+        self.find_service_address(DNS_SERVICE, 53).await
+    }
+
+    async fn find_service_address(&self, path: &str, port: u16) -> Result<Option<SocketAddr>, KubeError> {
+        let service: Option<Object<ServiceSpec>> = self.find_object(path).await?;
+        Ok(service.and_then(|service| parse_address(service.spec.address.as_deref(), port)))
     }
 
     pub async fn find_network_targets(
@@ -78,36 +108,32 @@ impl KubeReader<'_> {
         peers: &[String],
     ) -> Result<NetworkTargets, KubeError> {
         let mut addresses = Vec::new();
-        let api_service = self.find_json(API_SERVICE).await?;
-        addresses
-            .extend(parse_address(&api_service["spec"]["clusterIP"], 443).map(|at| (Target::Service, at)));
+        addresses.extend(self.find_service_address(API_SERVICE, 443).await?.map(|at| (Target::Service, at)));
         addresses.extend(self.find_dns_address(controller).await?.map(|at| (Target::Dns, at)));
 
         for peer in peers {
             let pods = controller.list_system_pods(peer).await?;
-            let address =
-                list_steady_pods(&pods).find_map(|pod| parse_address(&pod["status"]["podIP"], CLOSED_PORT));
+            let address = list_steady_pods(&pods)
+                .find_map(|pod| parse_address(pod.status.address.as_deref(), CLOSED_PORT));
             addresses.extend(address.map(|at| (Target::Machine(peer.clone()), at)));
         }
 
         let own_pods = controller.list_system_pods(node).await?;
         let sources = list_steady_pods(&own_pods)
-            .map(|pod| SourcePod {
-                name: text(&pod["metadata"]["name"]).to_owned(),
-                uid: text(&pod["metadata"]["uid"]).to_owned(),
-            })
+            .map(|pod| SourcePod { name: pod.metadata.name.clone(), uid: pod.metadata.uid.clone() })
             .collect();
 
-        let policies = read_policies(&controller.read_json(POLICIES).await?);
+        let policies = read_policies(&controller.read_items(POLICIES).await?);
         Ok(NetworkTargets { sources, addresses, policies })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::objects::testing::stored;
 
     #[test]
     fn a_pod_that_may_vanish_or_has_the_hosts_address_is_not_used() {
@@ -117,7 +143,7 @@ mod tests {
                 "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
             });
             change(&mut pod);
-            list_steady_pods(&json!({ "items": [pod] })).count()
+            list_steady_pods(&[stored(pod)]).count()
         };
 
         assert_eq!(count(|_| {}), 1);
@@ -129,9 +155,9 @@ mod tests {
 
     #[test]
     fn policies_are_told_apart_by_their_direction() {
-        let policies = json!({ "items": [{ "spec": { "policyTypes": ["Ingress"] } }] });
+        let policies = [stored(json!({ "spec": { "policyTypes": ["Ingress"] } }))];
 
         assert_eq!(read_policies(&policies), Policies { ingress: true, egress: false });
-        assert_eq!(read_policies(&json!({ "items": [] })), Policies::default());
+        assert_eq!(read_policies(&[]), Policies::default());
     }
 }

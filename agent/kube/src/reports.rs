@@ -7,8 +7,9 @@ use anyhow::{Context, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use muster_sys::edge::http::WriteMode;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use super::objects::DataObject;
 use super::{KubeApi, KubeError, KubeReader, refused, says_not_found};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
@@ -85,9 +86,9 @@ fn parse_date(header: &str) -> Option<i64> {
 }
 
 fn parse_report(body: &[u8], read_unix: Option<i64>) -> anyhow::Result<PublishedReport> {
-    let object: Value = serde_json::from_slice(body)?;
-    let server = object["data"]["server"].as_str().context("it names no server")?.to_owned();
-    let compressed = STANDARD.decode(object["binaryData"][KEY].as_str().context("it has no content")?)?;
+    let object: DataObject = serde_json::from_slice(body)?;
+    let server = object.data.get("server").context("it names no server")?.to_owned();
+    let compressed = STANDARD.decode(object.binary_data.get(KEY).context("it has no content")?)?;
 
     let mut content = Vec::new();
     let mut decoder = zstd::Decoder::new(&compressed[..])?.take(MAX_CONTENT_BYTES);

@@ -14,6 +14,8 @@ pub struct Snapshot {
     pub in_s3: bool,
 }
 
+type SnapshotFile = Object<Spec, Status, IgnoredAny>;
+
 #[derive(Default, Deserialize)]
 struct Spec {
     s3: Option<IgnoredAny>,
@@ -28,9 +30,9 @@ struct Status {
 
 /// k3s lists its failed attempts, too.
 fn usable(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
-    let list: List<Object<Spec, Status>> = serde_json::from_slice(body)?;
+    let list: List<SnapshotFile> = serde_json::from_slice(body)?;
     let ready = list.items.into_iter().filter(|file| file.status.ready_to_use == Some(true));
-    let snapshot = |file: Object<Spec, Status>| {
+    let snapshot = |file: SnapshotFile| {
         Some(Snapshot { taken: file.status.creation_time?, in_s3: file.spec.s3.is_some() })
     };
     Ok(ready.filter_map(snapshot).collect())

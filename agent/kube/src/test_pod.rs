@@ -7,10 +7,11 @@ use muster_core::types::labels::CORDONED;
 use muster_core::types::{chain, url_encoded};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
-use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{Condition, List, Object};
+use super::objects::node::Node;
+use super::objects::pod::{Pod, PodStatus};
+use super::objects::{Condition, Event, List};
 use super::{KubeApi, KubeError, refused};
 
 /// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
@@ -34,45 +35,6 @@ pub enum Progress {
     Waiting(&'static str),
 }
 
-type Pod = Object<PodSpec, PodStatus>;
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodSpec {
-    node_name: String,
-    host_network: bool,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct PodStatus {
-    phase: String,
-    reason: String,
-    message: String,
-    #[serde(rename = "podIP")]
-    address: String,
-    /// When the kubelet accepted the pod, by its own clock.
-    start_time: String,
-    conditions: Vec<Condition>,
-    container_statuses: Vec<ContainerStatus>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct ContainerStatus {
-    state: Value,
-}
-
-impl ContainerStatus {
-    pub(super) fn waits_for(&self) -> &str {
-        text(&self.state["waiting"]["reason"])
-    }
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 /// Whether Kubernetes itself sets this taint on a Node that cannot run pods.
 pub fn is_fault_taint(key: &str) -> bool {
     const FAULTS: [&str; 6] = [
@@ -88,14 +50,14 @@ pub fn is_fault_taint(key: &str) -> bool {
         || key.strip_prefix("node.kubernetes.io/").is_some_and(|name| FAULTS.contains(&name))
 }
 
-fn list_taints(node: &Value) -> impl Iterator<Item = &str> {
-    node["spec"]["taints"].as_array().into_iter().flatten().map(|taint| text(&taint["key"]))
+fn list_taints(node: &Node) -> impl Iterator<Item = &str> {
+    node.spec.taints.iter().map(|taint| taint.key.as_str())
 }
 
 /// What the Node alone decides.
-fn judge_node(node: &Value) -> Option<Progress> {
+fn judge_node(node: &Node) -> Option<Progress> {
     // Muster's own cordon lasts until the trial after a reboot has passed.
-    if node["spec"]["unschedulable"] == true && node["metadata"]["labels"][CORDONED].is_null() {
+    if node.spec.unschedulable && node.metadata.label(CORDONED).is_none() {
         return Some(Progress::Skipped("the Node is cordoned".to_owned()));
     }
 
@@ -103,47 +65,44 @@ fn judge_node(node: &Value) -> Option<Progress> {
     Some(Progress::Blocked(Part::Start, format!("its Node has the taint {taint}")))
 }
 
-fn has_ended(pod: &Pod) -> bool {
-    matches!(&*pod.status.phase, "Succeeded" | "Failed")
-}
-
 fn runs_with_address(pod: &Pod) -> bool {
-    let runs = pod.status.container_statuses.iter().any(|container| container.state["running"].is_object());
-    runs && !pod.spec.host_network && !pod.status.address.is_empty()
+    let runs = pod.status.container_statuses.iter().any(|container| container.state.running.is_some());
+    runs && !pod.spec.host_network && pod.status.address.is_some()
 }
 
 /// On a full Node, the scheduler could evict a pod of a lower priority for the test.
-fn is_full(node: &Value, pods: &[Pod]) -> bool {
-    let others = pods.iter().filter(|pod| !has_ended(pod) && !pod.metadata.labels.contains_key(MARK));
-    text(&node["status"]["allocatable"]["pods"]).parse().is_ok_and(|most: usize| others.count() >= most)
+fn is_full(node: &Node, pods: &[Pod]) -> bool {
+    let others = pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(MARK));
+    let most = node.status.allocatable.pods.as_ref().and_then(|most| most.parse().ok());
+    most.is_some_and(|most: usize| others.count() >= most)
 }
 
 /// Judges a test pod that does not run. `warning` is its newest Event of that type.
 fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
-    let PodStatus { reason, message, conditions, container_statuses, .. } = &pod.status;
+    let PodStatus { reason, message, conditions, .. } = &pod.status;
+    let message = message.as_deref().unwrap_or_default();
 
     // No taint of a fault is left. So the Node is full, or a policy has given the pod demands of its own.
-    let is_held = |condition: &&Condition| match &*condition.reason {
-        "Unschedulable" => !condition.message.contains("taint") || condition.message.contains("Insufficient"),
-        other => other == "SchedulingGated",
+    let mentions =
+        |condition: &Condition, word| condition.message.as_ref().is_some_and(|text| text.contains(word));
+    let is_held = |condition: &&Condition| match condition.reason.as_deref() {
+        Some("Unschedulable") => !mentions(condition, "taint") || mentions(condition, "Insufficient"),
+        other => other == Some("SchedulingGated"),
     };
-    if let Some(condition) = conditions.iter().find(is_held) {
-        return Progress::Skipped(condition.message.clone());
+    if let Some(condition) = conditions.0.iter().find(is_held) {
+        return Progress::Skipped(condition.message.clone().unwrap_or_default());
     }
-    if reason.starts_with("OutOf") {
-        return Progress::Skipped(message.clone());
+    if reason.as_ref().is_some_and(|reason| reason.starts_with("OutOf")) {
+        return Progress::Skipped(message.to_owned());
     }
     // Its sandbox has started from the same image, so a policy has changed the pod's image or demands a pull.
-    if let Some(container) =
-        container_statuses.iter().find(|container| container.waits_for().contains("Image"))
-    {
-        return Progress::Skipped(container.waits_for().to_owned());
+    if let Some(reason) = pod.list_wait_reasons().find(|reason| reason.contains("Image")) {
+        return Progress::Skipped(reason.to_owned());
     }
 
-    match warning {
+    match warning.or_else(|| reason.as_ref().map(|reason| format!("{reason}: {message}"))) {
         Some(warning) => Progress::Blocked(Part::Start, warning),
-        None if !reason.is_empty() => Progress::Blocked(Part::Start, format!("{reason}: {message}")),
-        None if pod.spec.node_name.is_empty() => Progress::Waiting("the scheduler has not placed the pod"),
+        None if pod.spec.node_name.is_none() => Progress::Waiting("the scheduler has not placed the pod"),
         None => Progress::Waiting("the kubelet has not started the pod"),
     }
 }
@@ -180,7 +139,7 @@ impl TestPod<'_> {
     /// # Errors
     /// If the API cannot be read, which says nothing about the Node.
     pub async fn advance(&self) -> Result<Progress, KubeError> {
-        let node: Value = self.api.read(&self.node_path(), MOST_BYTES, "the Node").await?;
+        let node: Node = self.api.read(&self.node_path(), MOST_BYTES, "the Node").await?;
         if let Some(progress) = judge_node(&node) {
             return Ok(progress);
         }
@@ -189,7 +148,8 @@ impl TestPod<'_> {
         let path = format!("/api/v1/pods?resourceVersion=0&fieldSelector={selector}");
         let pods: List<Pod> = self.api.read(&path, MOST_BYTES, "the list of pods").await?;
         let since = clock::utc(self.assignment.since);
-        if pods.items.iter().any(|pod| pod.status.start_time >= since && runs_with_address(pod)) {
+        let is_new = |pod: &Pod| pod.status.start_time.as_ref().is_some_and(|start| *start >= since);
+        if pods.items.iter().any(|pod| is_new(pod) && runs_with_address(pod)) {
             return Ok(self.reach_kubelet().await);
         }
         if is_full(&node, &pods.items) {
@@ -202,7 +162,7 @@ impl TestPod<'_> {
         }
     }
 
-    async fn follow_pod(&self, node: &Value, pod: &Pod) -> Result<Progress, KubeError> {
+    async fn follow_pod(&self, node: &Node, pod: &Pod) -> Result<Progress, KubeError> {
         if pod.metadata.labels.get(MARK) != Some(&self.assignment.since.to_string()) {
             self.delete().await?;
             return Ok(Progress::Waiting("the pod of an earlier test is still there"));
@@ -213,7 +173,7 @@ impl TestPod<'_> {
 
         let of_pod = format!("involvedObject.uid={},type=Warning", pod.metadata.uid);
         let mut warning = self.find_event("kube-system", &of_pod).await?;
-        if node["spec"]["podCIDR"].is_null() {
+        if node.spec.pod_network.is_none() {
             let of_node = format!("involvedObject.name={},reason=CIDRNotAvailable", self.assignment.node);
             let event = self.find_event("default", &of_node).await?;
             warning =
@@ -221,7 +181,7 @@ impl TestPod<'_> {
         }
 
         // The kubelet never retries a pod that it has rejected.
-        if has_ended(pod) {
+        if pod.has_ended() {
             self.delete().await?;
         }
         Ok(judge_pod(pod, warning))
@@ -229,12 +189,10 @@ impl TestPod<'_> {
 
     async fn find_event(&self, namespace: &str, selector: &str) -> Result<Option<String>, KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/events?fieldSelector={}", url_encoded(selector));
-        let events: Value = self.api.read(&path, MOST_BYTES, "the list of Events").await?;
+        let events: List<Event> = self.api.read(&path, MOST_BYTES, "the list of Events").await?;
 
-        let causes =
-            events["items"].as_array().into_iter().flatten().filter(|event| event["reason"] != "BackOff");
-        let newest = causes.max_by_key(|event| text(&event["lastTimestamp"]));
-        Ok(newest.map(|event| format!("{}: {}", text(&event["reason"]), drop_ids(text(&event["message"])))))
+        let causes = events.items.iter().filter(|event| event.reason.as_deref() != Some("BackOff"));
+        Ok(causes.max_by_key(|event| &event.last_timestamp).map(describe_event))
     }
 
     async fn reach_kubelet(&self) -> Progress {
@@ -249,7 +207,7 @@ impl TestPod<'_> {
         )
     }
 
-    async fn create(&self, node: &Value) -> Result<Progress, KubeError> {
+    async fn create(&self, node: &Node) -> Result<Progress, KubeError> {
         // A worker's claim names the image, and must not be able to run any other.
         let image = &self.assignment.image;
         if !image.contains("pause") {
@@ -267,7 +225,7 @@ impl TestPod<'_> {
     }
 
     /// The pod meets the `restricted` Pod Security Standard, and passes the scheduler like any other.
-    fn build_manifest(&self, node: &Value) -> Value {
+    fn build_manifest(&self, node: &Node) -> Value {
         let Assignment { node: name, since, image } = self.assignment;
         let tolerated = list_taints(node).chain([CORDON_TAINT]);
         let tolerations: Vec<Value> =
@@ -275,7 +233,7 @@ impl TestPod<'_> {
         let this_node =
             json!({ "matchFields": [{ "key": "metadata.name", "operator": "In", "values": [name] }] });
         let owner = json!({
-            "apiVersion": "v1", "kind": "Node", "name": name, "uid": node["metadata"]["uid"], "controller": true,
+            "apiVersion": "v1", "kind": "Node", "name": name, "uid": node.metadata.uid, "controller": true,
         });
         let security = json!({
             "runAsNonRoot": true, "runAsUser": 65535, "allowPrivilegeEscalation": false,
@@ -321,6 +279,11 @@ impl TestPod<'_> {
             _ => Err(refused("the result of the pod test", &written)),
         }
     }
+}
+
+fn describe_event(event: &Event) -> String {
+    let parts = [event.reason.clone(), event.message.as_deref().map(drop_ids)];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }
 
 /// Each attempt has a sandbox with another ID, which would make one cause look like many.

@@ -11,9 +11,10 @@ use muster_sys::edge::clock;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use super::objects::{self, Condition, Object};
-use super::test_pod::{self, ContainerStatus};
-use super::{KubeError, KubeReader};
+use super::objects::deployment::Deployment;
+use super::objects::pod::Pod;
+use super::objects::{List, Object};
+use super::{KubeError, KubeReader, test_pod};
 
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
@@ -23,25 +24,10 @@ const SYSTEM: &str = "kube-system";
 /// this: with a wrong key, that one would break the other servers.
 const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
-/// A list of Deployments, Jobs or pods, with the fields that matter here.
-type List = objects::List<Object<Spec, Status>>;
-
 #[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Spec {
-    replicas: Option<u64>,
-    priority_class_name: String,
-    termination_grace_period_seconds: Option<u64>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-struct Status {
-    available_replicas: u64,
+#[serde(default)]
+struct JobStatus {
     succeeded: u64,
-    start_time: String,
-    container_statuses: Vec<ContainerStatus>,
-    conditions: Vec<Condition>,
 }
 
 pub struct Workloads {
@@ -66,7 +52,7 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
         "/api/v1/pods?resourceVersion=0&fieldSelector={}",
         url_encoded(&format!("spec.nodeName={node}"))
     );
-    let pods: List = read(api, &path, "pods").await?;
+    let pods: List<Pod> = read(api, &path, "pods").await?;
     let grace_seconds = collect_grace_periods(&pods);
     let stuck_pod = find_stuck_pod(&pods, clock::wall_seconds());
     found.extend(daemons(pods));
@@ -76,7 +62,7 @@ pub async fn check(api: &KubeReader<'_>, role: K3sRole, node: &str) -> anyhow::R
 async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, KubeError> {
     let path =
         format!("/apis/batch/v1/namespaces/{SYSTEM}/jobs?labelSelector=helmcharts.helm.cattle.io%2Fchart");
-    let jobs: List = match api.read(&path, LIST_BYTES, "a list").await {
+    let jobs: List<Object<IgnoredAny, JobStatus>> = match api.read(&path, LIST_BYTES, "a list").await {
         Err(KubeError::Status { status: 404, .. }) => return Ok(BTreeMap::new()),
         jobs => jobs?,
     };
@@ -86,26 +72,26 @@ async fn read_helm_jobs(api: &KubeReader<'_>) -> Result<BTreeMap<String, bool>, 
     Ok(installs.map(|job| (name(&job.metadata.name), job.status.succeeded > 0)).collect())
 }
 
-fn find_stuck_pod(pods: &List, now_unix: i64) -> Option<String> {
+fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
     const STUCK_AFTER_SECONDS: i64 = 5;
     const REASONS: [&str; 4] =
         ["ContainerCreating", "PodInitializing", "CreateContainerError", "RunContainerError"];
 
     let latest_start = clock::utc(now_unix - STUCK_AFTER_SECONDS);
     let stuck = pods.items.iter().filter(|pod| {
-        let waits =
-            pod.status.container_statuses.iter().any(|container| REASONS.contains(&container.waits_for()));
-        waits && pod.status.start_time < latest_start && !pod.metadata.labels.contains_key(test_pod::MARK)
+        let waits = pod.list_wait_reasons().any(|reason| REASONS.contains(&reason));
+        let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= latest_start);
+        waits && !is_recent && !pod.metadata.labels.contains_key(test_pod::MARK)
     });
     stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
 }
 
-fn collect_grace_periods(pods: &List) -> BTreeMap<String, u64> {
+fn collect_grace_periods(pods: &List<Pod>) -> BTreeMap<String, u64> {
     let mut periods = BTreeMap::new();
     for Object { metadata, spec, .. } in &pods.items {
         // The kubelet knows a static pod by another UID than the API.
         let uid = metadata.annotations.get("kubernetes.io/config.mirror").unwrap_or(&metadata.uid);
-        if let Some(seconds) = spec.termination_grace_period_seconds {
+        if let Some(Ok(seconds)) = spec.termination_grace_period_seconds.map(u64::try_from) {
             periods.insert(uid.clone(), seconds);
         }
     }
@@ -118,20 +104,21 @@ async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str)
 }
 
 /// One available pod is enough: a rollout that hangs next to an old pod harms nobody.
-fn deployments(list: List) -> impl Iterator<Item = (String, bool)> {
+fn deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
     let wanted = list.items.into_iter().filter(|one| one.spec.replicas != Some(0));
     wanted
         .map(|one| (format!("deployment {SYSTEM}/{}", one.metadata.name), one.status.available_replicas > 0))
 }
 
 /// Network and storage plug-ins often have a namespace of their own, but one of Kubernetes's own priorities.
-fn daemons(pods: List) -> BTreeMap<String, bool> {
+fn daemons(pods: List<Pod>) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     for Object { metadata, spec, status } in pods.items {
-        let is_system = metadata.namespace == SYSTEM || spec.priority_class_name.starts_with("system-");
-        let owner = metadata.owner_references.iter().find(|owner| owner.kind == "DaemonSet");
+        let is_system = metadata.namespace == SYSTEM
+            || spec.priority_class_name.is_some_and(|name| name.starts_with("system-"));
+        let owner = metadata.find_owner("DaemonSet");
         if let Some(owner) = owner.filter(|_| is_system) {
-            let is_ready = status.conditions.iter().any(|one| one.kind == "Ready" && one.status == "True");
+            let is_ready = status.conditions.is_ready();
             *found.entry(format!("daemonset {}/{}", metadata.namespace, owner.name)).or_default() |= is_ready;
         }
     }
@@ -143,8 +130,10 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::objects::testing::stored;
 
-    fn list(items: &[Value]) -> List {
+    fn list<T: DeserializeOwned>(items: &[Value]) -> List<T> {
+        let items: Vec<Value> = items.iter().cloned().map(stored).collect();
         serde_json::from_value(json!({ "items": items })).unwrap()
     }
 

@@ -171,8 +171,10 @@ mod tests {
     fn node(number: u8, boot: &str, labels: &[&str]) -> NodeInfo {
         let labels: serde_json::Map<_, _> =
             labels.iter().map(|label| ((*label).to_owned(), json!("x"))).collect();
-        let metadata =
-            json!({ "name": format!("node{number}"), "labels": labels, "annotations": { REBOOT: "old" } });
+        let metadata = json!({
+            "name": format!("node{number}"), "uid": "u", "resourceVersion": "1",
+            "labels": labels, "annotations": { REBOOT: "old" },
+        });
         let object = json!({ "metadata": metadata, "status": { "nodeInfo": { "bootID": boot } } });
         serde_json::from_value(object).unwrap()
     }

@@ -83,7 +83,7 @@ fn probe(paths: &Paths, init: Scripted, ports: Ports) -> (Probe, Arc<CountsAsks>
     (Probe { ports, ..probe }, asks)
 }
 
-const NODE: &str = r#"{"kind":"Node","metadata":{"name":"node1","uid":"u-1","labels":{"node-role.kubernetes.io/etcd":"true","node-role.kubernetes.io/control-plane":"true","x":"y"},
+const NODE: &str = r#"{"kind":"Node","metadata":{"name":"node1","uid":"u-1","resourceVersion":"1","labels":{"node-role.kubernetes.io/etcd":"true","node-role.kubernetes.io/control-plane":"true","x":"y"},
     "annotations":{"etcd.k3s.cattle.io/node-name":"node1-0badcafe","etcd.k3s.cattle.io/node-address":"10.77.0.1"}},
     "status":{"conditions":[{"type":"MemoryPressure","status":"False"},{"type":"Ready","status":"True","reason":"KubeletReady"}],
     "addresses":[{"type":"InternalIP","address":"10.77.0.1"},{"type":"Hostname","address":"node1"}],"nodeInfo":{"kubeletVersion":"v1.33.1+k3s1"}}}"#;
@@ -116,7 +116,7 @@ fn as_k3s(seen: &Seen, ca: &str) -> Reply {
         "/api/v1/nodes/node1" => reply(200, NODE),
         "/api/v1/nodes" if seen.path.contains("continue=") => reply(
             200,
-            r#"{"items":[{"metadata":{"name":"node2"},"status":{"conditions":[{"type":"Ready","status":"Unknown","reason":"NodeStatusUnknown"}]}}],"metadata":{}}"#,
+            r#"{"items":[{"metadata":{"name":"node2","uid":"u","resourceVersion":"1"},"status":{"conditions":[{"type":"Ready","status":"Unknown","reason":"NodeStatusUnknown"}]}}],"metadata":{}}"#,
         ),
         "/api/v1/nodes" => reply(200, format!(r#"{{"items":[{NODE}],"metadata":{{"continue":"a=/b"}}}}"#)),
         _ => reply(404, r#"{"kind":"Status","reason":"NotFound","message":"not found"}"#),

@@ -1,8 +1,9 @@
 use super::*;
+use crate::objects::testing::stored;
 
 #[test]
 fn only_a_budget_that_selects_the_pods_counts() {
-    let template = json!({ "metadata": { "labels": { "k8s-app": "kube-dns" } } });
+    let template = stored(json!({ "metadata": { "labels": { "k8s-app": "kube-dns" } } }));
     let among = |values: Value| json!({ "matchExpressions": [{ "key": "k8s-app", "operator": "In", "values": values }] });
 
     for (selector, selects) in [
@@ -14,7 +15,7 @@ fn only_a_budget_that_selects_the_pods_counts() {
         (Value::Null, false),
     ] {
         assert_eq!(
-            selects_pods(&json!({ "spec": { "selector": selector } }), &template),
+            selects_pods(&stored(json!({ "spec": { "selector": selector } })), &template),
             selects,
             "{selector}"
         );
@@ -23,16 +24,17 @@ fn only_a_budget_that_selects_the_pods_counts() {
 
 #[test]
 fn a_machine_counts_only_if_the_scheduler_would_use_it() {
-    let pod_spec = json!({
+    let pod_spec = serde_json::from_value(json!({
         "nodeSelector": { "kubernetes.io/os": "linux" },
         "tolerations": [{ "key": "CriticalAddonsOnly", "operator": "Exists" }],
-    });
+    }))
+    .unwrap();
     let takes = |os: &str, ready: &str, spec: Value| {
         let node = json!({
             "metadata": { "labels": { "kubernetes.io/os": os } }, "spec": spec,
             "status": { "conditions": [{ "type": "Ready", "status": ready }] },
         });
-        takes_pod(&node, &pod_spec)
+        takes_pod(&stored(node), &pod_spec)
     };
     let tainted =
         |key: &str, effect: &str| json!({ "taints": [{ "key": key, "value": "true", "effect": effect }] });
@@ -48,7 +50,9 @@ fn a_machine_counts_only_if_the_scheduler_would_use_it() {
 #[test]
 fn a_users_own_lifecycle_of_coredns_stays() {
     let patch_for = |container: Value| {
-        build_coredns_patch(&json!({ "spec": { "template": { "spec": { "containers": [container] } } } }))
+        build_coredns_patch(&stored(
+            json!({ "spec": { "template": { "spec": { "containers": [container] } } } }),
+        ))
     };
 
     let patch = patch_for(json!({ "name": "coredns" }));
@@ -61,22 +65,22 @@ fn a_delay_that_a_user_has_set_is_not_musters_to_remove() {
     let written_by = |manager: &str| {
         json!({
             "metadata": { "managedFields": [{ "manager": manager, "fieldsV1": { "f:lifecycle": {} } }] },
-            "spec": { "template": { "spec": { "containers": [{ "lifecycle": build_stop_delay() }] } } },
+            "spec": { "template": { "spec": { "containers": [{ "name": "coredns", "lifecycle": build_stop_delay() }] } } },
         })
     };
 
-    assert!(has_musters_stop_delay(&written_by("muster")));
-    assert!(has_musters_stop_delay(&written_by("unknown")));
-    assert!(!has_musters_stop_delay(&written_by("kubectl-patch")));
+    assert!(has_musters_stop_delay(&stored(written_by("muster"))));
+    assert!(has_musters_stop_delay(&stored(written_by("unknown"))));
+    assert!(!has_musters_stop_delay(&stored(written_by("kubectl-patch"))));
 }
 
 #[test]
 fn only_a_rollout_that_serves_and_advances_is_waited_for() {
     let with = |updated: u64, available: u64, progresses: &str| {
         let conditions = json!([{ "type": "Progressing", "status": progresses }]);
-        is_rolling_out(&json!({ "status": {
+        is_rolling_out(&stored(json!({ "status": {
             "replicas": 2, "updatedReplicas": updated, "availableReplicas": available, "conditions": conditions,
-        } }))
+        } })))
     };
 
     assert!(with(1, 1, "True") && with(2, 1, "True"));

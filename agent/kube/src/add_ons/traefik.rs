@@ -7,9 +7,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use muster_core::decide::add_ons::{AddOn, Author};
 use muster_sys::edge::http::WriteMode;
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
-use super::{is_from_k3s, list_items};
+use super::is_from_k3s;
+use crate::objects::{Managed, Object};
 use crate::{KubeApi, KubeError, KubeReader};
 
 const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/traefik";
@@ -44,18 +47,42 @@ ports:
         requestAcceptGraceTimeout: 8s
 ";
 
+/// A `HelmChart` or a `HelmChartConfig`.
+type HelmObject = Object<HelmSpec, IgnoredAny, Managed>;
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct HelmSpec {
+    values: Option<IgnoredAny>,
+    values_content: Option<String>,
+    values_secrets: Option<Vec<ValuesSecret>>,
+}
+
+#[derive(Deserialize, Serialize)]
+struct ValuesSecret {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    name: Option<String>,
+    /// A patch replaces the whole list, so it must write these back.
+    #[serde(flatten)]
+    other_fields: Map<String, Value>,
+}
+
+impl ValuesSecret {
+    fn is_musters(&self) -> bool {
+        self.name.as_deref() == Some(SECRET)
+    }
+}
+
 /// The objects that configure Traefik.
-#[derive(Default)]
 pub(super) struct TraefikValues {
-    chart: Value,
-    /// Null if there is no `HelmChartConfig`.
-    config: Value,
+    chart: HelmObject,
+    config: Option<HelmObject>,
 }
 
 impl TraefikValues {
     pub(super) fn find_author(&self) -> Author {
-        match (self.config.is_null(), self.names_secret()) {
-            _ if self.has_old_config() => Author::OlderMuster,
+        match (self.config.is_none(), self.names_secret()) {
+            _ if self.find_old_config().is_some() => Author::OlderMuster,
             (true, true) => Author::Muster,
             (true, false) => Author::K3s,
             (false, true) => Author::Both,
@@ -64,33 +91,32 @@ impl TraefikValues {
     }
 
     fn names_secret(&self) -> bool {
-        list_items(&self.chart["spec"]["valuesSecrets"]).any(|secret| secret["name"] == SECRET)
+        self.chart.spec.values_secrets.iter().flatten().any(ValuesSecret::is_musters)
     }
 
-    fn list_other_secrets(&self) -> impl Iterator<Item = &Value> {
-        list_items(&self.chart["spec"]["valuesSecrets"]).filter(|secret| secret["name"] != SECRET)
+    fn list_other_secrets(&self) -> impl Iterator<Item = &ValuesSecret> {
+        self.chart.spec.values_secrets.iter().flatten().filter(|secret| !secret.is_musters())
     }
 
     /// A user may have applied a copy of the text. The API knows Muster 0.5.0 as the field manager `unknown`.
-    fn has_old_config(&self) -> bool {
-        let spec = &self.config["spec"];
-        let has_more = !spec["values"].is_null() || !spec["valuesSecrets"].is_null();
-        let mut writers = list_items(&self.config["metadata"]["managedFields"]);
-
-        spec["valuesContent"].as_str().and_then(|text| text.strip_prefix(OLD_HEADING)) == Some(VALUES)
-            && !has_more
-            && writers.all(|writer| writer["manager"] == "unknown")
+    fn find_old_config(&self) -> Option<&HelmObject> {
+        self.config.as_ref().filter(|Object { metadata, spec, .. }| {
+            spec.values_content.as_ref().and_then(|text| text.strip_prefix(OLD_HEADING)) == Some(VALUES)
+                && spec.values.is_none()
+                && spec.values_secrets.is_none()
+                && metadata.managed_fields.iter().all(|writer| writer.manager.as_deref() == Some("unknown"))
+        })
     }
 
     /// The patch fails if the chart has changed since it was read.
     fn build_patch(&self, names_secret: bool) -> Value {
         // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
         let own = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
-        let secrets: Vec<&Value> =
-            names_secret.then_some(&own).into_iter().chain(self.list_other_secrets()).collect();
+        let others = self.list_other_secrets().map(|secret| json!(secret));
+        let secrets: Vec<Value> = names_secret.then_some(own).into_iter().chain(others).collect();
 
         json!({
-            "metadata": { "resourceVersion": self.chart["metadata"]["resourceVersion"] },
+            "metadata": { "resourceVersion": self.chart.metadata.resource_version },
             "spec": { "valuesSecrets": (!secrets.is_empty()).then_some(secrets) },
         })
     }
@@ -98,7 +124,7 @@ impl TraefikValues {
     /// Kubernetes deletes the Secret with its chart.
     fn build_secret(&self) -> Value {
         let owner = json!({
-            "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart["metadata"]["uid"],
+            "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart.metadata.uid,
         });
 
         json!({
@@ -112,12 +138,12 @@ impl TraefikValues {
 impl KubeReader<'_> {
     /// `None` unless k3s itself has deployed the chart.
     pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
-        let chart = self.find_json(CHART).await?;
-        if !is_from_k3s(&chart, AddOn::Traefik) {
+        let chart: Option<HelmObject> = self.find_object(CHART).await?;
+        let Some(chart) = chart.filter(|chart| is_from_k3s(&chart.metadata, AddOn::Traefik)) else {
             return Ok(None);
-        }
+        };
 
-        let config = self.find_json(&format!("{CHART_CONFIGS}/traefik")).await?;
+        let config = self.find_object(&format!("{CHART_CONFIGS}/traefik")).await?;
         Ok(Some(TraefikValues { chart, config }))
     }
 }
@@ -138,9 +164,10 @@ impl KubeApi<'_> {
 
     /// The Secret goes first: after a crash, only its name on the chart shows that something is left.
     pub(super) async fn remove_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        let secret = self.find_json(&format!("{SECRETS}/{SECRET}")).await?;
-        if !secret.is_null() {
-            self.delete_unchanged(SECRETS, &secret).await?;
+        let secret: Option<Object<IgnoredAny, IgnoredAny, Managed>> =
+            self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
+        if let Some(secret) = secret {
+            self.delete_unchanged(SECRETS, &secret.metadata).await?;
         }
 
         if found.names_secret() {
@@ -150,8 +177,8 @@ impl KubeApi<'_> {
     }
 
     async fn delete_old_config(&self, found: &TraefikValues) -> Result<(), KubeError> {
-        if found.has_old_config() {
-            self.delete_unchanged(CHART_CONFIGS, &found.config).await
+        if let Some(config) = found.find_old_config() {
+            self.delete_unchanged(CHART_CONFIGS, &config.metadata).await
         } else {
             Ok(())
         }
@@ -161,10 +188,12 @@ impl KubeApi<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::testing::stored;
 
     fn with_secrets(names: &[&str], config: Value) -> TraefikValues {
         let secrets: Vec<Value> = names.iter().map(|name| json!({ "name": name })).collect();
-        TraefikValues { chart: json!({ "spec": { "valuesSecrets": secrets } }), config }
+        let config = (!config.is_null()).then(|| stored(config));
+        TraefikValues { chart: stored(json!({ "spec": { "valuesSecrets": secrets } })), config }
     }
 
     #[test]
@@ -198,7 +227,10 @@ mod tests {
         };
 
         let added = patched(&["other", SECRET], true);
-        assert_eq!(list_items(&added).map(|one| &one["name"]).collect::<Vec<_>>(), [SECRET, "other"]);
+        assert_eq!(
+            added.as_array().unwrap().iter().map(|one| &one["name"]).collect::<Vec<_>>(),
+            [SECRET, "other"]
+        );
         assert_eq!(patched(&[SECRET, "other"], false), json!([{ "name": "other" }]));
         assert!(patched(&[SECRET], false).is_null());
     }

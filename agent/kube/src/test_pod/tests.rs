@@ -1,7 +1,8 @@
 use super::*;
+use crate::objects::testing::stored;
 
 fn pod(status: Value) -> Pod {
-    serde_json::from_value(json!({ "metadata": { "name": "test" }, "status": status })).unwrap()
+    stored(json!({ "status": status }))
 }
 
 fn is_skipped(progress: &Progress) -> bool {
@@ -10,13 +11,15 @@ fn is_skipped(progress: &Progress) -> bool {
 
 #[test]
 fn only_the_taints_of_faults_block_and_only_a_persons_cordon_skips() {
-    let tainted = |key: &str| judge_node(&json!({ "spec": { "taints": [{ "key": key }] } }));
+    let tainted = |key: &str| {
+        judge_node(&stored(json!({ "spec": { "taints": [{ "key": key, "effect": "NoSchedule" }] } })))
+    };
     assert_eq!(tainted("gpu"), None);
     assert!(matches!(tainted("node.kubernetes.io/disk-pressure"), Some(Progress::Blocked(..))));
 
-    let mut node = json!({ "spec": { "unschedulable": true } });
+    let mut node: Node = stored(json!({ "spec": { "unschedulable": true } }));
     assert!(is_skipped(&judge_node(&node).unwrap()));
-    node["metadata"]["labels"][CORDONED] = json!("true");
+    node.metadata.labels.insert(CORDONED.into(), "true".into());
     assert_eq!(judge_node(&node), None);
 }
 
@@ -34,7 +37,7 @@ fn a_policy_is_no_failure_and_a_webhook_that_is_down_is_one() {
 
 #[test]
 fn a_full_node_is_no_failure() {
-    let node = json!({ "status": { "allocatable": { "pods": "1" } } });
+    let node: Node = stored(json!({ "status": { "allocatable": { "pods": "1" } } }));
     assert!(is_full(&node, &[pod(json!({ "phase": "Running" }))]));
     assert!(!is_full(&node, &[pod(json!({ "phase": "Succeeded" }))]));
 

@@ -14,6 +14,7 @@ use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, ch
 use muster_k3s::config::own;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
+use muster_kube::objects::node::Node;
 use muster_kube::{CONTROL_PLANE, former_server, taints};
 use muster_sys::edge::clock;
 use serde_json::json;
@@ -112,14 +113,14 @@ impl Real {
         }
         let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         // One write for both: the identity shows that the taints are done, too.
-        let fields = |node: &serde_json::Value| {
-            let has_taints = node["metadata"]["annotations"][IDENTITY] == self.node.id.as_str();
+        let fields = |node: &Node| {
+            let has_taints = node.metadata.annotation(IDENTITY) == Some(self.node.id.as_str());
             let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
             if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
             }
-            if node["metadata"]["annotations"][SCALE_DOWN_DISABLED].is_null() {
+            if node.metadata.annotation(SCALE_DOWN_DISABLED).is_none() {
                 patch["metadata"]["annotations"][SCALE_DOWN_DISABLED] = json!("true");
             }
             patch

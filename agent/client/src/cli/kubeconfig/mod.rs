@@ -15,6 +15,7 @@ use clap::Args;
 use muster_core::identity::access::AccessKey;
 use muster_core::status::headline::find_store_failure;
 use muster_core::types::{server_url, url_host};
+use muster_kube::objects::DataObject;
 use muster_sys::edge::net::is_private;
 use muster_sys::edge::{clock, fs};
 use rcgen::{
@@ -189,8 +190,8 @@ fn address<'a>(
 
 /// The DER of the certificate that k3s shows on port 6443. k3s keeps it as a Secret in a JSON file.
 fn serving_certificate(secret: &str) -> Option<Vec<u8>> {
-    let secret: serde_json::Value = serde_json::from_str(secret).ok()?;
-    let chain = STANDARD.decode(secret["data"]["tls.crt"].as_str()?).ok()?;
+    let secret: DataObject = serde_json::from_str(secret).ok()?;
+    let chain = STANDARD.decode(secret.data.get("tls.crt")?).ok()?;
     Some(Pem::iter_from_buffer(&chain).next()?.ok()?.contents)
 }
 

@@ -1,0 +1,73 @@
+//! Nodes and their taints.
+
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::{Conditions, Object};
+
+pub type Node = Object<NodeSpec, NodeStatus>;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub struct NodeSpec {
+    #[serde(rename = "podCIDR")]
+    pub pod_network: Option<String>,
+    #[serde(rename = "podCIDRs")]
+    pub pod_networks: Vec<String>,
+    pub taints: Vec<Taint>,
+    pub unschedulable: bool,
+}
+
+#[derive(Deserialize, Serialize)]
+pub struct Taint {
+    pub key: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
+    pub effect: String,
+    /// A patch replaces the whole list, so it must write these back.
+    #[serde(flatten)]
+    other_fields: Map<String, Value>,
+}
+
+impl Taint {
+    pub fn new(key: &str, value: Option<&str>, effect: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            value: value.map(str::to_owned),
+            effect: effect.to_owned(),
+            other_fields: Map::new(),
+        }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeStatus {
+    pub conditions: Conditions,
+    pub addresses: Vec<NodeAddress>,
+    pub allocatable: Resources,
+    pub node_info: SystemInfo,
+    pub volumes_attached: Vec<IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+pub struct NodeAddress {
+    #[serde(rename = "type")]
+    pub kind: String,
+    pub address: String,
+}
+
+#[derive(Default, Deserialize)]
+pub struct Resources {
+    pub pods: Option<String>,
+}
+
+/// The API itself writes empty texts here until the kubelet has reported.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SystemInfo {
+    pub kubelet_version: String,
+    #[serde(rename = "bootID")]
+    pub boot_id: String,
+}

@@ -1,0 +1,89 @@
+//! Pods.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+use super::{Conditions, Namespaced, Object};
+
+pub type Pod = Object<PodSpec, PodStatus, Namespaced>;
+
+impl Pod {
+    pub fn has_ended(&self) -> bool {
+        matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    /// The names of its claims, without the namespace.
+    pub fn list_claims(&self) -> impl Iterator<Item = &str> {
+        let claims = self.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
+        claims.map(|claim| claim.claim_name.as_str())
+    }
+
+    /// What its containers wait for.
+    pub fn list_waits(&self) -> impl Iterator<Item = &Waiting> {
+        self.status.container_statuses.iter().filter_map(|container| container.state.waiting.as_ref())
+    }
+
+    pub fn list_wait_reasons(&self) -> impl Iterator<Item = &str> {
+        self.list_waits().filter_map(|waiting| waiting.reason.as_deref())
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodSpec {
+    pub node_name: Option<String>,
+    pub host_network: bool,
+    pub restart_policy: Option<String>,
+    pub priority_class_name: Option<String>,
+    pub termination_grace_period_seconds: Option<i64>,
+    pub volumes: Vec<PodVolume>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PodVolume {
+    pub persistent_volume_claim: Option<ClaimSource>,
+    /// One of them names the kind of any other volume, such as `emptyDir`.
+    #[serde(flatten)]
+    pub other_fields: BTreeMap<String, IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ClaimSource {
+    pub claim_name: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct PodStatus {
+    pub phase: Option<String>,
+    pub reason: Option<String>,
+    pub message: Option<String>,
+    #[serde(rename = "podIP")]
+    pub address: Option<String>,
+    /// When the kubelet accepted the pod, by its own clock.
+    pub start_time: Option<String>,
+    pub conditions: Conditions,
+    pub container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Deserialize)]
+pub struct ContainerStatus {
+    #[serde(default)]
+    pub state: ContainerState,
+}
+
+#[derive(Default, Deserialize)]
+pub struct ContainerState {
+    pub running: Option<IgnoredAny>,
+    pub waiting: Option<Waiting>,
+}
+
+#[derive(Deserialize)]
+pub struct Waiting {
+    pub reason: Option<String>,
+    pub message: Option<String>,
+}

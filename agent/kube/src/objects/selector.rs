@@ -1,0 +1,43 @@
+//! Selectors of labels.
+
+use serde::{Deserialize, Serialize};
+
+use super::Labels;
+
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct LabelSelector {
+    #[serde(skip_serializing_if = "Labels::is_empty")]
+    pub match_labels: Labels,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub match_expressions: Vec<Requirement>,
+}
+
+#[derive(Deserialize, Serialize)]
+pub struct Requirement {
+    pub key: String,
+    pub operator: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub values: Vec<String>,
+}
+
+pub fn has_labels(labels: &Labels, wanted: &Labels) -> bool {
+    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
+impl LabelSelector {
+    pub fn selects(&self, labels: &Labels) -> bool {
+        let holds = |requirement: &Requirement| {
+            let label = labels.get(&requirement.key);
+            let is_listed = label.is_some_and(|label| requirement.values.contains(label));
+            match requirement.operator.as_str() {
+                "In" => is_listed,
+                "NotIn" => !is_listed,
+                "Exists" => label.is_some(),
+                _ => label.is_none(),
+            }
+        };
+
+        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(holds)
+    }
+}
