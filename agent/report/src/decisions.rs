@@ -14,6 +14,7 @@
 
 pub mod chain;
 pub mod derive;
+pub mod files;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ mod tests;
 use muster_core::types::brief;
 use serde::{Deserialize, Serialize};
 
-pub use self::store::{DecisionError, DecisionLog, TORN, files};
+pub use self::store::{DecisionError, DecisionLog, TORN};
 
 /// Most texts of evidence that one line holds.
 const MOST_EVIDENCE: usize = 16;

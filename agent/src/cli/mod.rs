@@ -219,7 +219,7 @@ fn execute(cli: Cli) -> ExitCode {
     };
 
     let code = exit_code(code, only_shows);
-    remote::explain_commands(ctx);
+    ctx.explain_commands();
     code
 }
 

@@ -14,7 +14,7 @@ use muster_core::gossip::Signer;
 use muster_core::identity::keys::ClusterKeys;
 use muster_core::k3s::ConfigFile;
 use muster_core::k3s::trouble::Trouble;
-use muster_core::ledger::Data;
+use muster_core::ledger::{Data, Record};
 use muster_core::types::{Known, Unread, Why, chain, lock};
 use muster_discovery::{Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, UdpNetwork};
@@ -194,7 +194,17 @@ pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> 
     choose_address(settings, &peers_at(settings), false)
 }
 
-pub(super) fn choose_address(
+impl Real {
+    /// Whether the agent must restart with another address, as when a private network or a VPN comes up late.
+    /// A machine that is in a cluster, or is creating one, keeps its address.
+    pub(super) fn has_better_address(&self, record: &Record) -> bool {
+        record.is_new()
+            && choose_address(&self.settings, &self.node.peers, false)
+                .is_ok_and(|choice| (choice.ip, choice.second) != (self.node.address, self.node.second))
+    }
+}
+
+fn choose_address(
     settings: &Settings,
     peers: &netif::PeerHints,
     booting: bool,
@@ -258,7 +268,7 @@ fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
     unreadable::of_users_file(paths).map_or(Ok(()), Err)
 }
 
-fn saved_record(settings: &Settings) -> Option<muster_core::ledger::Record> {
+fn saved_record(settings: &Settings) -> Option<Record> {
     muster_sys::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
 }
 

@@ -68,7 +68,7 @@ fn run(cli: Cli, json: bool, kubeconfig: Option<remote::Target>) -> anyhow::Resu
                 .map(|()| DONE)
         }
     };
-    remote::explain_commands(ctx);
+    ctx.explain_commands();
     code
 }
 

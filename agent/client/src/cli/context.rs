@@ -10,7 +10,8 @@ use muster_core::status::Status;
 use muster_core::types::Known;
 
 use super::remote::Remote;
-use super::{FAILED, advice, print_json, record, status};
+use super::status::file::read_at;
+use super::{FAILED, advice, output, print_json, record};
 
 /// One run of a command. Nothing is cached, because the agent and the command itself change the files.
 pub struct Invocation {
@@ -65,12 +66,21 @@ impl Invocation {
     pub fn status(&self) -> anyhow::Result<Status> {
         match &self.remote {
             Some(remote) => remote.read_status(),
-            None => status::read_at(&self.status_path()),
+            None => read_at(&self.status_path()),
         }
     }
 
     pub fn record(&self) -> anyhow::Result<Record> {
         record(&self.state_dir())
+    }
+
+    /// Messages name commands as they are typed on a machine.
+    pub fn explain_commands(&self) {
+        if self.remote.is_some() && !self.json && output::has_recommended_command() {
+            eprintln!(
+                "From here, add --ssh USER@MACHINE to a muster command. status, why, health --all, log, remove and reboot also take --kubeconfig."
+            );
+        }
     }
 
     /// Prints a value as JSON for programs, or its text for people.

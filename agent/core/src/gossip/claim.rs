@@ -4,10 +4,9 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde::de::value::{Error as ValueError, StrDeserializer};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
-use super::Service;
+use super::{Role, Service, WantedRole, role_or_unknown};
 use crate::config::revisions::RevisionClaim;
 use crate::founding::{Annulment, Certificate, PermissionClaim, Proposal, Register};
 use crate::identity::IdentityHashes;
@@ -17,43 +16,19 @@ use crate::types::{
     Recovery, Rule, Upgrade, or_default,
 };
 
-/// The role asked for in the configuration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
+/// How urgently a machine is leaving the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum WantedRole {
-    /// Server while servers are wanted, agent otherwise.
-    #[default]
-    Auto,
-    /// Server; agent, with a reason, when servers are full.
-    Server,
-    /// Agent always: never votes, never creates a cluster.
-    Agent,
-    /// A value from a newer version.
+pub enum Departure {
+    /// A person asked for it, and the machine keeps running.
+    Requested,
+    /// The machine powers off, or its cloud ends it.
+    Ending,
+    /// The machine cannot wait for a successor any longer.
+    Overdue,
+    /// A value from a newer version. It counts like `Ending`.
     #[serde(other)]
     Unknown,
-}
-
-/// The role a node has taken in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    /// None yet.
-    #[default]
-    Undecided,
-    /// Runs `k3s server`.
-    Server,
-    /// Runs `k3s agent`.
-    Agent,
-    /// A value from a newer version, allowed only in claims. Such a machine counts neither as serving nor as
-    /// empty. A ledger with this value is refused.
-    #[serde(skip_deserializing)]
-    Unknown,
-}
-
-/// Reads a role that another version may have written.
-pub fn role_or_unknown<'de, D: Deserializer<'de>>(value: D) -> Result<Role, D::Error> {
-    let word = Cow::<'de, str>::deserialize(value)?;
-    Ok(Role::deserialize(StrDeserializer::<ValueError>::new(&word)).unwrap_or(Role::Unknown))
 }
 
 /// A node's request to its peers. Machines act on these values, so they must never be renamed or change
@@ -438,7 +413,7 @@ pub struct Claim {
     pub ending: bool,
     /// Set from the first sign that the machine will leave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub departure: Option<super::Departure>,
+    pub departure: Option<Departure>,
     /// Whether its Muster takes part in a hand-over, as the healer or as a successor.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hands_over: bool,

@@ -1,24 +1,7 @@
 //! The part of a claim that says whether its machine stays, and whether it can replace a server.
 
-use serde::{Deserialize, Serialize};
-
-use super::{Ask, Claim, Role, WantedRole};
+use super::{Ask, Claim, Departure, Role, WantedRole};
 use crate::types::Phase;
-
-/// How urgently a machine is leaving the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Departure {
-    /// A person asked for it, and the machine keeps running.
-    Requested,
-    /// The machine powers off, or its cloud ends it.
-    Ending,
-    /// The machine cannot wait for a successor any longer.
-    Overdue,
-    /// A value from a newer version. It counts like `Ending`.
-    #[serde(other)]
-    Unknown,
-}
 
 impl Claim {
     /// Whether the machine will leave, or has left. Versions before 0.4.0 claim no `departure`.

@@ -3,6 +3,7 @@
 mod claim;
 mod departure;
 pub mod recovery_signature;
+mod role;
 mod service;
 mod shared_files;
 pub mod signed;
@@ -11,11 +12,10 @@ pub mod testing;
 mod view;
 
 pub use claim::{
-    AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Fitness, KeysClaim, NoVote,
-    PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, Role, TokenClaim, TrafficClaim, Unusable,
-    Unwell, WantedRole, role_or_unknown,
+    AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Departure, Fitness, KeysClaim, NoVote,
+    PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, TokenClaim, TrafficClaim, Unusable, Unwell,
 };
-pub use departure::Departure;
+pub use role::{Role, WantedRole, role_or_unknown};
 pub use service::Service;
 pub use shared_files::{ReleaseFile, SharedFiles};
 pub use signed::Signer;

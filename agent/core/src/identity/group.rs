@@ -1,7 +1,7 @@
 //! The token that a machine was given for its group: the cluster token, or the worker token, which does not
 //! reveal the cluster token.
 
-use super::keys::{BackupKey, ClusterKeys, KeyRing, WorkerKeys};
+use super::keys::{BackupKey, ClusterKeys, KeyRing, SealingKey, WorkerKeys};
 use super::token::{self, TokenError, WorkerToken};
 use crate::types::Secret;
 
@@ -62,6 +62,19 @@ impl GroupToken {
     /// The key that seals backups; `None` for a worker token.
     pub fn backup_key(&self, cluster: &str) -> Option<BackupKey> {
         self.cluster().map(|token| BackupKey::derive(cluster, token))
+    }
+}
+
+impl KeyRing {
+    /// The ring of the gossip between server-eligible nodes. The current token's key seals. The previous
+    /// token's key also opens, if it is given and differs.
+    ///
+    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key,
+    /// and accepts only answers that the directory key signed.
+    pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
+        let key = |token: &Secret| SealingKey::for_gossip(cluster, token);
+        let sealing = current.cluster().map_or_else(|| current.worker_keys(cluster).gossip, key);
+        Self::new(sealing, previous.map(key))
     }
 }
 

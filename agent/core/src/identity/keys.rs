@@ -39,7 +39,7 @@ use ring::signature::{Ed25519KeyPair, KeyPair};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::token::{WORKER_PREFIX, WorkerToken};
-use super::{GroupToken, id_of, successor};
+use super::{id_of, successor};
 use crate::types::{NodeId, Secret};
 
 const SALT: &[u8] = b"muster/v1";
@@ -87,6 +87,11 @@ pub struct SealingKey {
 }
 
 impl SealingKey {
+    pub(super) fn for_gossip(cluster: &str, token: &Secret) -> Self {
+        let own = successor::own(token);
+        Self::new(derive(own.expose().as_bytes(), "gossip sealing key", cluster), cluster)
+    }
+
     fn new(bytes: Zeroizing<[u8; 32]>, cluster: &str) -> Self {
         let id = *derive::<4>(&bytes[..], "public key id", cluster);
         Self { id, bytes }
@@ -292,19 +297,9 @@ pub struct KeyRing {
 }
 
 impl KeyRing {
-    /// The ring of the gossip between server-eligible nodes. The current token's key seals. The previous
-    /// token's key also opens, if it is given and differs.
-    ///
-    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key,
-    /// and accepts only answers that the directory key signed.
-    pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
-        let key = |token: &Secret| {
-            let own = successor::own(token);
-            SealingKey::new(derive(own.expose().as_bytes(), "gossip sealing key", cluster), cluster)
-        };
-        let mut keys = vec![current.cluster().map_or_else(|| current.worker_keys(cluster).gossip, key)];
-        keys.extend(previous.map(key).filter(|previous| *previous != keys[0]));
-        Self { keys }
+    pub(super) fn new(sealing: SealingKey, previous: Option<SealingKey>) -> Self {
+        let previous = previous.filter(|previous| *previous != sealing);
+        Self { keys: [sealing].into_iter().chain(previous).collect() }
     }
 
     pub fn sealing(&self) -> &SealingKey {
@@ -324,6 +319,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::identity::GroupToken;
 
     fn secret(text: &str) -> Secret {
         Secret::new(text.to_owned())

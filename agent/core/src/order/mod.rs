@@ -14,6 +14,7 @@ pub mod leave;
 pub mod older;
 pub mod reboot;
 pub mod recover;
+pub mod refusal;
 pub mod revision;
 pub mod rollout;
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use crate::decide::UPGRADE_FAILURES;
 use crate::decide::admission::{Moment, Operation, admit, found, watched_elsewhere};
-use crate::gossip::{RefusalClaim, Role};
+use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::version::gives_receipts;
 use crate::types::{Hazard, Known, Phase, Rule, Why, brief};
@@ -29,19 +29,6 @@ pub fn infer_refusal(status: &Status, rule: Rule) -> State {
 pub(super) fn lacks_receipts(status: &Status, machine: &StatusPeer) -> bool {
     let is_newer = gives_receipts(Some(&status.version)) && gives_receipts(machine.version.as_deref());
     machine.receipts.is_empty() && !is_newer
-}
-
-/// The refusal that older commands read in place of these receipts of the machine `own`.
-pub fn write_refusal(own: &str, receipts: &[Receipt]) -> Option<Box<RefusalClaim>> {
-    receipts.iter().find_map(|receipt| {
-        let blocker = receipt.state.blocker().filter(|blocker| blocker.needs_person)?;
-        let about = if receipt.id.kind == OrderKind::Leave { own } else { &receipt.id.key };
-        Some(Box::new(RefusalClaim {
-            rule: blocker.rule.clone(),
-            about: about.to_owned(),
-            detail: brief(&blocker.detail),
-        }))
-    })
 }
 
 pub(super) fn read_refusal(machine: &StatusPeer) -> Option<Receipt> {

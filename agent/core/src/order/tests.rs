@@ -86,7 +86,7 @@ fn a_silent_machine_is_removed_only_if_it_had_left() {
 fn the_refusal_of_an_older_machine_counts_once_it_can_have_the_order() {
     let mut status = cluster("0.3.0");
     status.peers[AGENT].refusal =
-        older::write_refusal("node4", &[held_by_budget(request_at(10).id(), Rule::LeaveRefused)]);
+        refusal::write_refusal("node4", &[held_by_budget(request_at(10).id(), Rule::LeaveRefused)]);
     let mut order = LeaveOrder::new(&request_at(20));
     assert_eq!(cause(&read_removal(&mut order, &status, 14)), Some(Cause::Undelivered));
     assert!(read_removal(&mut order, &status, 15).state.blocker().unwrap().needs_person);

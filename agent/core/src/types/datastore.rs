@@ -1,7 +1,5 @@
 //! The datastore of k3s.
 
-use super::MemberSeen;
-
 /// Where k3s keeps its cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Datastore {
@@ -11,11 +9,4 @@ pub enum Datastore {
     /// An external database, PostgreSQL or MySQL. There is no voting: every server that reaches it serves,
     /// and one is enough.
     Database,
-}
-
-impl Datastore {
-    /// The datastore of the cluster with these servers.
-    pub fn of(members: &[MemberSeen]) -> Self {
-        members.first().map_or(Datastore::Etcd, |member| member.datastore)
-    }
 }

@@ -17,6 +17,13 @@ pub struct MemberSeen {
     pub datastore: Datastore,
 }
 
+impl Datastore {
+    /// The datastore of the cluster with these servers.
+    pub fn of(members: &[MemberSeen]) -> Self {
+        members.first().map_or(Datastore::Etcd, |member| member.datastore)
+    }
+}
+
 /// A Node's Ready condition, as Kubernetes has it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeReady {

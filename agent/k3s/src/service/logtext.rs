@@ -9,8 +9,6 @@ use muster_core::k3s::trouble::logged;
 use muster_core::types::{Rule, Why, shorten};
 use muster_kube::quotes::unquote;
 
-use super::proxy::PROXIED;
-
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Hazard {
@@ -124,6 +122,8 @@ const RECENT_LINES: usize = 50;
 const BEGIN: &str = "Starting k3s ";
 /// The line that the gate logs when it allows a start. k3s's own first line may follow many seconds later.
 pub const GATE_OPENED: &str = "muster gate: k3s may start";
+/// The start of the gate's line about a proxy.
+pub(super) const PROXIED: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
 
 /// The first line of the last run: the gate's, or k3s's own where no gate preceded it.
 fn last_start(lines: &[&str]) -> usize {

@@ -5,12 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use hyper_util::client::proxy::matcher::Matcher;
 
-use super::logtext::GATE_OPENED;
+use super::logtext::{GATE_OPENED, PROXIED};
 use crate::Paths;
 use crate::config::config_file::musters_keys;
-
-/// The start of the gate's line.
-pub(super) const PROXIED: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
 
 /// The gate's line for this process's environment. It never holds the proxy's URL, which may have a password.
 #[expect(clippy::disallowed_methods, reason = "these are k3s's variables, and no setting of Muster")]

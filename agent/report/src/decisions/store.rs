@@ -7,19 +7,7 @@ use muster_sys::edge::fs::lines::LineFile;
 use muster_sys::edge::{clock, fs};
 
 use super::chain::{self, Entry, Head};
-use super::{Decision, Kind};
-
-/// The names in the state directory.
-pub mod files {
-    /// The file that is written to.
-    pub const NEWER: &str = "decisions.jsonl";
-    /// The previous file, kept until the next one replaces it.
-    pub const OLDER: &str = "decisions.previous.jsonl";
-    /// Incomplete last lines.
-    pub const TORN_ENDS: &str = "decisions.torn";
-    /// A file that does not end with a complete line.
-    pub const DAMAGED: &str = "decisions.damaged.jsonl";
-}
+use super::{Decision, Kind, files};
 
 /// The rule for "an incomplete end was moved to another file".
 pub const TORN: &str = "log-torn";

@@ -19,8 +19,7 @@ const PERMISSION: &str = "DeviceAllow=/dev/console w";
 /// `muster upgrade muster` keeps the unit, and one of 0.4.0 or earlier forbids the console. This lifts that
 /// until the next boot. It leaves a newer unit alone, whose drop-ins may forbid the console on purpose.
 pub(crate) async fn allow_in_older_unit() -> anyhow::Result<()> {
-    let unit =
-        fs::known_text(Path::new(super::reporter::UNIT.0)).assume_absent("only the console stays silent");
+    let unit = fs::known_text(Path::new(super::UNIT.0)).assume_absent("only the console stays silent");
     if !is_systemd_service() || unit.is_none_or(|unit| unit.contains(PERMISSION)) {
         return Ok(());
     }

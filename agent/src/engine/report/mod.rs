@@ -11,3 +11,7 @@ mod publisher;
 pub(super) mod reporter;
 pub(crate) mod status_endpoint;
 pub(super) mod vitals;
+
+/// The unit as this version installs it.
+const UNIT: (&str, &str) =
+    ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));

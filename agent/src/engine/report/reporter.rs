@@ -12,7 +12,7 @@ use muster_core::decide::{Fault, Observed, Waits, issue_receipts};
 use muster_core::engine::{Outcome, Report};
 use muster_core::gossip::{Role, WantedRole};
 use muster_core::ledger::{Data, Record};
-use muster_core::order::{Receipt, older};
+use muster_core::order::{Receipt, refusal};
 use muster_core::status::{
     Discarded, Status, Timeline, {self},
 };
@@ -21,6 +21,7 @@ use muster_report::discarded::{self, DiscardedDir};
 use muster_report::file::{status_path, write_status};
 use muster_sys::edge::{clock, fs};
 
+use super::UNIT;
 use super::console::Console;
 use super::decisions::Decisions;
 use super::events::EventWriter;
@@ -138,10 +139,6 @@ impl Reporter {
         let _ = sd_notify::notify(&states);
     }
 }
-
-/// The unit as this version installs it.
-pub(super) const UNIT: (&str, &str) =
-    ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));
 
 /// The unit of a package or an image, which one in /etc hides.
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
@@ -287,7 +284,7 @@ impl Real {
             backup: self.backups.status(seen, self.claim.as_ref()),
             revision: self.k3s.revisions.keeper.last_change(),
             receipts: self.reporter.receipts.clone(),
-            refusal: older::write_refusal(&self.node.name, &self.reporter.receipts),
+            refusal: refusal::write_refusal(&self.node.name, &self.reporter.receipts),
             notes: notes.chain(settings).chain(self.k3s.foreign_services()).collect(),
             decisions: self.decisions.status(),
             discarded,

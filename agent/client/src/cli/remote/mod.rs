@@ -18,7 +18,7 @@ use muster_sys::edge::task::Runtime;
 
 use self::config_file::Kubeconfig;
 use super::status::freshness::{age, is_old};
-use super::{Invocation, advice, output, runtime};
+use super::{advice, runtime};
 
 const FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
@@ -91,15 +91,6 @@ fn choose_target(
 
     let file = env.kubeconfig.clone().filter(|_| reads_cluster && !names_directory && is_workstation())?;
     Some(Target { file, context: None })
-}
-
-/// Messages name commands as they are typed on a machine.
-pub fn explain_commands(ctx: &Invocation) {
-    if ctx.remote.is_some() && !ctx.json && output::has_recommended_command() {
-        eprintln!(
-            "From here, add --ssh USER@MACHINE to a muster command. status, why, health --all, log, remove and reboot also take --kubeconfig."
-        );
-    }
 }
 
 pub struct Remote {

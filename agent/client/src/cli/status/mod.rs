@@ -4,22 +4,20 @@
 pub mod by_token;
 pub mod cluster;
 pub mod explain;
+pub mod file;
 pub mod freshness;
 pub mod health;
 pub mod log;
 pub mod metrics;
 
-use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
 use console::Term;
+use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
-use muster_core::status::{Status, StatusSummary};
 use muster_core::types::{Phase, Why, span};
 use muster_report::{history, status_table, summary, why_text};
-use muster_sys::edge::fs;
 use muster_sys::wrap::wrap;
 
 use self::by_token::{AskedMachine, ServerArg};
@@ -165,27 +163,6 @@ pub fn code(phase: Phase) -> u8 {
     }
 }
 
-pub fn read_at(path: &Path) -> anyhow::Result<Status> {
-    let text = fs::read_text(path)?.with_context(super::advice::not_running)?;
-    serde_json::from_str(&text).with_context(|| match StatusSummary::read(&text) {
-        Some(summary) if summary.short => format!(
-            "{}: {}. The status is incomplete, because there is no space in {}: free some",
-            summary.name,
-            summary.phase_name,
-            path.parent().unwrap_or(Path::new("/")).display()
-        ),
-        Some(summary) => format!(
-            "{}: {}. The service runs Muster {}. This program is {}, and cannot read the rest of {}: use the version of the service, or restart it",
-            summary.name,
-            summary.phase_name,
-            summary.version,
-            env!("CARGO_PKG_VERSION"),
-            path.display()
-        ),
-        None => format!("{} is not a status", path.display()),
-    })
-}
-
 /// A running agent's warnings about this machine, and the number of voters that it knows.
 pub fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
     let Some(status) = ctx.status().ok().filter(|status| !is_old(status)) else { return (Vec::new(), None) };
@@ -217,6 +194,10 @@ fn silent(status: &Status, age: i64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
+    use muster_sys::edge::fs;
+
     use super::*;
 
     /// A node as `muster status` lists it: name, role and reported phase.

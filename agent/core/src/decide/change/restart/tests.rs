@@ -187,7 +187,7 @@ fn a_held_reboot_is_reported_and_the_next_machine_goes() {
 fn a_held_reboot_is_published_for_the_command_that_waits() {
     let report = crate::decide::Report { plan: decide(&held(0), &settings(&[])), done: Vec::new() };
     let receipts = crate::decide::issue_receipts(&held(0), &settings(&[]), &report, &[]);
-    let refusal = crate::order::older::write_refusal("node1", &receipts).unwrap();
+    let refusal = crate::order::refusal::write_refusal("node1", &receipts).unwrap();
     assert_eq!((&*refusal.rule, &*refusal.about), ("reboot-held", "node2"));
     assert!(refusal.detail.contains("db-0"), "{refusal:?}");
 }
