@@ -1,12 +1,17 @@
 //! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
 
+use anyhow::Context;
 use muster_core::decide::local_volumes::{ClaimList, LocalClaim};
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
 use muster_core::types::{Instance, Known, brief};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::objects::pod::Pod;
+use super::objects::volume::{Volume, VolumeClaim};
+use super::objects::{List, Object};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo};
 
 const LIST_BYTES: usize = 16 * 1024 * 1024;
@@ -33,23 +38,24 @@ pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
 impl KubeReader<'_> {
     /// The claims, as `namespace/name`, whose volumes only this machine can use.
     pub async fn local_volumes(&self, node: &NodeInfo) -> Known<Vec<String>> {
-        let is_here = |volume: &&Value| list_pins(volume).any(|pin| pin.selects(node));
+        let is_here = |volume: &&Volume| list_pins(volume).any(|pin| pin.selects(node));
         let list = self.find(VOLUMES, LIST_BYTES, "the volumes".to_owned()).await;
 
-        list.map(|list: Value| each(&list["items"]).filter(is_here).filter_map(name_claim).collect())
+        list.map(|list: List<Volume>| list.items.iter().filter(is_here).filter_map(name_claim).collect())
     }
 
     /// The local claims of the whole cluster. Without any, this takes two small requests.
     pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
-        let volumes: Value = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        if !each(&volumes["items"]).any(|volume| list_pins(volume).next().is_some()) {
-            return Ok(summarise(&volumes, &Value::Null, &Value::Null, &self.nodes(LOCAL_CLAIMS).await?));
+        let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
+        if !volumes.items.iter().any(|volume| list_pins(volume).next().is_some()) {
+            return Ok(summarise(&volumes.items, &[], &[], &self.nodes(LOCAL_CLAIMS).await?));
         }
 
-        let claims: Value = self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
-        let classes: Value =
+        let claims: List<VolumeClaim> =
+            self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
+        let classes: List<Object> =
             self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
-        Ok(summarise(&volumes, &claims, &classes, &self.nodes("").await?))
+        Ok(summarise(&volumes.items, &claims.items, &classes.items, &self.nodes("").await?))
     }
 }
 
@@ -75,10 +81,10 @@ impl KubeApi<'_> {
     /// A deleted claim stays while a pod on a Node names it. Such a pod waits in vain on the new instance.
     async fn delete_waiting_pods(&self, namespace: &str, claim: &str) -> Result<(), KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods");
-        let pods: Value = self.read(&path, LIST_BYTES, "the pods").await?;
+        let pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
 
-        for pod in each(&pods["items"]).filter(|pod| is_replaceable_user(pod, claim)) {
-            let (name, uid) = (text(&pod["metadata"]["name"]), text(&pod["metadata"]["uid"]));
+        for pod in pods.items.iter().filter(|pod| is_replaceable_user(pod, claim)) {
+            let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
             self.delete(&format!("{path}/{name}"), uid, "the deletion of the pod").await?;
         }
         Ok(())
@@ -87,56 +93,51 @@ impl KubeApi<'_> {
     /// Takes the next step in replacing a volume's claim by an unbound one. Kubernetes cannot unbind a claim.
     pub async fn free_claim(&self, volume_name: &str) -> anyhow::Result<()> {
         let volume_path = format!("{VOLUMES}/{volume_name}");
-        let volume: Value = self.read(&volume_path, OBJECT_BYTES, "the volume").await?;
-        let bound = &volume["spec"]["claimRef"];
-        let claims_path = format!("/api/v1/namespaces/{}/persistentvolumeclaims", text(&bound["namespace"]));
-        let claim_path = format!("{claims_path}/{}", text(&bound["name"]));
+        let volume: Volume = self.read(&volume_path, OBJECT_BYTES, "the volume").await?;
+        let (namespace, name) = volume.claim().context("the volume names no claim")?;
+        let claims_path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
+        let claim_path = format!("{claims_path}/{name}");
 
-        let claim: Option<Value> =
+        // The copy must also have the fields that Muster does not know.
+        let whole: Option<Value> =
             self.find(&claim_path, OBJECT_BYTES, "the claim".into()).await.into_result()?;
-        match claim {
-            Some(claim) if claim["metadata"]["uid"] == bound["uid"] => {
+        let claim =
+            whole.as_ref().map(VolumeClaim::deserialize).transpose().context("the claim cannot be read")?;
+        match claim.zip(whole) {
+            Some((claim, whole)) if volume.is_bound_to(&claim) => {
                 // A provisioner would delete the released volume, and the annotation with it.
                 let patch = json!({
-                    "metadata": { "annotations": { REPLACEMENT: unbind(&claim).to_string() } },
+                    "metadata": { "annotations": { REPLACEMENT: unbind(&whole).to_string() } },
                     "spec": { "persistentVolumeReclaimPolicy": "Retain" },
                 });
                 self.put(WriteMode::Merge, &volume_path, &patch, "the change of the volume").await?;
-                self.delete(&claim_path, text(&bound["uid"]), "the deletion of the claim").await?;
-                self.delete_waiting_pods(text(&bound["namespace"]), text(&bound["name"])).await?;
+                self.delete(&claim_path, &claim.metadata.uid, "the deletion of the claim").await?;
+                self.delete_waiting_pods(namespace, name).await?;
             }
             None => {
-                let claim = serde_json::from_str(text(&volume["metadata"]["annotations"][REPLACEMENT]))?;
+                let copy =
+                    volume.metadata.annotation(REPLACEMENT).context("the volume has no copy of its claim")?;
+                let claim = serde_json::from_str(copy)?;
                 match self.put(WriteMode::Create, &claims_path, &claim, "the new claim").await {
                     // Its namespace was deleted, or its StatefulSet was faster.
                     Ok(()) | Err(KubeError::Status { status: 404 | 409, .. }) => {}
                     Err(error) => return Err(error.into()),
                 }
-                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
-                    .await?;
+                self.delete(&volume_path, &volume.metadata.uid, "the deletion of the volume").await?;
             }
             Some(_) => {
-                self.delete(&volume_path, text(&volume["metadata"]["uid"]), "the deletion of the volume")
-                    .await?;
+                self.delete(&volume_path, &volume.metadata.uid, "the deletion of the volume").await?;
             }
         }
         Ok(())
     }
 }
 
-fn each(list: &Value) -> impl Iterator<Item = &Value> {
-    list.as_array().into_iter().flatten()
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
 /// Whether a pod on a Node names the claim, and has a controller that starts it again.
-fn is_replaceable_user(pod: &Value, claim: &str) -> bool {
-    pod["spec"]["nodeName"].is_string()
-        && each(&pod["metadata"]["ownerReferences"]).any(|owner| owner["controller"] == true)
-        && each(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"]["claimName"] == claim)
+fn is_replaceable_user(pod: &Pod, claim: &str) -> bool {
+    pod.spec.node_name.is_some()
+        && pod.metadata.has_controller()
+        && pod.list_claims().any(|name| name == claim)
 }
 
 /// A label that a Node must have to use a volume.
@@ -162,19 +163,21 @@ impl Pin<'_> {
 }
 
 /// The labels that may tie a volume to one machine. A volume with several alternatives has none.
-fn list_pins(volume: &Value) -> impl Iterator<Item = Pin<'_>> {
-    let terms = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"];
-    let term = if terms[1].is_null() { &terms[0] } else { &Value::Null };
+fn list_pins(volume: &Volume) -> impl Iterator<Item = Pin<'_>> {
+    let terms = volume.node_terms();
+    let only_term = terms.first().filter(|_| terms.len() == 1);
 
-    let rules = each(&term["matchExpressions"]).chain(each(&term["matchFields"]));
-    let pins = rules
-        .filter(|rule| rule["operator"] == "In" && rule["values"][1].is_null())
-        .map(|rule| Pin { key: text(&rule["key"]), value: text(&rule["values"][0]) });
+    let rules =
+        only_term.into_iter().flat_map(|term| term.match_expressions.iter().chain(&term.match_fields));
+    let pins = rules.filter_map(|rule| match rule.values.as_slice() {
+        [value] if rule.operator == "In" => Some(Pin { key: &rule.key, value }),
+        _ => None,
+    });
     pins.filter(|pin| !["zone", "region", "location"].iter().any(|end| pin.key.ends_with(end)))
 }
 
 /// The name of the one machine that can use a volume, and whether it has a Node.
-fn find_machine(volume: &Value, nodes: &[NodeInfo]) -> Option<(String, bool)> {
+fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<(String, bool)> {
     let with_node = list_pins(volume).find(|pin| nodes.iter().any(|node| pin.selects(node)));
     let Some(pin) = with_node else {
         return list_pins(volume).find(Pin::names_machine).map(|pin| (brief(pin.value), false));
@@ -185,23 +188,26 @@ fn find_machine(volume: &Value, nodes: &[NodeInfo]) -> Option<(String, bool)> {
     selected.next().is_none().then(|| (only.name.clone(), true))
 }
 
-fn name_claim(volume: &Value) -> Option<String> {
-    let claim = &volume["spec"]["claimRef"];
-    Some(brief(&format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?)))
+fn name_claim(volume: &Volume) -> Option<String> {
+    volume.claim().map(|(namespace, name)| brief(&format!("{namespace}/{name}")))
 }
 
-fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo]) -> ClaimList {
-    let describe = |volume: &Value| {
+fn summarise(
+    volumes: &[Volume],
+    claims: &[VolumeClaim],
+    classes: &[Object],
+    nodes: &[NodeInfo],
+) -> ClaimList {
+    let describe = |volume: &Volume| {
         let (node, has_node) = find_machine(volume, nodes)?;
-        let annotations = &volume["metadata"]["annotations"];
-        let its_node =
-            nodes.iter().find(|one| one.name == node).filter(|_| annotations[PROVISIONER].is_string());
+        let is_provisioned = volume.metadata.annotation(PROVISIONER).is_some();
+        let its_node = nodes.iter().find(|one| one.name == node).filter(|_| is_provisioned);
         Some(LocalClaim {
-            holder: annotations[INSTANCE].as_str().map(Instance::from),
+            holder: volume.metadata.annotation(INSTANCE).map(Instance::from),
             instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
             node_uid: its_node.map(|one| one.uid.clone()),
             name: name_claim(volume)?,
-            volume: text(&volume["metadata"]["name"]).to_owned(),
+            volume: volume.metadata.name.clone(),
             node,
             has_node,
             is_expendable: is_expendable(volume, claims, classes)?,
@@ -210,37 +216,31 @@ fn summarise(volumes: &Value, claims: &Value, classes: &Value, nodes: &[NodeInfo
     let named = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
 
     ClaimList {
-        claims: each(&volumes["items"]).filter_map(describe).collect(),
+        claims: volumes.iter().filter_map(describe).collect(),
         named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
         is_recent: false,
     }
 }
 
 /// `None` if nobody needs the volume any more: its claim is deleted, or ends with its pod.
-fn is_expendable(volume: &Value, claims: &Value, classes: &Value) -> Option<bool> {
-    let is_deleted = |object: &Value| !object["metadata"]["deletionTimestamp"].is_null();
-    let claim =
-        each(&claims["items"]).find(|one| one["metadata"]["uid"] == volume["spec"]["claimRef"]["uid"]);
-    if !volume["metadata"]["annotations"][REPLACEMENT].is_null() && claim.is_none() {
-        return (!is_deleted(volume)).then_some(true);
-    }
+fn is_expendable(volume: &Volume, claims: &[VolumeClaim], classes: &[Object]) -> Option<bool> {
+    let is_freed = volume.metadata.annotation(REPLACEMENT).is_some();
+    let Some(claim) = claims.iter().find(|claim| volume.is_bound_to(claim)) else {
+        return (is_freed && !volume.metadata.is_deleted()).then_some(true);
+    };
 
-    let claim = claim?;
     // Times in this format sort like their texts.
     let stuck_before = clock::utc(clock::wall_seconds() - DELETION_SECONDS);
-    let is_stuck =
-        claim["metadata"]["deletionTimestamp"].as_str().is_some_and(|at| at < stuck_before.as_str());
-    if is_stuck && !volume["metadata"]["annotations"][REPLACEMENT].is_null() {
+    let is_stuck = claim.metadata.deletion_timestamp.as_ref().is_some_and(|at| *at < stuck_before);
+    if is_stuck && is_freed {
         return Some(false);
     }
-    if is_deleted(claim) || each(&claim["metadata"]["ownerReferences"]).any(|owner| owner["kind"] == "Pod") {
+    if claim.metadata.is_deleted() || claim.metadata.find_owner("Pod").is_some() {
         return None;
     }
 
-    let class =
-        each(&classes["items"]).find(|one| one["metadata"]["name"] == claim["spec"]["storageClassName"]);
-    let mark =
-        [claim].into_iter().chain(class).find_map(|one| one["metadata"]["annotations"][EXPENDABLE].as_str());
+    let class = classes.iter().find(|one| Some(&one.metadata.name) == claim.spec.storage_class_name.as_ref());
+    let mark = claim.metadata.annotation(EXPENDABLE).or_else(|| class?.metadata.annotation(EXPENDABLE));
     Some(mark == Some("true"))
 }
 
@@ -266,6 +266,7 @@ fn unbind(claim: &Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::objects::testing::stored;
 
     fn volume(key: &str, hosts: &[&str]) -> Value {
         let term = json!({ "matchExpressions": [{ "key": key, "operator": "In", "values": hosts }] });
@@ -281,7 +282,7 @@ mod tests {
             ..NodeInfo::default()
         };
         let nodes = [node("node2", "web"), node("node3", "web"), node("node4", "db")];
-        let find = |key: &str, values: &[&str]| find_machine(&volume(key, values), &nodes);
+        let find = |key: &str, values: &[&str]| find_machine(&stored(volume(key, values)), &nodes);
         let on_node4 = Some(("node4".to_owned(), true));
 
         assert_eq!(find(HOSTNAME, &["node4"]), on_node4);
@@ -292,7 +293,7 @@ mod tests {
         assert_eq!(find("example.com/node", &["web"]), None);
         assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
         assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
-        assert_eq!(find_machine(&json!({}), &nodes), None);
+        assert_eq!(find_machine(&stored(json!({})), &nodes), None);
     }
 
     #[test]
@@ -302,8 +303,8 @@ mod tests {
         let is_in_cluster = |annotations: Value| {
             let mut local = volume(HOSTNAME, &["node4"]);
             local["metadata"] = json!({ "annotations": annotations });
-            let claims = json!({ "items": [{ "metadata": { "uid": "u1" } }] });
-            summarise(&json!({ "items": [local] }), &claims, &json!({}), &nodes).claims[0].is_in_cluster()
+            let claims = [stored(json!({ "metadata": { "uid": "u1" } }))];
+            summarise(&[stored(local)], &claims, &[], &nodes).claims[0].is_in_cluster()
         };
 
         assert!(is_in_cluster(json!({ PROVISIONER: "local-path" })));
@@ -316,9 +317,9 @@ mod tests {
     fn a_freed_claim_ends_only_its_own_pods_that_a_controller_starts_again() {
         let is_deleted = |claim: &str, controller: bool| {
             let spec = json!({ "nodeName": "node4", "volumes": [{ "persistentVolumeClaim": { "claimName": claim } }] });
-            let pod =
-                json!({ "metadata": { "ownerReferences": [{ "controller": controller }] }, "spec": spec });
-            is_replaceable_user(&pod, "data")
+            let owner = json!({ "kind": "ReplicaSet", "name": "a", "controller": controller });
+            let pod = json!({ "metadata": { "ownerReferences": [owner] }, "spec": spec });
+            is_replaceable_user(&stored(pod), "data")
         };
 
         assert!(is_deleted("data", true));
@@ -328,16 +329,12 @@ mod tests {
 
     #[test]
     fn the_mark_on_a_claim_counts_before_that_on_its_class() {
+        let marked = |mark: Option<&str>| mark.map(|mark| json!({ EXPENDABLE: mark }));
         let judge = |uid: &str, on_claim: Option<&str>, on_class: Option<&str>| {
-            let metadata = json!({ "uid": uid, "annotations": { EXPENDABLE: on_claim } });
+            let metadata = json!({ "uid": uid, "annotations": marked(on_claim) });
             let claim = json!({ "metadata": metadata, "spec": { "storageClassName": "local-path" } });
-            let class =
-                json!({ "metadata": { "name": "local-path", "annotations": { EXPENDABLE: on_class } } });
-            is_expendable(
-                &volume(HOSTNAME, &["node4"]),
-                &json!({ "items": [claim] }),
-                &json!({ "items": [class] }),
-            )
+            let class = json!({ "metadata": { "name": "local-path", "annotations": marked(on_class) } });
+            is_expendable(&stored(volume(HOSTNAME, &["node4"])), &[stored(claim)], &[stored(class)])
         };
 
         assert_eq!(judge("u1", None, None), Some(false));
@@ -354,7 +351,7 @@ mod tests {
         let judge = |seconds_ago: i64| {
             let deleted = clock::utc(clock::wall_seconds() - seconds_ago);
             let claim = json!({ "metadata": { "uid": "u1", "deletionTimestamp": deleted } });
-            is_expendable(&freed, &json!({ "items": [claim] }), &json!({}))
+            is_expendable(&stored(freed.clone()), &[stored(claim)], &[])
         };
 
         assert_eq!(judge(0), None);

@@ -11,6 +11,7 @@ pub mod selector;
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
+pub mod volume;
 
 use std::collections::BTreeMap;
 
