@@ -169,3 +169,22 @@ fn a_token_that_is_printed_into_a_file_is_hidden_from_other_users() {
     assert_eq!(run(muster(directory.path(), "token new").stdout(file.try_clone().unwrap())).0, Some(0));
     assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 }
+
+#[test]
+fn user_data_goes_to_a_new_private_file_and_replaces_none() {
+    use std::os::unix::fs::PermissionsExt;
+    let directory = tempfile::tempdir().unwrap();
+    let read = |name: &str| fs::read_to_string(directory.path().join(name)).unwrap();
+    let user_data =
+        |more: &str| run(&mut muster(directory.path(), &format!("user-data --token-file token{more}")));
+
+    let (code, printed, errors) = user_data(" --to out.yaml");
+    assert_eq!((code, &*printed), (Some(0), ""), "{errors}");
+    assert_eq!(read("out.yaml"), user_data("").1);
+    assert_eq!(fs::metadata(directory.path().join("out.yaml")).unwrap().permissions().mode() & 0o777, 0o600);
+
+    let token = read("token");
+    let (code, _, errors) = user_data(" --to token");
+    assert!(code == Some(1) && errors.contains("exists already"), "{errors}");
+    assert_eq!(read("token"), token);
+}

@@ -16,6 +16,7 @@ mod ssh_keys;
 #[cfg(test)]
 mod tests;
 
+use std::io::Write;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
@@ -27,6 +28,7 @@ use muster_core::gossip::WantedRole;
 use muster_core::identity::{ClusterKeys, GroupToken};
 use muster_core::types::{Secret, Sha256, server_url};
 use muster_sys::edge::date::today;
+use muster_sys::edge::fs;
 use zeroize::Zeroizing;
 
 use self::cloud::Cloud;
@@ -72,6 +74,9 @@ pub struct UserDataArgs {
     /// Leave the token out: the machines read it from this secret of AWS, Google or Azure.
     #[arg(long, value_name = "NAME", requires = "cloud")]
     secret: Option<String>,
+    /// Write the user-data to this new file, instead of printing it.
+    #[arg(long, value_name = "FILE")]
+    to: Option<PathBuf>,
 }
 
 impl UserDataArgs {
@@ -96,17 +101,30 @@ struct UserData {
 }
 
 pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
+    if let Some(to) = &args.to {
+        let exists = fs::known_there(to).into_result()?.is_some();
+        ensure!(!exists, "{} exists already. Delete it, or name another file with --to", to.display());
+    }
+
     let running = ctx.remote.as_ref().map(RunningCluster::read).transpose()?;
     let UserData { text, notes } = make_user_data(args, &ctx.flags, release::own_url(), running.as_ref())?;
 
-    output::hide_from_other_users();
-    print!("{}", *text);
-    if let Some(cause) = output::lost() {
-        bail!("cannot write the user-data: {cause}");
-    }
-
+    write_out(&text, args.to.as_deref()).context("cannot write the user-data")?;
     notes.iter().for_each(|note| eprintln!("{note}"));
     Ok(DONE)
+}
+
+fn write_out(text: &str, to: Option<&Path>) -> anyhow::Result<()> {
+    if let Some(to) = to {
+        return Ok(fs::create_new(to)?.write_all(text.as_bytes())?);
+    }
+
+    output::hide_from_other_users();
+    print!("{text}");
+    if let Some(cause) = output::lost() {
+        bail!(cause);
+    }
+    Ok(())
 }
 
 /// A new token is saved last, so that a refused command leaves nothing behind.
