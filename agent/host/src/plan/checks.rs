@@ -16,6 +16,8 @@ use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
 /// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
 const EARLIEST_CLOCK: i64 = 315_532_800;
 
+const USUAL_DATA_DIR: &str = "/var/lib/rancher/k3s";
+
 /// The controllers without which k3s or the kubelet exits.
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
@@ -81,7 +83,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::RouterAdvertisements => advertisements(live?),
         Check::ReversePath => reverse_path(live?, wanted),
         Check::NameServers => name_servers(live?, wanted),
-        Check::Selinux => selinux(files, live?),
+        Check::Selinux => selinux(files, live?, wanted),
         Check::AppArmor => apparmor(files, live?),
         Check::OpenFiles => machine::open_files(live?),
         Check::Mtu => machine::mtu(live?, wanted),
@@ -125,7 +127,7 @@ fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 }
 
 fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
-    let place = wanted.data_dir.as_deref().unwrap_or(Path::new("/var/lib/rancher/k3s")).display();
+    let place = wanted.data_dir.as_deref().unwrap_or(Path::new(USUAL_DATA_DIR)).display();
     let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its programs") };
     let remount = format!("mount {mount} without noexec (/etc/fstab)");
     // A member's data stays where it is.
@@ -378,18 +380,32 @@ fn nm_cloud_setup(files: &FileFacts) -> Option<RowResult> {
     ))
 }
 
-fn selinux(files: &FileFacts, live: &LiveFacts) -> Option<RowResult> {
+fn selinux(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if !*try_fact!(live.selinux)? {
         return Some(RowResult::ok("permissive"));
     }
     if try_fact!(files.selinux_policy).is_some() {
-        return Some(RowResult::ok("enforcing, with the policy"));
+        return Some(selinux_data_dir(wanted));
     }
     let next = format!(
         "run: {}. Then write selinux = true under [k3s.server-config] and [k3s.agent-config] in muster.toml",
         install_policy(files)
     );
     Some(RowResult::missing("SELinux enforces and the k3s-selinux policy is not installed", next))
+}
+
+/// k3s's policy labels only the usual directory, and k3s supports no other under SELinux.
+fn selinux_data_dir(wanted: &HostWanted) -> RowResult {
+    match &wanted.data_dir {
+        Some(other) if other != Path::new(USUAL_DATA_DIR) => RowResult::missing(
+            format!("k3s's SELinux policy does not cover {}, so pods may fail", other.display()),
+            format!(
+                "on new machines, leave out k3s.data-dir and mount the disk at {USUAL_DATA_DIR}. If your own policy \
+                 covers the directory, add \"selinux\" to host.skip"
+            ),
+        ),
+        _ => RowResult::ok("enforcing, with the policy"),
+    }
 }
 
 /// The command that installs k3s's policy on this system. On an image-based system it takes effect at the

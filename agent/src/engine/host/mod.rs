@@ -357,6 +357,25 @@ mod tests {
     }
 
     #[test]
+    fn selinux_without_a_policy_for_the_data_of_k3s_is_reported() {
+        for (system, data_dir, cause) in [
+            ("rocky-9.minimal.by-hand", "/var/lib/rancher/k3s", Some("is not installed")),
+            ("almalinux-10.minimal.by-hand", "/srv/k3s", Some("does not cover /srv/k3s")),
+            ("almalinux-10.minimal.by-hand", "/var/lib/rancher/k3s/", None),
+            ("debian-12.cloud-vm.by-hand", "/srv/k3s", None),
+        ] {
+            let tree = muster_host::testing::copy_of(system);
+            let wanted =
+                HostWanted { k3s_runs: true, data_dir: Some(data_dir.into()), ..HostWanted::default() };
+            let hazards = probes::list_hazards(&muster_host::Tree::new(tree.path()), &wanted);
+
+            let found = hazards.iter().map(Obstacle::why).find(|why| why.rule == "host.selinux");
+            assert_eq!(found.is_some(), cause.is_some(), "{system} with {data_dir}");
+            assert!(found.zip(cause).is_none_or(|(why, cause)| why.detail.contains(cause)));
+        }
+    }
+
+    #[test]
     fn a_hazard_that_comes_after_the_last_pass_is_reported_once_and_for_as_long_as_it_is_there() {
         let tree = muster_host::testing::copy_of("debian-12.cloud-vm.by-hand");
         let wanted = HostWanted { k3s_runs: true, ..HostWanted::default() };
