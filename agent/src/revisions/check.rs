@@ -85,7 +85,13 @@ impl Checker<'_> {
                 }
                 Some(FileKind::File) => format!("First run: muster config put FILE --as file --name {path}"),
                 Some(_) => format!("First run: muster config put FILE --as server-file --name {path}"),
-                None => "Copy it to each machine first, or see docs/configuration.md#files".to_owned(),
+                None => {
+                    let kind = if file.is_for_agents { "file" } else { "server-file" };
+                    format!(
+                        "Muster carries no file to that place. Change the setting to /etc/muster/NAME, and first run: \
+                         muster config put FILE --as {kind} --name /etc/muster/NAME"
+                    )
+                }
             };
             bail!("{} names {path}, which this machine would not have. {advice}", file.setting);
         }
@@ -179,6 +185,18 @@ mod tests {
         let loaded = server.propose(&revision("k3s.server-config.debug = true", &[])).unwrap();
         assert_eq!(loaded.settings.metrics_listen, None);
         assert!(server.propose(&revision("metrics-listen = '127.0.0.1:2379'", &[])).is_err());
+    }
+
+    #[test]
+    fn a_path_of_a_workstation_gets_advice_that_needs_no_login() {
+        let server = Server::with_settings("backup.bucket = 'backups'");
+
+        let mistaken = revision("backup.credentials-file = '/home/me/store'", &[]);
+        let refusal = server.propose(&mistaken).unwrap_err().to_string();
+        assert!(refusal.ends_with("config put FILE --as server-file --name /etc/muster/NAME"), "{refusal}");
+
+        let files = [("server-files/etc/muster/NAME", "")];
+        server.propose(&revision("backup.credentials-file = '/etc/muster/NAME'", &files)).unwrap();
     }
 
     #[test]

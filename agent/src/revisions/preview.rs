@@ -22,6 +22,8 @@ use super::named_files::{read_drop_ins, read_registries};
 pub(crate) struct Effects {
     pub(crate) restarts_servers: bool,
     pub(crate) restarts_agents: bool,
+    /// Muster restarts for any new value, and it carries the connections to the API at the floating address.
+    pub(crate) closes_api_connections: bool,
     /// The new number of servers, if it changes.
     pub(crate) servers: Option<usize>,
     /// The objects and add-ons that k3s deletes.
@@ -45,6 +47,8 @@ impl Effects {
         let mut effects = Self {
             restarts_servers: differs(K3sRole::Server)?,
             restarts_agents: differs(K3sRole::Agent)?,
+            closes_api_connections: before.settings.floating_address.is_some()
+                && before.revision.values != after.revision.values,
             servers: Some(after.settings.servers).filter(|servers| *servers != before.settings.servers),
             ..Self::default()
         };
@@ -146,6 +150,19 @@ mod tests {
                 after.values
             );
         }
+    }
+
+    #[test]
+    fn any_new_value_closes_the_connections_at_a_floating_address() {
+        let closes = |settings: &str, after: &Revision| {
+            effects(&Server::with_settings(settings), &Revision::default(), after).closes_api_connections
+        };
+        let floating = "api.floating-address = '10.77.0.100'";
+        let value = revision("healing.grace-s = 600", &[]);
+
+        assert!(closes(floating, &value));
+        assert!(!closes(floating, &revision("", &[("manifests/a.yaml", "")])));
+        assert!(!closes("", &value));
     }
 
     #[test]

@@ -29,6 +29,7 @@ use muster_sys::edge::clock;
 use super::edit::Draft;
 use super::progress::{collect_votes, roll_out};
 use super::state::{find_highest_number, read_overview, read_stored};
+use super::store_check::warn_of_unusable_store;
 use crate::cli::backup;
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::MAX_BYTES;
@@ -106,6 +107,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
         return Ok(FAILED);
     }
     back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
+    warn_of_unusable_store(before, &proposal.after);
 
     let begun = proposal.copy.begin(lines, clock::wall_seconds());
     let code =
@@ -208,6 +210,9 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
         println!("Servers that are not healthy do not wait for their turn.");
     } else if effects.restarts_servers && restart_stops_api(servers) {
         println!("With fewer than three running servers, the API is down for some seconds.");
+    }
+    if effects.closes_api_connections {
+        println!("Muster restarts, which closes connections to the API at the floating address.");
     }
 
     match effects.servers {

@@ -5,6 +5,7 @@ mod edit;
 mod progress;
 mod show;
 mod state;
+mod store_check;
 mod undo;
 
 use std::path::PathBuf;

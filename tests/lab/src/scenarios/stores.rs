@@ -7,8 +7,9 @@ use serde_json::Value;
 
 use super::backups::tells;
 use super::context::Context;
+use super::revisions::config;
 use super::{Scenario, mixed};
-use crate::bucket::{Bucket, Mood};
+use crate::bucket::{BUCKET, Bucket, KEY_ID, Mood, SECRET};
 use crate::check::Checker;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -24,6 +25,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "a store that refuses writes is in the headline; once it works, it gets the first backup and one after a change",
         proved,
     ),
+    Scenario::new(
+        "store-key-rejected",
+        "config apply warns of a key that the store rejects, and config put tries the new key before it is in place",
+        rejected_key,
+    )
+    .long(),
     Scenario::new(
         "store-released",
         "a store with Amazon's rules refuses the released program; what that stored in another one is restored",
@@ -63,6 +70,35 @@ fn wait_until_stored(ctx: &Context, host: &Host, other_than: &str, seconds: u64)
         let id = status["backup"]["id"].as_str().filter(|id| *id != other_than);
         Ok(id.filter(|_| status["backup"]["stored"] == true).map(str::to_owned))
     })
+}
+
+fn rejected_key(ctx: &mut Context) -> Result<()> {
+    const WARNING: &str = "Warning: the store takes no backup";
+    const KEY_FILE: &str = "/etc/muster/store-key";
+    let lab = ctx.cluster().up()?;
+    let host = &lab.hosts[0];
+    let bucket = Bucket::open(&lab.net())?;
+    let key = |secret: &str| format!("aws_access_key_id = {KEY_ID}\naws_secret_access_key = {secret}\n");
+
+    let settings = format!(
+        "[backup]\nbucket = '{BUCKET}'\nendpoint = '{}'\ncredentials-file = '{KEY_FILE}'\n",
+        bucket.url
+    );
+    host.write("/root/store.toml", settings)?;
+    host.write_mode(KEY_FILE, key("mistyped"), 0o600)?;
+    let said = config(ctx, host, "apply_seconds", "apply /root/store.toml", true)?;
+    ensure!(said.contains(WARNING) && !said.contains("mistyped"), "{said}");
+
+    let put = format!("put /root/key --as server-file --name {KEY_FILE}");
+    host.write_mode("/root/key", key(SECRET), 0o600)?;
+    let said = config(ctx, host, "put_seconds", &put, true)?;
+    ensure!(!said.contains("Warning"), "{said}");
+    host.shell("muster backup check")?;
+
+    host.write_mode("/root/key", key("expired"), 0o600)?;
+    let said = config(ctx, host, "no_wait_seconds", &format!("{put} --no-wait"), true)?;
+    ensure!(said.contains(WARNING), "{said}");
+    Ok(())
 }
 
 fn proved(ctx: &mut Context) -> Result<()> {
