@@ -178,3 +178,23 @@ fn the_variable_takes_the_place_of_the_flag() {
         matches!(&logins[..], [first, second] if first.contains("me@node5") && second.contains("me@node4"))
     );
 }
+
+#[test]
+fn only_a_status_that_needs_a_person_explains_how_to_run_commands() {
+    let workstation = Workstation::new();
+    let now = muster_sys::edge::clock::wall_seconds();
+
+    for (written_unix, explains) in [(now, false), (now - 3_600, true)] {
+        let mut status = cluster();
+        status.written_unix = written_unix;
+        status.wanted.backup_seconds = 0;
+        status.backup = None;
+        status.peers[0].phase = Phase::Degraded;
+        status.peers[0].why = "k3s-starting".to_owned();
+        fs::write(workstation.path("machine/status.json"), serde_json::to_vec(&status).unwrap()).unwrap();
+
+        let (_, output, errors) = workstation.run(&["status"]);
+        assert!(output.contains("muster why"), "{output}");
+        assert_eq!(errors.contains("add --ssh"), explains, "{output}{errors}");
+    }
+}

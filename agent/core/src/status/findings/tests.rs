@@ -274,6 +274,13 @@ fn each_fault_is_one_finding_and_says_who_fixes_it() {
 }
 
 #[test]
+fn a_wait_that_ends_by_itself_asks_for_a_command_only_if_it_lasts() {
+    let mut status = well();
+    (status.peers[2].phase, status.peers[2].why) = (Phase::Degraded, "k3s-starting".into());
+    assert_eq!(findings(&status, &context())[0].why.next, "if it lasts, run muster why on node4");
+}
+
+#[test]
 fn a_server_that_only_lacks_muster_is_not_said_to_be_replaced() {
     let mut status = well();
     (status.peers[0].live, status.peers[0].silent_seconds) = (false, Some(400));
