@@ -22,3 +22,5 @@ fn sample(commit: &str, name: &str) -> String {
 const FIRST: &str = "cc5b38d";
 /// The second release.
 const SECOND: &str = "659c1a1";
+/// Version 0.5.0.
+const SEVENTH: &str = "19546a3";

@@ -9,10 +9,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 
 use super::Scenario;
+use super::backups::taken;
 use super::context::{Context, founder, without};
 use super::heal::{FILLED, NOTICED, quick, role, voters};
 use super::leak::ADDRESS_FILE;
 use super::packages::pid;
+use super::revisions::wait_for;
 use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
@@ -20,6 +22,9 @@ use crate::lab::Lab;
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
+    Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade-sixth", "as mixed-upgrade, from the sixth release", |ctx| upgrades(ctx, &SIXTH)).long().with_released(SIXTH.commit),
+    Scenario::new("mixed-form-sixth", "as mixed-formation, with machines of the sixth release", |ctx| founds(ctx, &SIXTH)).long().with_released(SIXTH.commit),
     Scenario::new("mixed-upgrade-fifth", "as mixed-upgrade, from the fifth release", |ctx| upgrades(ctx, &FIFTH)).long().with_released(FIFTH.commit),
     Scenario::new("mixed-form-fifth", "as mixed-formation, with machines of the fifth release", |ctx| founds(ctx, &FIFTH)).long().with_released(FIFTH.commit),
     Scenario::new("mixed-upgrade-fourth", "as mixed-upgrade, from the fourth release", |ctx| upgrades(ctx, &FOURTH)).long().with_released(FOURTH.commit),
@@ -44,7 +49,11 @@ struct Release {
 }
 
 /// The latest release, which mixed groups use.
-const LATEST: Release = Release { commit: "b2f0af2", unit: THIRD.unit };
+const LATEST: Release = Release {
+    commit: "19546a3",
+    unit: include_str!("../../../../agent/testdata/released/19546a3/muster.service"),
+};
+const SIXTH: Release = Release { commit: "b2f0af2", unit: THIRD.unit };
 const FIFTH: Release = Release { commit: "ed035f2", unit: THIRD.unit };
 const FOURTH: Release = Release { commit: "372f1c9", unit: THIRD.unit };
 const THIRD: Release =
@@ -72,6 +81,11 @@ impl Version {
     fn put(&self, host: &Host) -> Result<()> {
         host.write_mode(PROGRAM, &self.program, 0o755)?;
         host.write(UNIT_FILE, &self.unit)
+    }
+
+    fn runs_on(&self, host: &Host) -> Result<bool> {
+        let running = host.shell(&format!("sha256sum /proc/{}/exe", pid(host, "muster.service")?))?;
+        Ok(running.starts_with(&hex::encode(ring::digest::digest(&ring::digest::SHA256, &self.program))))
     }
 
     /// Upgrades or rolls back a running host. k3s must not be affected.
@@ -207,6 +221,71 @@ pub(super) fn upgrade(ctx: &mut Context) -> Result<()> {
 
 pub(super) fn upgrade_of_first(ctx: &mut Context) -> Result<()> {
     upgrades(ctx, &FIRST)
+}
+
+/// Follows `docs/upgrades.md` in both directions. The released program restores nothing: the page warns of that.
+fn round_trip(ctx: &mut Context) -> Result<()> {
+    let [old, new] = versions(ctx, &LATEST)?;
+    let mut lab = formed(ctx, 3, &old, |_| true)?;
+    let server = lab.hosts[0].clone();
+    set_label(&server, "before-upgrade")?;
+    let old_backup = taken(ctx, &lab, &server, 3)?;
+
+    server.write_mode("/root/new", &new.program, 0o755)?;
+    run_to_end(ctx, &server, "muster upgrade muster /root/new --wait")?;
+    for host in &lab.hosts {
+        ensure!(new.runs_on(host)?, "the command was done before {} was upgraded", host.name);
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+
+    set_label(&server, "mistake")?;
+    run_to_end(ctx, &server, &format!("muster recover --from {old_backup} --yes"))?;
+    await_label(ctx, &lab, "before-upgrade")?;
+    set_label(&server, "after-restore")?;
+    let new_backup = taken(ctx, &lab, &server, 3)?;
+
+    go_back(ctx, &lab, &old)?;
+    server.shell(&format!("muster backup verify {new_backup}"))?;
+
+    let newcomer = super::heal::add(ctx, &mut lab, 4)?;
+    old.put(&newcomer)?;
+    newcomer.start()?;
+    await_label(ctx, &lab, "after-restore")?;
+    for host in &lab.hosts {
+        ensure!(old.runs_on(host)?, "{} does not run the released program", host.name);
+    }
+    Ok(())
+}
+
+fn go_back(ctx: &Context, lab: &Lab, old: &Version) -> Result<()> {
+    for host in &lab.hosts {
+        host.write_mode("/root/old", &old.program, 0o755)?;
+    }
+    let said = lab.hosts[0].shell("muster upgrade muster /root/old 2>&1 | tr -s ' \\n' ' '")?;
+    ensure!(said.contains("no longer fetch"), "{said}");
+
+    for host in &lab.hosts {
+        run_to_end(ctx, host, "/root/old up")?;
+        ctx.formed(lab, &lab.hosts, 3, 90)?;
+    }
+    Ok(())
+}
+
+fn run_to_end(ctx: &Context, host: &Host, line: &str) -> Result<()> {
+    let done = host.inside(&["sh", "-c", line], ctx.limit(600))?;
+    ensure!(done.success(), "{line} on {}: {}{}", host.name, done.stdout, done.stderr);
+    Ok(())
+}
+
+fn set_label(server: &Host, word: &str) -> Result<()> {
+    server.shell(&format!("kubectl label namespace default state={word} --overwrite")).map(drop)
+}
+
+/// Waits until the cluster is whole, and every server has the label.
+fn await_label(ctx: &Context, lab: &Lab, word: &str) -> Result<()> {
+    ctx.formed(lab, &lab.hosts, 3, 240)?;
+    let line = format!("kubectl get namespace default -o json | grep {word}");
+    lab.hosts.iter().filter(|host| role(host) == "server").try_for_each(|host| wait_for(ctx, host, &line, 30))
 }
 
 /// The first release cannot read a ledger with newer content. Its k3s keeps serving, and the new program
