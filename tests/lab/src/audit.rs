@@ -10,6 +10,7 @@ use muster::footprint::api::{Field, Request, WRITES};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::conf::CONFIG_FILE;
 use crate::host::Host;
 use crate::lab::Lab;
 use crate::paths;
@@ -34,6 +35,18 @@ rules:
 
 pub fn list_apiserver_args() -> Vec<String> {
     vec![format!("audit-policy-file={POLICY_FILE}"), format!("audit-log-path={LOG}")]
+}
+
+/// The servers whose k3s keeps no log, because a scenario has replaced the lab's flags.
+pub fn list_unlogged_servers(lab: &Lab) -> impl Iterator<Item = &Host> {
+    lab.hosts.iter().filter(|host| {
+        let is_asked =
+            host.read(CONFIG_FILE).is_some_and(|text| String::from_utf8_lossy(&text).contains(LOG));
+        let serves = host.status().is_some_and(|status| status.k3s.voter == Some(true));
+        let is_musters = |config: &String| config.contains("muster-");
+
+        is_asked && serves && host.k3s_config().filter(is_musters).is_some_and(|config| !config.contains(LOG))
+    })
 }
 
 /// An event of `audit.k8s.io/v1`.
@@ -61,15 +74,23 @@ impl Event {
         self.user_agent.is_empty() || self.user_agent.starts_with("muster/")
     }
 
-    /// Whether a person has deleted this Node, or has replaced its taints by a list without this one.
-    pub fn is_persons_removal_of(&self, node: &str, taint: &str) -> bool {
-        let taints = self.request_object["spec"]["taints"].as_array();
-        let drops_taint = taints.is_some_and(|taints| taints.iter().all(|one| one["key"] != taint));
+    fn is_about(&self, node: &str) -> bool {
+        self.resource() == "nodes" && self.object() == node
+    }
 
-        !self.is_musters()
-            && self.resource() == "nodes"
-            && self.object() == node
-            && (self.verb == "delete" || drops_taint)
+    /// Whether a person has deleted this Node, has run `muster remove` for it, or has replaced its taints by a list
+    /// without this one.
+    pub fn is_persons_removal_of(&self, node: &str, taint: &str) -> bool {
+        let patch = &self.request_object;
+        let taints = patch["spec"]["taints"].as_array();
+        let drops_taint = taints.is_some_and(|taints| taints.iter().all(|one| one["key"] != taint));
+        let is_order = patch["metadata"]["annotations"]["muster.internal/leave"].is_string();
+
+        self.is_about(node) && (is_order || !self.is_musters() && (self.verb == "delete" || drops_taint))
+    }
+
+    pub fn is_musters_deletion_of(&self, node: &str) -> bool {
+        self.is_musters() && self.is_about(node) && self.verb == "delete"
     }
 
     fn resource(&self) -> String {

@@ -13,8 +13,9 @@ use serde_json::{Value, json};
 
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::run::Run;
 use crate::status::Status;
-use crate::{audit, wire};
+use crate::{audit, ends, wait, wire};
 
 /// The lab's note on a host of what it got. It goes with the disk.
 const RECEIPT: &str = "/root/.belongings.json";
@@ -29,6 +30,9 @@ const MARK: &str = "example.com/persons";
 const OBJECTS: &str = "/api/v1/namespaces/kube-public/configmaps";
 /// More would slow the largest scenarios down, and show nothing new.
 const MOST_HOSTS: usize = 10;
+const LEDGER: &str = "/var/lib/muster/ledger.json";
+/// How long a cluster that is whole may take to answer.
+const API_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
 struct Receipt {
@@ -37,104 +41,214 @@ struct Receipt {
     /// When k3s's data directory was made. Only a scenario removes or moves it as a whole.
     data_dir: String,
     files: Vec<String>,
+    /// The name of its Node.
+    node: String,
     /// The cluster and era that got its object and marks.
-    cluster: Option<(String, u64)>,
-    /// How often the machine's end had been declared by then.
-    ends: usize,
+    cluster: Option<Cluster>,
+    /// What had happened to Nodes of that name by then.
+    history: History,
 }
 
-/// Checks that these hosts still have their belongings, and gives them those that they may lack. Returns how many
-/// it has found. Objects and marks count only if a server of their cluster answers.
+type Cluster = (String, u64);
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Serialize, Deserialize)]
+struct History {
+    /// How often the lab has ended the machine, or has taken its marks.
+    ends: usize,
+    /// How often Muster has deleted the Node.
+    deletions: usize,
+}
+
+/// What an API has of one machine.
+struct Stored {
+    has_object: bool,
+    node: Option<Value>,
+}
+
+impl Receipt {
+    /// `None` if the host has got nothing, or has become another machine since.
+    fn read(host: &Host) -> Option<Self> {
+        let receipt: Self = serde_json::from_slice(&host.read(RECEIPT)?).ok()?;
+        let status = host.status().filter(|status| !status.node.id.is_empty());
+
+        let is_same = match status {
+            Some(status) => identify(&status) == receipt.machine,
+            None => host.path(LEDGER).exists(),
+        };
+        is_same.then_some(receipt)
+    }
+
+    fn object(&self) -> String {
+        format!("persons-{}", self.machine)
+    }
+
+    fn node_path(&self) -> String {
+        format!("/api/v1/nodes/{}", self.node)
+    }
+}
+
+impl History {
+    fn read(lab: &Lab, host: &Host, node: &str) -> Self {
+        let events = audit::read(lab);
+        let by_api = events.iter().filter(|event| event.is_persons_removal_of(node, MARK)).count();
+        let deletions = events.iter().filter(|event| event.is_musters_deletion_of(node)).count();
+
+        Self { ends: ends::count(host, node) + by_api, deletions }
+    }
+}
+
+fn identify(status: &Status) -> String {
+    format!("{:x}", md5::compute(format!("{} {}", status.node.id, status.node.name)))
+}
+
+/// Checks that the hosts of a cluster that is whole still have their belongings, and gives them those that they lack.
+///
+/// # Errors
+/// Something is lost, or no API answers.
+pub fn verify_and_renew(lab: &Lab, hosts: &[Host]) -> Result<()> {
+    for host in hosts.iter().take(MOST_HOSTS) {
+        let what = format!("the belongings of {} are checked", host.name);
+        wait::until(&what, API_TIMEOUT, Duration::from_millis(500), || renew(lab, hosts, host))?;
+    }
+    Ok(())
+}
+
+/// `None` if it must be tried again.
+fn renew(lab: &Lab, hosts: &[Host], host: &Host) -> Result<Option<()>> {
+    let Some(status) = host.status() else { return Ok(None) };
+    let Some(cluster) = find_cluster(&status) else { return Ok(None) };
+    let last = Receipt::read(host).unwrap_or_default();
+    let mut next = Receipt { machine: identify(&status), node: status.node.name, ..last.clone() };
+
+    let Some((api, stored)) = ask_any(lab, std::iter::once(host).chain(hosts), &cluster, &next) else {
+        return Ok(None);
+    };
+    verify_files(host, &last)?;
+    if !verify_stored(lab, host, &next, &cluster, &stored)? {
+        // The object is written after the marks, so a backup that has it has them, too.
+        let Some(node) = &stored.node else { return Ok(None) };
+        let object = json!({ "metadata": { "name": next.object() } });
+        let is_given = api.write(WriteMode::Merge, &next.node_path(), &build_marks(node, lab.real))
+            && (stored.has_object || api.write(WriteMode::Create, OBJECTS, &object));
+        if !is_given {
+            return Ok(None);
+        }
+        next.history = History::read(lab, host, &next.node);
+    }
+
+    let Ok(files) = give_files(host) else { return Ok(None) };
+    (next.files, next.data_dir, next.cluster) = (files, date_data_dir(host), Some(cluster));
+    if next != last {
+        host.write(RECEIPT, serde_json::to_vec(&next)?)?;
+    }
+    Ok(Some(()))
+}
+
+/// Checks every host that has got belongings, also one that is off or does not serve. If no API of its cluster
+/// answers, the audit log must show that its Node has stayed. Returns how many belongings it has seen.
 ///
 /// # Errors
 /// Something is lost.
-pub fn verify_and_renew(lab: &Lab, hosts: &[Host]) -> Result<usize> {
+pub fn verify_at_end(lab: &Lab) -> Result<usize> {
+    let clusters: Vec<Cluster> = lab.hosts.iter().filter_map(|host| find_cluster(&host.status()?)).collect();
     let mut found = 0;
-    for host in hosts.iter().take(MOST_HOSTS) {
-        let Some(status) = host.status().filter(|status| status.phase == "serving") else { continue };
 
-        let machine = format!("{:x}", md5::compute(format!("{} {}", status.node.id, status.node.name)));
-        let last = host.read(RECEIPT).and_then(|text| serde_json::from_slice::<Receipt>(&text).ok());
-        let last = last.filter(|last| last.machine == machine).unwrap_or_default();
-        let mut next = Receipt { machine, ..last.clone() };
+    for host in &lab.hosts {
+        let Some(receipt) = Receipt::read(host) else { continue };
+        match verify_files(host, &receipt) {
+            Ok(files) => found += files,
+            // `muster uninstall` removes k3s's folders.
+            Err(_) if ends::count(host, &receipt.node) > 0 && !host.path(LEDGER).exists() => {}
+            Err(error) => return Err(error),
+        }
 
-        found += keep_files(host, &mut next)?;
-        found += keep_marks(lab, hosts, host, &status, &mut next)?;
-        if next != last {
-            host.write(RECEIPT, serde_json::to_vec(&next)?)?;
+        let cluster = host.status().as_ref().and_then(find_cluster).or_else(|| receipt.cluster.clone());
+        let cluster = cluster.context("a receipt names no cluster")?;
+        if clusters.iter().any(|(_, era)| *era > cluster.1) {
+            // A restore or a recovery has gone on without this machine.
+            continue;
+        }
+        if let Some((_, stored)) = ask_any(lab, &lab.hosts, &cluster, &receipt) {
+            found += 2 * usize::from(verify_stored(lab, host, &receipt, &cluster, &stored)?);
+        } else {
+            let (now, then) = (History::read(lab, host, &receipt.node), receipt.history);
+            ensure!(
+                now.deletions <= then.deletions || now.ends > then.ends,
+                "Muster has deleted the Node {}",
+                receipt.node
+            );
         }
     }
     Ok(found)
 }
 
-fn keep_files(host: &Host, receipt: &mut Receipt) -> Result<usize> {
-    let script = format!(
-        "stat -Lc %w {DATA_DIR} 2>/dev/null || echo none; for file in {}; do \
-         if [ -e $file ]; then echo found $file; elif touch $file 2>/dev/null && sync $file ${{file%/*}}; then echo made $file; fi; done",
-        FILES.join(" ")
-    );
-    // The host may be shutting down.
-    let Ok(output) = host.shell(&script) else { return Ok(0) };
-    let data_dir = output.lines().next().unwrap_or_default();
-    let is_found = |file: &String| output.lines().any(|line| line == format!("found {file}"));
+/// A host that runs may have mounts and links of its own.
+fn date_data_dir(host: &Host) -> String {
+    let on_disk = || Run::new("stat").args(["-c", "%.9W"]).arg(host.path(DATA_DIR)).output();
+    let done = host.inside(&["stat", "-Lc", "%.9W", DATA_DIR], API_TIMEOUT).or_else(|_| on_disk());
 
-    if data_dir != receipt.data_dir {
-        receipt.files.retain(|file| !file.starts_with(DATA_DIR));
-    }
-    let lost: Vec<&String> = receipt.files.iter().filter(|file| !is_found(file)).collect();
-    ensure!(lost.is_empty(), "{} has lost a person's files: {lost:?}", host.name);
-
-    let found = receipt.files.len();
-    data_dir.clone_into(&mut receipt.data_dir);
-    receipt.files =
-        output.lines().skip(1).filter_map(|line| Some(line.split_once(' ')?.1.to_owned())).collect();
-    Ok(found)
+    done.map(|done| done.stdout).unwrap_or_default()
 }
 
-fn find_cluster(status: &Status) -> Option<(String, u64)> {
+fn verify_files(host: &Host, receipt: &Receipt) -> Result<usize> {
+    let is_there =
+        |file: &&String| host.path(file).exists() || host.shell(&format!("test -e {file}")).is_ok();
+    let (found, mut lost): (Vec<&String>, Vec<&String>) = receipt.files.iter().partition(is_there);
+
+    lost.retain(|file| !file.starts_with(DATA_DIR) || date_data_dir(host) == receipt.data_dir);
+    ensure!(lost.is_empty(), "{} has lost a person's files: {lost:?}", host.name);
+    Ok(found.len())
+}
+
+fn give_files(host: &Host) -> Result<Vec<String>> {
+    let script = format!(
+        "for file in {}; do if [ -e $file ] || (touch $file && sync $file ${{file%/*}}); then echo $file; fi; done",
+        FILES.join(" ")
+    );
+    Ok(host.shell(&script)?.lines().map(str::to_owned).collect())
+}
+
+fn find_cluster(status: &Status) -> Option<Cluster> {
     status.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), certificate.era))
 }
 
-fn keep_marks(
+/// Asks the first of these hosts whose API answers for this cluster.
+fn ask_any<'a>(
+    lab: &'a Lab,
+    hosts: impl IntoIterator<Item = &'a Host>,
+    cluster: &Cluster,
+    receipt: &Receipt,
+) -> Option<(Api<'a>, Stored)> {
+    let serves_it = |its: Status| its.k3s.api == Some(true) && find_cluster(&its).as_ref() == Some(cluster);
+
+    hosts.into_iter().filter(|host| host.status().is_some_and(serves_it)).find_map(|server| {
+        let api = Api::of(lab, server)?;
+        let has_object = api.find(&format!("{OBJECTS}/{}", receipt.object())).ok()?.is_some();
+        let node = api.find(&receipt.node_path()).ok()?;
+        Some((api, Stored { has_object, node }))
+    })
+}
+
+/// Whether the object and the marks were given, and are there. Fails if nothing excuses their loss.
+fn verify_stored(
     lab: &Lab,
-    hosts: &[Host],
     host: &Host,
-    status: &Status,
-    receipt: &mut Receipt,
-) -> Result<usize> {
-    let (name, cluster) = (&status.node.name, find_cluster(status));
-    let serves_it = |server: &&Host| {
-        server.status().is_some_and(|its| its.k3s.api == Some(true) && find_cluster(&its) == cluster)
-    };
-    let Some(api) =
-        std::iter::once(host).chain(hosts).find(serves_it).and_then(|server| Api::of(lab, server))
-    else {
-        return Ok(0);
-    };
-    let object = format!("persons-{}", status.node.id.to_lowercase());
-    let node_path = format!("/api/v1/nodes/{name}");
-    let (Ok(has_object), Ok(Some(node))) =
-        (api.find(&format!("{OBJECTS}/{object}")).map(|found| found.is_some()), api.find(&node_path))
-    else {
-        return Ok(0);
-    };
-
-    // The object is written after the marks, so a backup that has it has them, too.
-    let has_marks = has_marks(&node, lab.real);
-    if receipt.cluster.is_some() && has_object && has_marks {
-        receipt.cluster = cluster;
-        return Ok(2);
+    receipt: &Receipt,
+    cluster: &Cluster,
+    stored: &Stored,
+) -> Result<bool> {
+    let Some(given_to) = &receipt.cluster else { return Ok(false) };
+    if !stored.has_object {
+        ensure!(given_to != cluster, "a person's ConfigMap {} is lost", receipt.object());
+        return Ok(false);
     }
-    let ends = count_ends(lab, host, name);
-    if receipt.cluster.is_some() {
-        ensure!(has_object || receipt.cluster != cluster, "a person's ConfigMap {object} is lost");
-        ensure!(!has_object || ends != receipt.ends, "the Node {name} has lost a person's marks");
+    if stored.node.as_ref().is_some_and(|node| has_marks(node, lab.real)) {
+        return Ok(true);
     }
 
-    let is_given = api.write(WriteMode::Merge, &node_path, &build_marks(&node, lab.real))
-        && (has_object || api.write(WriteMode::Create, OBJECTS, &json!({ "metadata": { "name": object } })));
-    (receipt.cluster, receipt.ends) = (cluster.filter(|_| is_given), ends);
-    Ok(0)
+    let has_ended = History::read(lab, host, &receipt.node).ends > receipt.history.ends;
+    ensure!(has_ended, "the Node {} has lost a person's marks", receipt.node);
+    Ok(false)
 }
 
 fn list_taints(node: &Value) -> impl Iterator<Item = &Value> {
@@ -158,22 +272,6 @@ fn build_marks(node: &Value, runs_pods: bool) -> Value {
         patch["metadata"]["resourceVersion"] = node["metadata"]["resourceVersion"].clone();
     }
     patch
-}
-
-/// How often this machine was told to leave, was declared gone, or lost its marks to a person.
-fn count_ends(lab: &Lab, host: &Host, name: &str) -> usize {
-    let count = |host: &Host, words: &str| {
-        let log = host.read("/var/lib/muster/decisions.jsonl").unwrap_or_default();
-        String::from_utf8_lossy(&log).matches(words).count()
-    };
-    let left = count(host, "this server leaves") + count(host, "this agent leaves");
-    // A restore has counted this server as destroyed, and a person has then told it to join.
-    let given_up = count(host, "to be moved aside: this machine moves to the cluster of era");
-    let gone: usize = lab.hosts.iter().map(|server| count(server, &format!("{name} is gone: "))).sum();
-
-    left + given_up
-        + gone
-        + audit::read(lab).iter().filter(|event| event.is_persons_removal_of(name, MARK)).count()
 }
 
 /// One server's API, as its administrator reaches it from that host.
@@ -220,7 +318,7 @@ impl<'a> Api<'a> {
         (status == 200).then(|| serde_json::from_slice(&body).context("the answer is no JSON")).transpose()
     }
 
-    /// Whether the write was acknowledged. The next call of [`verify_and_renew`] repeats one that was not.
+    /// Whether the write was acknowledged.
     fn write(&self, mode: WriteMode, path: &str, body: &Value) -> bool {
         self.send(path, Some((mode, body))).is_ok_and(|(status, _)| matches!(status, 200 | 201))
     }

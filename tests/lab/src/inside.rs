@@ -42,6 +42,7 @@ impl Host {
     pub fn inside(&self, command: &[&str], within: Duration) -> Result<Done> {
         let seconds = within.as_secs_f64().max(0.1).to_string();
         let run = self.enter()?.args(["timeout", "-k", "1", &seconds]).args(command);
+        crate::ends::note_command(self, command)?;
         run.within(within + Duration::from_secs(3)).output().with_context(|| format!("in {}", self.name))
     }
 

@@ -18,6 +18,7 @@ pub mod conf;
 pub mod damage;
 pub mod database;
 pub mod disk;
+pub mod ends;
 pub mod faults;
 pub mod host;
 pub mod inside;

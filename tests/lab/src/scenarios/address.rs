@@ -114,6 +114,8 @@ fn moves(
     let began = Instant::now();
     end(&old)?;
     let new = holder(ctx, lab, name, seconds, Some(&old))?;
+    // The kernel accepts connections for a Muster that hangs, so the gap does not show this time.
+    ctx.fact_seconds(&format!("{name}_moved_seconds"), began);
     ctx.until("it answers there", 10, || {
         let seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
         Ok((seen.answered > began && seen.answered.elapsed() < Duration::from_secs(1)).then_some(()))
@@ -267,7 +269,7 @@ fn ends(ctx: &mut Context, lab: &Lab, seen: &Mutex<Seen>) -> Result<()> {
         host.shell("systemctl start muster")?;
     }
     let mut hangs = None;
-    let new = moves(ctx, lab, seen, ("hangs", 30), |host| {
+    let new = moves(ctx, lab, seen, ("hangs", 8), |host| {
         hangs = Some(host.clone());
         host.shell("kill -STOP $(systemctl show -P MainPID muster)").map(drop)
     })?;

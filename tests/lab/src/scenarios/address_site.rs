@@ -124,9 +124,19 @@ fn stays_up(ctx: &mut Context) -> Result<()> {
     pass_time(ctx, OUTAGE_SECONDS)?;
     check_gap(ctx, &visitor, "quorum_lost", MAX_GAP)?;
 
-    holder(ctx, &lab, "a server has the address", 10, None)?.power_cut()?;
+    let last = holder(ctx, &lab, "a server has the address", 10, None)?;
+    last.power_cut()?;
     pass_time(ctx, 8)?;
-    check_gap(ctx, &visitor, "power_cut_without_quorum", MAX_POWER_CUT_GAP).map(drop)
+    check_gap(ctx, &visitor, "power_cut_without_quorum", MAX_POWER_CUT_GAP)?;
+
+    // Muster ends after a boot, before any balancer has checked it.
+    drop(visitor);
+    run_on_all(&without(&lab, &last), "systemctl start --no-block k3s")?;
+    last.start()?;
+    ctx.until("Muster is stopped", 60, || {
+        Ok(last.shell("systemctl is-active muster && systemctl stop muster").ok())
+    })?;
+    ctx.until("the checks are answered", 30, || Ok(check_web_ports(&lab, std::slice::from_ref(&last)).ok()))
 }
 
 /// Keepalived has its default timing, and begins on the machine that has Muster's address.

@@ -138,6 +138,7 @@ pub(super) fn notice(ctx: &mut Context) -> Result<()> {
     one.write("/etc/muster/conf.d/60-cloud.toml", "[discovery.aws]\nfind = \"none\"\n")?;
     one.shell("systemctl restart muster")?;
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
+    crate::ends::declare(&one)?;
     fs::write(held.path().join("state"), "Terminated").context("tell of the end")?;
     let began = Instant::now();
     let full = |names: &[String]| names.len() == 3 && !names.contains(&one.name);

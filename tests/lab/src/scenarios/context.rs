@@ -256,7 +256,10 @@ impl Context {
 
         let (writes, mut faults) = audit::judge(&audit::read(&lab), !self.runs_released);
         self.fact("api_writes", writes);
-        match belongings::verify_and_renew(&lab, &lab.hosts) {
+        faults.extend(
+            audit::list_unlogged_servers(&lab).map(|host| format!("{} keeps no audit log", host.name)),
+        );
+        match belongings::verify_at_end(&lab) {
             Ok(found) => self.fact("belongings", found),
             Err(error) => drop(faults.insert(format!("{error:#}"))),
         }

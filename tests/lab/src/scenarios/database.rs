@@ -30,6 +30,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-found-postgres", "five servers at once on an empty PostgreSQL are one cluster; its password is seen nowhere", |ctx| found(ctx, Kind::Postgres, 1)),
     Scenario::new("database-found-mysql", "the same on a MariaDB", |ctx| found(ctx, Kind::Mysql, 1)),
     Scenario::new("database-places", "a server on a PostgreSQL keeps its place while it reboots, gives it up when it is replaced, and leaves in good order", |ctx| places(ctx, Kind::Postgres)).long(),
+    Scenario::new("database-label", "a server on a PostgreSQL loses its label while its place is free, and sets it again", regain_label).long(),
     Scenario::new("database-founder-dies", "a cluster in a PostgreSQL: its founder loses power at three moments and returns: one cluster each time", |ctx| founder_dies(ctx, Kind::Postgres)).long(),
     Scenario::new("database-away", "a cluster in a PostgreSQL that is away for a minute, and again while all boot: nothing is removed, all return", |ctx| away(ctx, Kind::Postgres)).long(),
     Scenario::new("database-by-hand-postgres", "k3s alone on a PostgreSQL: at once, away, away at the start, emptied, another token; no Muster in it", |ctx| without_muster(ctx, Kind::Postgres)).long(),
@@ -731,4 +732,28 @@ fn damaged_revision(ctx: &mut Context) -> Result<()> {
         Ok(())
     })?;
     ctx.reports_file(host, FILE)
+}
+
+fn regain_label(ctx: &mut Context) -> Result<()> {
+    const LABEL: &str = "node-role.kubernetes.io/control-plane";
+    let (lab, _database, _) = formed(ctx, Kind::Postgres, 2, 2)?;
+    let server = &lab.hosts[1];
+    let node_has = |key: &str| -> Result<Option<()>> {
+        let node = server.shell(&format!("kubectl get node {} -o json", server.name))?;
+        Ok(node.contains(&format!("\"{key}\"")).then_some(()))
+    };
+    ctx.until("the Node names its machine", 30, || node_has("muster.internal/identity"))?;
+    let before = super::packages::pid(server, "k3s.service")?;
+
+    server.shell(&format!("kubectl label node {} {LABEL}-", server.name))?;
+    let began = Instant::now();
+    ensure!(node_has(LABEL)?.is_none(), "the label was not removed");
+    ctx.until("the label is back", 60, || node_has(LABEL))?;
+    ctx.fact_seconds("labelled_seconds", began);
+
+    ensure!(
+        super::packages::pid(server, "k3s.service")? == before,
+        "k3s has restarted, and set the label itself"
+    );
+    whole(ctx, &lab, &lab.hosts, 2, 60).map(drop)
 }

@@ -8,10 +8,10 @@ use anyhow::{Context as _, Result, ensure};
 use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
 use serde_json::{Value, json};
 
-use super::context::Context;
+use super::context::{CLOSELY, Context};
 use super::heal::role;
 use super::workload::attach_volume;
-use super::{Scenario, ageing, backups, health_k3s, upgrade, volumes};
+use super::{Scenario, ageing, backups, emptied_disk, health_k3s, upgrade, volumes};
 use crate::bucket::{Bucket, Mood};
 use crate::cloud::{Cloud, Lifecycle};
 use crate::conf::K3S_SOURCE;
@@ -25,6 +25,19 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the cloud terminates two of three servers: the third recovers by itself, and deletes their Nodes",
         lose_quorum,
     ),
+    Scenario::new(
+        "gone-in-refresh",
+        "a server and its successor are terminated just as four servers vote: the other two recover by themselves",
+        lose_zone_in_refresh,
+    )
+    .long(),
+    Scenario::new(
+        "gone-same-name",
+        "the cloud recreates a machine under its name: one local claim is reported as lost, and an expendable one is replaced",
+        recreate_machine,
+    )
+    .long()
+    .real_only(emptied_disk::NEEDS_CLAIMS),
     Scenario::new(
         "gone-agents",
         "a terminated agent and a silent one leave no Node and no warning; a silent Node with a volume stays",
@@ -201,6 +214,38 @@ fn lose_quorum(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
+fn lose_zone_in_refresh(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 3, 1, "")?;
+    let mut hosts = group.lab.hosts.clone();
+    hosts.sort_by_key(|host| role(host) != "server");
+    let (survivors, lost) = hosts.split_at(2);
+    survivors[0].shell("kubectl label namespace default written=before")?;
+
+    let mut account = group.cloud.account();
+    account.has_hooks = true;
+    account.set_state(usize::from(lost[0].index - 1), Lifecycle::Held);
+    drop(account);
+    ctx.until_every(CLOSELY, "four servers vote", 120, || {
+        Ok(crate::probe::members(&survivors[0]).ok().filter(|members| members.voters.len() == 4))
+    })?;
+    group.terminate(lost)?;
+
+    ctx.says(&survivors[0], "quorum-lost", 90)?;
+    group.age_heartbeat();
+    ctx.until("both survivors serve the earlier write", 300, || {
+        Ok(survivors.iter().all(|host| read_label(host, "written").is_ok()).then_some(()))
+    })
+}
+
+fn recreate_machine(ctx: &mut Context) -> Result<()> {
+    let group = Group::form(ctx, 1, 1, "")?;
+
+    emptied_disk::lose_claims(ctx, &group.lab, |ctx, agent| {
+        group.terminate(std::slice::from_ref(agent))?;
+        group.launch(ctx, std::slice::from_ref(agent), "")
+    })
+}
+
 fn lose_agents(ctx: &mut Context) -> Result<()> {
     let group = Group::form(ctx, 1, 3, "[healing]\nforget-agents-s = 60")?;
     let [server, terminated, silent, with_volume] = &group.lab.hosts[..] else {
@@ -235,6 +280,7 @@ fn lose_agents(ctx: &mut Context) -> Result<()> {
         server.shell(&format!("kubectl annotate node {} {INSTANCE}-", host.name))?;
     }
 
+    crate::ends::declare(silent)?;
     await_departure(silent)?;
     ctx.throughout(10, || {
         ensure!(list_nodes(server)?.len() == 3, "silence has deleted a Node with a volume");

@@ -8,6 +8,7 @@ use super::context::Context;
 use super::revisions::config;
 use super::stores::write_and_store;
 use super::{Scenario, backups, quick};
+use crate::audit::{LOG, POLICY};
 use crate::bucket::{Bucket, Mood};
 use crate::check::Checker;
 use crate::conf;
@@ -31,7 +32,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const POLICY_FILE: &str = "/var/lib/rancher/k3s/server/audit.yaml";
-const POLICY: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: None}]\n";
 const SKIP_FILE: &str = "/var/lib/rancher/k3s/server/manifests/local-storage.yaml.skip";
 const PROVIDER_FILE: &str = "/etc/kubernetes/provider.yaml";
 const PROVIDER: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources:\n\
@@ -76,7 +76,7 @@ fn through_ceph(ctx: &mut Context) -> Result<()> {
 /// What every machine gets at its first boot.
 fn write_user_data(ctx: &Context, host: &Host, store: StoreSettings<'_>) -> Result<()> {
     store(ctx, host)?;
-    write_arguments(ctx, host, &format!("audit-policy-file={POLICY_FILE}"))?;
+    write_arguments(ctx, host, &format!("audit-log-path={LOG},audit-policy-file={POLICY_FILE}"))?;
     host.write(POLICY_FILE, POLICY)?;
     host.write(SKIP_FILE, "")?;
 
@@ -93,7 +93,9 @@ fn write_arguments(ctx: &Context, host: &Host, arguments: &str) -> Result<()> {
 
 /// Forms the cluster. New machines lack its provider, which they get only from the cluster's settings.
 fn harden(ctx: &mut Context, lab: &Lab, store: StoreSettings<'_>) -> Result<()> {
-    let arguments = format!("audit-policy-file={POLICY_FILE},encryption-provider-config={PROVIDER_FILE}");
+    let arguments = format!(
+        "audit-log-path={LOG},audit-policy-file={POLICY_FILE},encryption-provider-config={PROVIDER_FILE}"
+    );
     for host in &lab.hosts {
         write_user_data(ctx, host, store)?;
         write_arguments(ctx, host, &arguments)?;

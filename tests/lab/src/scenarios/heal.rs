@@ -51,6 +51,15 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         data_lost,
     )
     .after("heal-quorum-lost"),
+    Scenario::new("heal-off-data-lost", "the same with healing off: the server keeps its Node", |ctx| {
+        let lab = ctx
+            .cluster()
+            .servers(3)
+            .file("/etc/muster/conf.d/60-off.toml", "healing.mode = \"off\"\n")
+            .up()?;
+        lose_data(ctx, &lab)
+    })
+    .long(),
     Scenario::new(
         "heal-paused",
         "a server is frozen until it was replaced, and wakes: it serves nobody, and joins as an agent",
@@ -299,13 +308,17 @@ pub(super) fn paused(ctx: &mut Context) -> Result<()> {
 
 pub(super) fn data_lost(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).up()?;
+    lose_data(ctx, &lab)
+}
+
+fn lose_data(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[1].clone();
     one.power_off()?;
     std::fs::remove_dir_all(one.path("/var/lib/rancher/k3s")).context("remove k3s's data")?;
     let began = Instant::now();
     one.start()?;
-    ctx.formed(&lab, &lab.hosts, 3, 150)?;
+    ctx.formed(lab, &lab.hosts, 3, 150)?;
     ctx.fact_seconds("healed_seconds", began);
     ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
     Ok(())

@@ -137,14 +137,14 @@ fn reboots(ctx: &mut Context) -> Result<()> {
 
 fn new_key(ctx: &mut Context) -> Result<()> {
     // A later table replaces the lab's table completely.
-    let kubelet = json!(ctx.conf().kubelet_args);
+    let flags = ctx.conf().render_server_flags();
     let lab = ctx
         .cluster()
         .servers(3)
         .default_waits()
         .file(
             "/etc/muster/conf.d/70-secrets.toml",
-            format!("[k3s.server-config]\nsecrets-encryption = true\nkubelet-arg = {kubelet}\n"),
+            format!("[k3s.server-config]\nsecrets-encryption = true\n{flags}"),
         )
         .up()?;
     let write = |host: &Host, name: &str| {

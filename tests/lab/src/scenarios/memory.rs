@@ -31,6 +31,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .with_released(RELEASE_WITHOUT_RESERVE),
     Scenario::new("memory-leak", "a server of 2 GB runs the add-ons and a site; a pod that leaks there is ended, and no write fails", ends_leak)
         .real_only("it needs a kubelet"),
+    Scenario::new("memory-use", "what a server and an agent use outside their pods: when empty, and with 30 pods and 40 MB of objects", measure_use)
+        .nightly()
+        .real_only("it needs a kubelet"),
     Scenario::new("memory-told", "the kernel ends a pod that leaks on a server of 1 GB, and muster health tells of it", tells_of_kill)
         .real_only("it needs a kubelet"),
 ];
@@ -121,21 +124,61 @@ fn read(server: &Host, object: &str, field: &str) -> Result<String> {
     server.shell(&format!("k3s kubectl get {object} -o 'jsonpath={{{field}}}'"))
 }
 
-fn ask_kubelet(server: &Host, page: &str) -> Result<Value> {
-    let text = server.shell(&format!("k3s kubectl get --raw /api/v1/nodes/{}/proxy/{page}", server.name))?;
+fn ask_kubelet(server: &Host, host: &Host, page: &str) -> Result<Value> {
+    let text = server.shell(&format!("k3s kubectl get --raw /api/v1/nodes/{}/proxy/{page}", host.name))?;
     Ok(serde_json::from_str(&text)?)
 }
 
-/// Records the working sets of the pods, and of everything else.
-fn record_use(ctx: &mut Context, server: &Host) -> Result<()> {
-    let node = ask_kubelet(server, "stats/summary")?["node"].take();
+/// Records the working sets of the pods, and of everything else. Returns the latter, in MiB.
+fn record_use(ctx: &mut Context, server: &Host, host: &Host, name: &str) -> Result<u64> {
+    let node = ask_kubelet(server, host, "stats/summary")?["node"].take();
     let mib = |part: &Value| part["memory"]["workingSetBytes"].as_u64().unwrap_or_default() >> 20;
     let parts = node["systemContainers"].as_array().into_iter().flatten();
     let pods: u64 = parts.filter(|part| part["name"] == "pods").map(mib).sum();
 
-    ctx.fact("pods_mib", pods);
-    ctx.fact("system_mib", mib(&node).saturating_sub(pods));
-    Ok(())
+    let system = mib(&node).saturating_sub(pods);
+    ctx.fact(&format!("{name}_pods_mib"), pods);
+    ctx.fact(&format!("{name}_system_mib"), system);
+    Ok(system)
+}
+
+/// The load is what a machine of 8 GB may get, and must fit into its reserve.
+fn measure_use(ctx: &mut Context) -> Result<()> {
+    const MACHINE_MIB: u64 = 8_000;
+    /// The kubelet's figures are at most this old.
+    const STATS_SECONDS: u64 = 20;
+
+    let plan = ctx.cluster().agents(1).default_waits();
+    let plan = plan.configure(|conf| (conf.founders, conf.listed) = (None, vec![net::address(1)]));
+    let lab = plan.each(|host| show_memory(host, MACHINE_MIB)).up()?;
+    let (server, agent) = (&lab.hosts[0], &lab.hosts[1]);
+    let record = |ctx: &mut Context, load: &str| -> Result<()> {
+        ctx.throughout(STATS_SECONDS, || Ok(()))?;
+        for (role, host) in [("server", server), ("agent", agent)] {
+            let used = record_use(ctx, server, host, &format!("{role}_{load}"))?;
+            let reserve =
+                ask_kubelet(server, host, "configz")?["kubeletconfig"]["kubeReserved"]["memory"].take();
+            let reserve: u64 = reserve.as_str().unwrap_or_default().trim_end_matches("Mi").parse()?;
+            ensure!(used <= reserve, "the {role} uses {used} MiB, and has a reserve of {reserve} MiB");
+        }
+        Ok(())
+    };
+    record(ctx, "empty")?;
+
+    let mut many = pods::deployment("many", 30, "");
+    many["spec"]["template"]["spec"]["nodeName"] = agent.name.clone().into();
+    pods::apply(server, &[many])?;
+    server.shell("k3s kubectl rollout status deployment/many --timeout 280s")?;
+
+    let data = json!({ "text": "x".repeat(20_000) });
+    let object = json!({ "metadata": { "generateName": "load-" }, "data": data });
+    server.write("/root/object.json", object.to_string())?;
+    server.shell(
+        "cd /var/lib/rancher/k3s/server/tls && curl -sf --fail-early --cacert server-ca.crt --cert client-admin.crt \
+         --key client-admin.key -H 'Content-Type: application/json' -d @/root/object.json \
+         'https://127.0.0.1:6443/api/v1/namespaces/default/configmaps?n=[1-2000]' >/dev/null",
+    )?;
+    record(ctx, "loaded")
 }
 
 /// Starts a pod without a limit on this server. It takes 10 MiB each second for so many seconds, and keeps them.
@@ -184,7 +227,7 @@ pub(super) fn survive_leak(ctx: &Context, lab: &Lab, server: &Host) -> Result<St
 
 fn ends_leak(ctx: &mut Context) -> Result<()> {
     let (lab, server) = start_small_server(ctx, SMALL_SERVER_MIB)?;
-    let thresholds = &ask_kubelet(&server, "configz")?["kubeletconfig"]["evictionHard"];
+    let thresholds = &ask_kubelet(&server, &server, "configz")?["kubeletconfig"]["evictionHard"];
     let has_both = thresholds["memory.available"] == "100Mi" && thresholds["nodefs.available"] == "5%";
     ensure!(has_both, "the kubelet's thresholds are {thresholds}");
 
@@ -196,7 +239,7 @@ fn ends_leak(ctx: &mut Context) -> Result<()> {
     let states = server.shell("k3s kubectl get pods -A -o json")?;
     let flaw = ["Evicted", "OOMKilled", "Insufficient memory"].into_iter().find(|flaw| states.contains(flaw));
     ensure!(flaw.is_none(), "the pods do not fit: {flaw:?}");
-    record_use(ctx, &server)?;
+    record_use(ctx, &server, &server, "server")?;
 
     let outcome = survive_leak(ctx, &lab, &server)?;
     ctx.fact("leak", outcome);

@@ -21,6 +21,7 @@ mod discover;
 mod divide;
 mod drill;
 pub mod durations;
+mod emptied_disk;
 mod encryption;
 mod etcd_space;
 mod expiry;
@@ -262,6 +263,7 @@ const FILES: &[&[Scenario]] = &[
     revisions::SCENARIOS,
     revisions_carry::SCENARIOS,
     revisions_undo::SCENARIOS,
+    emptied_disk::SCENARIOS,
     encryption::SCENARIOS,
     upgrade::SCENARIOS,
     uplink::SCENARIOS,

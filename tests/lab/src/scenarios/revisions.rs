@@ -127,8 +127,9 @@ fn changes(ctx: &mut Context) -> Result<()> {
     let before = pids()?;
     let own = ctx.conf().kubelet_args;
     let kubelet = |more: &str| json!([&own[..], &[more.to_owned()]].concat());
+    let apiserver = json!([ctx.conf().apiserver_args, vec!["event-ttl=2h".to_owned()]].concat());
     let flags = format!(
-        "[k3s.server-config]\nkube-apiserver-arg = [\"event-ttl=2h\"]\nkubelet-arg = {0}\n[k3s.agent-config]\nkubelet-arg = {0}\n",
+        "[k3s.server-config]\nkube-apiserver-arg = {apiserver}\nkubelet-arg = {0}\n[k3s.agent-config]\nkubelet-arg = {0}\n",
         kubelet("max-pods=77")
     );
     server.write("/root/changes.toml", flags)?;

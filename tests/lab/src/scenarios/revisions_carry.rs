@@ -6,6 +6,7 @@ use super::Scenario;
 use super::context::Context;
 use super::invite::run;
 use super::revisions::{config, invite_host, wait_for};
+use crate::audit::{LOG, POLICY};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -28,13 +29,14 @@ const POD_FILE: &str = "/var/lib/rancher/k3s/agent/pod-manifests/kube-vip.yaml";
 const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: vip, namespace: default}\n\
                    spec: {hostNetwork: true, containers: [{name: vip, image: lab.invalid/vip}]}\n";
 const POLICY_FILE: &str = "/etc/kubernetes/policy.yaml";
-const POLICY: &str = "apiVersion: audit.k8s.io/v1\nkind: Policy\nrules: [{level: None}]\n";
 
 fn carry_files(ctx: &mut Context) -> Result<()> {
     let mut lab = ctx.cluster().default_waits().up()?;
     let first = lab.hosts[0].clone();
     first.write(POLICY_FILE, POLICY)?;
-    let line = format!("set k3s.server-config.kube-apiserver-arg audit-policy-file={POLICY_FILE}");
+    let line = format!(
+        "set k3s.server-config.kube-apiserver-arg audit-log-path={LOG},audit-policy-file={POLICY_FILE}"
+    );
     config(ctx, &first, "policy_seconds", &line, true)?;
 
     let spare = invite_host(ctx, &mut lab, "")?;

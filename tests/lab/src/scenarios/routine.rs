@@ -138,10 +138,8 @@ fn installer(ctx: &mut Context) -> Result<()> {
 
 fn taints(ctx: &mut Context) -> Result<()> {
     // This table replaces the lab's own.
-    let kubelet = json!(ctx.conf().kubelet_args);
-    let tainted = format!(
-        "[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\nkubelet-arg = {kubelet}\n"
-    );
+    let flags = ctx.conf().render_server_flags();
+    let tainted = format!("[k3s.server-config]\nnode-taint = [\"dedicated=servers:NoSchedule\"]\n{flags}");
     let lab = ctx.cluster().servers(3).agents(1).file("/etc/muster/conf.d/90-taint.toml", tainted).up()?;
     let (servers, worker): (Vec<&Host>, Vec<&Host>) =
         lab.hosts.iter().partition(|host| role(host) == "server");

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::Scenario;
 use super::context::{Context, without};
 use super::heal::{FILLED, NOTICED, role, voters};
-use super::workload::{attach_volume, pods_on, start_pod};
+use super::workload::{attach_volume, start_pod};
 use crate::faults::{Fault, Kind};
 use crate::host::Host;
 use crate::pods;
@@ -131,6 +131,13 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
         Ok(())
     })?;
 
+    let rows_before_return = list_rows(silent).len();
+    if ctx.binaries.real {
+        ctx.until("the first pod still writes", 5, || {
+            Ok((list_rows(silent).len() > rows_before_return).then_some(()))
+        })?;
+    }
+
     lab.heal()?;
     ctx.formed(&lab, &lab.hosts, 3, 240)?;
     let back = read(&node)?;
@@ -143,6 +150,18 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     ensure!(labels["node-role.kubernetes.io/etcd"].is_null(), "the agent's Node has a server's labels");
 
     if ctx.binaries.real {
+        let second_began = ctx.until("the evicted pod writes on another machine", 60, || {
+            Ok(without(&lab, silent).iter().flat_map(list_rows).min())
+        })?;
+        ctx.throughout(3, || {
+            ensure!(
+                list_rows(silent).iter().all(|row| *row <= second_began),
+                "two pods have written at the same time"
+            );
+            Ok(())
+        })?;
+        ctx.fact("rows_of_first_pod", list_rows(silent).len());
+
         let writers = server
             .shell("kubectl -n kube-system get lease muster -o jsonpath={..manager} --show-managed-fields")?;
         ensure!(writers == "muster", "the API knows Muster as {writers}");
@@ -150,11 +169,19 @@ fn silent_server(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
+/// The seconds in which `shared-0` has written on this host. All hosts share one clock.
+fn list_rows(host: &Host) -> Vec<u64> {
+    let rows = host.read("/srv/shared/rows").unwrap_or_default();
+    String::from_utf8_lossy(&rows).lines().filter_map(|row| row.parse().ok()).collect()
+}
+
 /// Starts the pod `shared-0`. Like NFS, its volume needs no attachment, and every machine may mount it.
 fn start_writer_on_shared_storage(ctx: &Context, server: &Host, host: &Host) -> Result<()> {
     let labels = json!({ "app": "shared" });
+    let command = ["sh", "-c", "while date +%s >> /shared/rows; do sleep 1; done"];
     let mut spec = json!({
-        "containers": [{ "name": "main", "image": TEST_IMAGE, "volumeMounts": [{ "name": "data", "mountPath": "/shared" }] }],
+        "containers": [{ "name": "main", "image": TEST_IMAGE, "command": command, "volumeMounts": [{ "name": "data", "mountPath": "/shared" }] }],
+        "terminationGracePeriodSeconds": 1,
         "volumes": [{ "name": "data", "persistentVolumeClaim": { "claimName": "shared" } }],
     });
     if !ctx.binaries.real {
@@ -175,6 +202,8 @@ fn start_writer_on_shared_storage(ctx: &Context, server: &Host, host: &Host) -> 
         "spec": { "accessModes": modes, "resources": { "requests": size }, "storageClassName": "", "volumeName": "shared" },
     });
     spec["nodeSelector"] = labels.clone();
+    // Kubernetes evicts it after seconds, and must still wait for its end.
+    spec["tolerations"] = pods::web_pod("shared", "")["spec"]["tolerations"].take();
     let set = json!({
         "apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": { "name": "shared" },
         "spec": { "selector": { "matchLabels": labels }, "template": { "metadata": { "labels": labels }, "spec": spec } },
@@ -182,9 +211,7 @@ fn start_writer_on_shared_storage(ctx: &Context, server: &Host, host: &Host) -> 
 
     server.shell(&format!("kubectl label node {} app=shared", host.name))?;
     pods::apply(server, &[volume, claim, set])?;
-    ctx.until("the pod has its machine", 60, || {
-        Ok(pods_on(server, host)?.iter().any(|pod| pod == "shared-0").then_some(()))
-    })?;
+    ctx.until("the pod writes", 60, || Ok(list_rows(host).pop()))?;
     server.shell("kubectl label nodes --all --overwrite app=shared").map(drop)
 }
 

@@ -34,14 +34,6 @@ impl Group<'_> {
 
     pub(super) fn stop_muster(&mut self) -> Result<()> {
         let hosts = self.fleet.hosts();
-        if self.visitor.is_some() {
-            // A machine that has just booted prepares for this at the balancer's first check.
-            let is_prepared = "test -e /run/systemd/system/muster.service.d/answer-checks.conf";
-            self.ctx.until("the balancer has checked every machine", 30, || {
-                Ok(run_on_all(&hosts, is_prepared).ok())
-            })?;
-        }
-
         self.interrupt(&hosts, "muster", |group| match group.visitor {
             Some(_) => check_web_ports(&group.fleet.lab, &hosts),
             None => Ok(()),

@@ -262,6 +262,7 @@ impl Fleet {
             return Err(error);
         }
 
+        crate::ends::declare(&machine.host)?;
         self.set_state(machine, Lifecycle::Terminated);
         self.machines.retain(|other| other.number != machine.number);
         self.terminated.push_back(machine.host.clone());

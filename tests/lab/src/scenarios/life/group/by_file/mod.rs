@@ -59,10 +59,12 @@ fn with_settings(settings: &str) -> Launch {
 
 fn stop_and_go_back(ctx: &mut Context) -> Result<()> {
     let usual = ctx.conf().kubelet_args;
+    let audit = crate::conf::Conf { kubelet_args: Vec::new(), ..ctx.conf() }.render_server_flags();
     // With five servers, the machine would otherwise try its flags as a voter.
     let with_flags = |kubelet: &[&str], more: &str| {
         let kubelet = json!(Vec::from_iter(usual.iter().map(String::as_str).chain(kubelet.iter().copied())));
-        format!("servers = 5\n[k3s.server-config]\nkubelet-arg = {kubelet}\n{more}\n")
+        let audit = if more.starts_with("kube-apiserver-arg") { "" } else { &audit };
+        format!("servers = 5\n[k3s.server-config]\nkubelet-arg = {kubelet}\n{audit}{more}\n")
     };
     let mut refresh = Refresh::create(ctx)?;
     let server = refresh.fleet.machines[0].host.clone();
