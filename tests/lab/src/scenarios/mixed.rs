@@ -239,7 +239,7 @@ fn round_trip(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
 
     set_label(&server, "mistake")?;
-    run_to_end(ctx, &server, &format!("muster recover --from {old_backup} --yes"))?;
+    run_to_end(ctx, &server, &format!("muster recover --from {old_backup} --yes --wait"))?;
     await_label(ctx, &lab, "before-upgrade")?;
     set_label(&server, "after-restore")?;
     let new_backup = taken(ctx, &lab, &server, 3)?;
