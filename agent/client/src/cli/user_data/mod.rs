@@ -103,7 +103,7 @@ struct UserData {
 pub fn print_user_data(ctx: &Invocation, args: &UserDataArgs) -> anyhow::Result<u8> {
     if let Some(to) = &args.to {
         let exists = fs::known_there(to).into_result()?.is_some();
-        ensure!(!exists, "{} exists already. Delete it, or name another file with --to", to.display());
+        ensure!(!exists, "{} exists already. Name another file with --to", to.display());
     }
 
     let running = ctx.remote.as_ref().map(RunningCluster::read).transpose()?;
