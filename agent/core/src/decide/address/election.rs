@@ -3,7 +3,8 @@
 //! - The holder sends its rank once a second.
 //! - If it falls silent, the others ask who has the address. A kernel answers that even if Muster is stopped.
 //! - If nobody answers, the best machine takes the address.
-//! - A machine with a higher rank bids. The holder removes the address, and then reports that it is free.
+//! - A machine with a higher rank bids. The holder removes the address, and then reports that it is free. Worse
+//!   machines leave it to the bidder, or two of them could pass it back and forth without end.
 //!
 //! **Two machines hold the address only while frames between them are lost.** When they hear each other again, the
 //! one with the lower rank removes it.
@@ -163,6 +164,8 @@ pub struct Election {
     owes_bid: bool,
     /// Until when a holder may release the address because of this machine's last bid.
     bid_ends_at: Duration,
+    /// Until when a release may be meant for a better machine that has bid.
+    outbid_until: Duration,
     sent_rank: Rank,
     announcements_left: u32,
 }
@@ -185,6 +188,7 @@ impl Election {
             speaks_at: now,
             owes_bid: false,
             bid_ends_at: Duration::ZERO,
+            outbid_until: Duration::ZERO,
             sent_rank: Rank::default(),
             announcements_left: 0,
         }
@@ -286,9 +290,17 @@ impl Election {
         match frame {
             Heard::Message(_, Message::Asks) => {}
             Heard::Message(from, Message::Holds(rank)) => self.hear_holder(now, from, Some(rank)),
-            Heard::Message(_, Message::Bids(rank)) => self.wants &= rank <= self.holder_rank(now),
+            Heard::Message(_, Message::Bids(rank)) => {
+                self.wants &= rank <= self.holder_rank(now);
+                if self.fitness.is_some_and(|own| own.rank() < rank) {
+                    self.outbid_until = now + BID_LIFETIME;
+                }
+            }
             Heard::Message(_, Message::Released) if self.wants => self.speaks_at = now,
-            Heard::Message(_, Message::Released) => (self.other, self.free_at) = (None, Some(now)),
+            Heard::Message(_, Message::Released) => {
+                let free_at = if now < self.outbid_until { now + HANDOVER_TIMEOUT } else { now };
+                (self.other, self.free_at) = (None, Some(free_at));
+            }
             Heard::InUse(from) => {
                 let follows_heartbeat =
                     |other: OtherHolder| other.is_peer && now < other.heard_at + HEARTBEAT_INTERVAL / 2;

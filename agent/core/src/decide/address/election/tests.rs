@@ -247,3 +247,28 @@ fn the_address_of_a_muster_that_hangs_moves_within_six_seconds() {
     assert!(ADDRESS_LIFETIME + gap < Duration::from_secs(6));
     assert_eq!(lan.holders(), [1]);
 }
+
+#[test]
+fn the_address_comes_to_rest_on_the_best_machine_whatever_its_position() {
+    let kinds = [
+        SERVING,
+        Fitness { has_api: false, ..SERVING },
+        Fitness { has_api: false, runs_k3s: false, ..SERVING },
+        Fitness { stays: false, ..SERVING },
+        Fitness { is_web_open: Some(false), ..SERVING },
+    ];
+    let count = kinds.len();
+
+    for number in 0..count.pow(3) {
+        let chosen = [number % count, number / count % count, number / count / count].map(|kind| kinds[kind]);
+        let mut lan = Lan::new();
+        for (machine, kind) in lan.machines.iter_mut().zip(chosen) {
+            machine.fitness = Fitness { position: machine.fitness.position, ..kind };
+        }
+
+        assert!(lan.run(15).without_holder < Duration::from_secs(2), "{chosen:?}");
+        assert_eq!(lan.run(5).without_holder, Duration::ZERO, "{chosen:?}");
+        let held = chosen[lan.holders()[0]].rank();
+        assert!(chosen.iter().all(|kind| kind.rank() <= held), "{chosen:?}");
+    }
+}
