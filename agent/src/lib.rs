@@ -10,6 +10,7 @@ pub mod balance;
 pub mod cli;
 pub mod drill;
 pub mod engine;
+pub mod features;
 pub mod footprint;
 #[cfg(test)]
 mod formats;

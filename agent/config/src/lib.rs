@@ -1,5 +1,5 @@
 //! Configuration: TOML drop-ins, environment and flags. They are merged with the origin of every value, and
-//! checked into [`Settings`].
+//! checked into `Settings`.
 //!
 //! ```text
 //! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d

@@ -26,6 +26,8 @@ pub mod database;
 pub mod decide;
 pub mod discovery;
 pub mod engine;
+pub mod feature;
+pub mod footprint;
 pub mod founding;
 pub mod gossip;
 pub mod identity;

@@ -1,4 +1,4 @@
-//! Gossip between server-eligible nodes: claims in, a [`PeerView`] out, over datagrams sealed with a key from
+//! Gossip between server-eligible nodes: claims in, a `PeerView` out, over datagrams sealed with a key from
 //! the token.
 //!
 //! ```text

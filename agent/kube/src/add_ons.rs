@@ -6,10 +6,10 @@
 
 mod traefik;
 
-use muster_core::decide::add_ons::{
-    AddOn, AddOnPod, AddOnSeen, Author, ClusterSeen, NEW_CLUSTER_AGE, REPLICAS, Step,
-};
 use muster_core::types::url_encoded;
+use muster_features::add_ons::{
+    AddOn, AddOnPod, AddOnSeen, AddOnStep, Author, ClusterSeen, MARK, NEW_CLUSTER_AGE, REPLICAS,
+};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
@@ -22,8 +22,6 @@ use super::objects::selector::has_labels;
 use super::objects::{List, Managed, Object};
 use super::{KubeApi, KubeError, KubeReader};
 
-/// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
-pub const MARK: &str = "muster.internal/spread-add-ons";
 /// The annotation with which k3s names the manifest of an object.
 const MANIFEST: &str = "objectset.rio.cattle.io/owner-name";
 const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
@@ -256,23 +254,23 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    pub async fn change_add_ons(&self, found: &AddOnObjects, step: &Step) -> Result<(), KubeError> {
+    pub async fn change_add_ons(&self, found: &AddOnObjects, step: &AddOnStep) -> Result<(), KubeError> {
         const WHAT: &str = "a change of an add-on";
         let coredns = format!("{DEPLOYMENTS}/coredns");
 
         match step {
-            Step::MarkAsNew => {
+            AddOnStep::MarkAsNew => {
                 let patch = json!({ "metadata": { "annotations": { MARK: "true" } } });
                 self.put(WriteMode::Merge, NAMESPACE, &patch, WHAT).await
             }
-            Step::Double(AddOn::CoreDns) => {
+            AddOnStep::Double(AddOn::CoreDns) => {
                 let patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
-            Step::Double(AddOn::Traefik) | Step::MoveValues => {
+            AddOnStep::Double(AddOn::Traefik) | AddOnStep::MoveValues => {
                 self.add_traefik_values(found.traefik_values()?).await
             }
-            Step::RemoveStopDelay => {
+            AddOnStep::RemoveStopDelay => {
                 let deployment = found.deployment_of(AddOn::CoreDns)?;
                 let Some(name) = deployment.first_container().map(|container| &container.name) else {
                     return Ok(());
@@ -283,7 +281,7 @@ impl KubeApi<'_> {
                 });
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
-            Step::Release { add_on: AddOn::CoreDns, scales_down } => {
+            AddOnStep::Release { add_on: AddOn::CoreDns, scales_down } => {
                 let version = &found.deployment_of(AddOn::CoreDns)?.metadata.resource_version;
                 let mut patch =
                     json!({ "metadata": { "resourceVersion": version, "annotations": { MARK: null } } });
@@ -292,19 +290,19 @@ impl KubeApi<'_> {
                 }
                 self.put(WriteMode::Merge, &coredns, &patch, WHAT).await
             }
-            Step::Release { add_on: AddOn::Traefik, .. } => {
+            AddOnStep::Release { add_on: AddOn::Traefik, .. } => {
                 self.remove_traefik_values(found.traefik_values()?).await
             }
-            Step::AddBudget(add_on) => {
+            AddOnStep::AddBudget(add_on) => {
                 let budget = build_budget(*add_on, found.deployment_of(*add_on)?);
                 self.put(WriteMode::Create, BUDGETS, &budget, WHAT).await
             }
-            Step::RemoveBudget(add_on) => {
+            AddOnStep::RemoveBudget(add_on) => {
                 let Some(budget) = found.find_budget(*add_on) else { return Ok(()) };
                 let path = format!("{BUDGETS}/{}", name_budget(*add_on));
                 self.delete(&path, &budget.metadata.uid, WHAT).await.map(drop)
             }
-            Step::Move { pod, .. } => {
+            AddOnStep::Move { pod, .. } => {
                 let eviction =
                     json!({ "apiVersion": "policy/v1", "kind": "Eviction", "metadata": { "name": pod } });
                 self.put(WriteMode::Create, &format!("{NAMESPACE}/pods/{pod}/eviction"), &eviction, WHAT)

@@ -1,9 +1,9 @@
 //! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
 
 use anyhow::Context;
-use muster_core::decide::local_volumes::{ClaimList, LocalClaim};
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
 use muster_core::types::{Instance, Known, brief};
+use muster_features::local_volumes::{ClaimList, LocalClaim, REPLACEMENT};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
@@ -21,9 +21,6 @@ const DELETION_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
-/// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
-/// deletion of the old claim and the creation of the new one.
-pub const REPLACEMENT: &str = "muster.internal/replacement";
 
 /// The claims that a Node names as those that would be lost with its machine.
 pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {

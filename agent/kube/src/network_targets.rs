@@ -2,14 +2,15 @@
 
 use std::net::SocketAddr;
 
-use muster_core::decide::pod_test::network::{Policies, Target};
 use muster_core::types::url_encoded;
+use muster_features::pod_tests;
+use muster_features::pod_tests::network::{Policies, Target};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
 use super::objects::Object;
 use super::objects::pod::Pod;
-use super::{KubeError, KubeReader, test_pod};
+use super::{KubeError, KubeReader};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
 const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies?resourceVersion=0";
@@ -64,7 +65,7 @@ fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
             && !pod.spec.host_network
             && pod.spec.restart_policy.as_deref() == Some("Always")
             && !pod.metadata.is_deleted()
-            && pod.metadata.label(test_pod::MARK).is_none()
+            && pod.metadata.label(pod_tests::MARK).is_none()
     })
 }
 

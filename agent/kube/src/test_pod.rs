@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster_core::decide::pod_test::{Assignment, Part, PodAnswer};
 use muster_core::types::labels::CORDONED;
 use muster_core::types::{chain, url_encoded};
+use muster_features::pod_tests::{Assignment, MARK, Part, PodAnswer};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
@@ -14,8 +14,6 @@ use super::objects::pod::{Pod, PodStatus};
 use super::objects::{Condition, Event, List};
 use super::{KubeApi, KubeError, refused};
 
-/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
-pub const MARK: &str = "muster.internal/pod-test";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 const MOST_BYTES: usize = 16 << 20;

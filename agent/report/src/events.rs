@@ -3,9 +3,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use muster_core::config::next_token::Stage;
 use muster_core::decide::heal::Remedy;
-use muster_core::decide::{Act, Outcome, Report, TokenStep};
+use muster_core::decide::{Act, Outcome, Report};
 use muster_core::status::Status;
 use muster_core::types::{MusterStage, Phase, Rule, brief};
 
@@ -70,14 +69,10 @@ impl EventQueue {
                     Some((&**name, "Replaced", format!("a new machine replaces {name}")))
                 }
                 Act::Repair { why, .. } => Some((own, "Repaired", format!("{}; {}", why.detail, why.next))),
-                Act::ChangeKeys { step } => {
-                    Some((own, "SecretsKeyChanging", format!("the key for Secrets changes: {step:?}")))
+                Act::Feature(step) => {
+                    let event = step.declare().log.and_then(|entry| entry.event);
+                    event.map(|event| (own, event.reason, event.message))
                 }
-                Act::ChangeToken { step: TokenStep::Reach(Stage::Done) } => Some((
-                    own,
-                    "TokenChanged",
-                    "this machine has the new cluster token, and refuses the old one".to_owned(),
-                )),
                 _ => None,
             });
         }

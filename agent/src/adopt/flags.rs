@@ -301,7 +301,7 @@ pub(super) mod tests {
         let annotations = json!({ NODE_ARGUMENTS: arguments, NODE_ENVIRONMENT: variables.to_string() });
         let addresses = ["10.0.0.1", "fd00::1"].map(|at| json!({ "type": "InternalIP", "address": at }));
         let node = json!({
-            "metadata": { "name": "node1", "labels": labels, "annotations": annotations },
+            "metadata": { "name": "node1", "uid": "u", "resourceVersion": "1", "labels": labels, "annotations": annotations },
             "status": { "addresses": addresses },
         });
         K3sFlags::of(&serde_json::from_value(node).unwrap()).unwrap()
@@ -392,7 +392,10 @@ pub(super) mod tests {
 
     #[test]
     fn flags_that_cannot_be_read_are_not_taken_for_none() {
-        let node = serde_json::from_value(json!({ "metadata": { "name": "node1" } })).unwrap();
+        let node = serde_json::from_value(
+            json!({ "metadata": { "name": "node1", "uid": "u", "resourceVersion": "1" } }),
+        )
+        .unwrap();
         assert_eq!(K3sFlags::of(&node), None);
     }
 }

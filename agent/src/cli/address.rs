@@ -13,8 +13,8 @@ use muster_core::status::Status;
 use muster_sys::edge::http::{Http, HttpRequest};
 
 use crate::balance::config::haproxy;
-use crate::engine::address::programs::is_elsewhere;
-use crate::engine::address::{fallback, leftover};
+use crate::features::address::programs::is_elsewhere;
+use crate::features::address::{fallback, leftover};
 
 const READY: &str = "https://127.0.0.1:6443/readyz";
 /// How long an API may take to answer.

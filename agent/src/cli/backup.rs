@@ -26,7 +26,7 @@ use muster_sys::edge::{clock, systemd};
 use muster_sys::ledger;
 use serde::Serialize;
 
-use crate::engine::upgrade::fetch::stage_rehearsed;
+use crate::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {

@@ -22,7 +22,7 @@ use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
 use super::rollout::{ServingServer, refuse_old_machines};
-use crate::engine::upgrade::self_upgrade::store;
+use crate::features::muster_upgrade::store;
 
 const SCRIPT: &str = include_str!("invite.sh");
 

@@ -7,13 +7,14 @@ use muster_client::cli::DONE;
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::terminal::screen;
-use muster_core::decide::change::daily_limit;
 use muster_core::order::{OrderId, OrderKind, Receipt, Step};
+use muster_features::reboots::daily_limit;
 use muster_k3s::config::last_good;
 use muster_sys::edge::{clock, fs};
 
-use crate::engine::restart::{recent_reboots, trial};
 use crate::engine::state_files::REPAIRS;
+use crate::engine::trial;
+use crate::features::reboots::recent_reboots;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct RetryArgs {

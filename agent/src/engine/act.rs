@@ -1,7 +1,8 @@
 //! Carries out the steps of a plan. Each may be repeated without harm.
 
 use muster_core::config::K3sSettings;
-use muster_core::decide::{Act, K3sWanted, TokenStep, token};
+use muster_core::decide::admission::Admitted;
+use muster_core::decide::{Act, K3sWanted, Observed};
 use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
@@ -15,8 +16,12 @@ use super::Real;
 use super::host::pods;
 
 impl Real {
-    pub(super) async fn act(&mut self, act: Act) -> anyhow::Result<Outcome> {
-        Ok(match act {
+    pub(super) async fn act(&mut self, act: Admitted<Act>, seen: &Observed) -> anyhow::Result<Outcome> {
+        Ok(match act.get().clone() {
+            Act::Feature(step) => {
+                let (drivers, context) = self.split_off_drivers();
+                drivers.perform(step.feature, &act, seen, context).await?
+            }
             Act::PrepareHost => {
                 let runs = lock(&self.ledger).record().data != Data::None;
                 if self.host.begin(&self.settings, runs, self.k3s.release()) {
@@ -25,18 +30,17 @@ impl Real {
                     Outcome::AlreadySo
                 }
             }
-            Act::HoldAddress { may } => self.hold_address(may),
             Act::FetchK3s => {
                 self.k3s.fetch();
                 Outcome::Begun
             }
             // A missing answer is a result, too: the next decision sees it.
             Act::Check { address } => {
-                self.supervisors.check(address, self.node.address).await;
+                self.peers.supervisors.check(address, self.node.address).await;
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
-                let view = self.view.borrow().clone();
+                let view = self.peers.view.borrow().clone();
                 let theirs = view
                     .live()
                     .find(|claim| claim.address == address)
@@ -48,7 +52,7 @@ impl Real {
                 let is_ours = |shown: &CaHash| {
                     *shown == ca || newest.is_some_and(|kept| kept.is_of(&ca) && kept.has(shown))
                 };
-                self.supervisors.ask_members(address, is_ours, password).await.into_result()?;
+                self.peers.supervisors.ask_members(address, is_ours, password).await.into_result()?;
                 Outcome::Done
             }
             Act::Configure { wanted } => self.configure(&wanted).await?,
@@ -65,10 +69,10 @@ impl Real {
                 None => undecided(),
             },
             Act::Retire { role } => match K3sRole::of(role) {
-                Some(K3sRole::Agent) if !self.has_traffic_left() => Outcome::Begun,
+                Some(K3sRole::Agent) if !self.peers.listener.has_traffic_left() => Outcome::Begun,
                 Some(role) => {
-                    self.ready.stopped();
-                    self.floating.step_aside().await;
+                    self.peers.listener.ready.stopped();
+                    self.drivers.step_aside().await;
                     self.k3s.retire(role).await
                 }
                 None => Outcome::AlreadySo,
@@ -79,7 +83,7 @@ impl Real {
             },
             Act::Repair { role, cause, .. } => match K3sRole::of(role) {
                 Some(role) => {
-                    self.floating.step_aside().await;
+                    self.drivers.step_aside().await;
                     self.k3s.repair(role, cause).await?
                 }
                 None => undecided(),
@@ -87,28 +91,16 @@ impl Real {
             // A drill simulates a crash, so clients get no warning.
             Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => {
-                self.database.hold(&self.node.founder(), instead.as_deref()).await?
+                self.datastore.database.hold(&self.node.founder(), instead.as_deref()).await?
             }
-            Act::FreeDatabase => self.database.free(&self.node.founder()).await?,
+            Act::FreeDatabase => self.datastore.database.free(&self.node.founder()).await?,
             Act::Adopt { wanted } => self.adopt(&wanted).await?,
             Act::StopInTurn { role } => match K3sRole::of(role) {
                 Some(role) => self.stop_in_turn(role).await,
                 None => undecided(),
             },
-            Act::FreeSpace { step } => self.etcd_space.begin_step(step, self.surveyor()),
-            Act::Reboot { role } => self.reboot(role).await?,
-            Act::ChangeKeys { step } => self.k3s.change_keys(&self.http, step).await,
-            Act::FetchMuster { release, from } => self.fetch_muster(*release, &from),
-            Act::TryMuster => self.try_muster(),
-            Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
-                self.k3s.change_passwords(&self.http, &step).await?
-            }
-            Act::ChangeToken { step } => {
-                let trusted = token::trusted(lock(&self.ledger).record());
-                self.rotation.perform(step, trusted, &self.wake)
-            }
             Act::Halt => self.stop(K3sRole::Server).await,
-            Act::RaiseDatabase => self.database.raise().await?,
+            Act::RaiseDatabase => self.datastore.database.raise().await?,
             Act::PromoteLearner { member } => {
                 match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
@@ -123,26 +115,13 @@ impl Real {
             Act::RecordInstance { instance } => self.record_instance(&instance).await?,
             Act::Heal { remedy, why } => self.heal(remedy, &why).await,
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
-            Act::Backup { step } => {
-                // This tick's commit may have ended the cluster.
-                let certificate = lock(&self.ledger).record().certificate.clone();
-                let Some(certificate) = certificate else { return Ok(Outcome::AlreadySo) };
-                self.backups.begin(step, certificate, self.k3s.version(), &self.wake);
-                Outcome::Begun
-            }
-            Act::FinalBackup { step } => self.continue_final_backup(step).await?,
             Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
             Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,
             Act::Discard { number } => {
                 self.k3s.disarm()?;
-                self.floating.step_aside().await;
+                self.drivers.step_aside().await;
                 self.k3s.discard(number).await
             }
-            Act::RestartStrandedPods => {
-                self.k3s.stranded_pods.begin_restart(self.k3s.paths.data_dir.clone(), &self.wake)
-            }
-            Act::Prune { data } => self.pruning.begin(&self.k3s.paths, data, &self.wake),
-            Act::LocalVolume { step } => self.carry_out_volume_step(step).await?,
             Act::RemoveNode { name, by, seen_dead, is_agent, .. } => {
                 self.remove_node(&name, &by, seen_dead, is_agent).await?
             }
@@ -156,7 +135,7 @@ impl Real {
     pub(super) fn node_names(&self) -> NodeNames {
         // An adopted k3s keeps choosing the interface, unless its own flags name one.
         let is_adopting = lock(&self.ledger).record().adopting().is_some();
-        let peers = self.view.borrow().clone();
+        let peers = self.peers.view.borrow().clone();
         let cluster = peers.live();
         let interface = pods::interface_for_k3s(
             netif::interface_of(self.node.address),
@@ -205,8 +184,8 @@ impl Real {
         self.follow_restored_settings()?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;
-        if self.database.is_used() && spec.role == K3sRole::Server {
-            spec = spec.with_database(&self.database.place()?);
+        if self.datastore.database.is_used() && spec.role == K3sRole::Server {
+            spec = spec.with_database(&self.datastore.database.place()?);
         }
         let is_member = lock(&self.ledger).record().is_member();
         if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {
@@ -222,7 +201,7 @@ impl Real {
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
-        self.floating.step_aside().await;
+        self.drivers.step_aside().await;
         let is_given_up = lock(&self.ledger).record().goes_back_to_a_backup();
         if is_given_up { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
     }

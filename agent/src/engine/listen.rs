@@ -5,64 +5,98 @@
 //! GET /ready/80    whether a web port takes traffic     balance::Ready
 //! GET /arrived     whether this machine has arrived     group
 //! GET /status      this machine's status, sealed        report::status_endpoint
-//! GET /address     the servers, for a balancer          address::server_list
-//! GET /token       the token that followed another one  handover
-//! GET /revisions   the cluster's settings               revisions::exchange
-//! GET /programs/X  a new Muster                         self_upgrade
+//! GET /address     the servers, for a balancer          features::address
+//! GET /token       the token that followed another one  features::token
+//! GET /revisions   the cluster's settings               features::revisions
+//! GET /programs/X  a new Muster                         features::muster_upgrade
 //! GET /k3s/X       k3s, or its image archive            k3s::release::share
-//! GET /backups/ID  a backup                             backup::exchange
+//! GET /backups/ID  a backup                             features::backups
 //! ```
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
+use hyper::body::Incoming;
+use hyper::{Request, Response, StatusCode};
 use muster_config::HELD_BY_K3S;
-use muster_core::config::Settings;
-use muster_k3s::backup::BackupDir;
-use muster_k3s::backup::exchange::{self, AT_MOST};
-use muster_k3s::release::share::Share;
-use muster_sys::edge::http::serve::{Handler, HttpServer, now};
+use muster_k3s::backup::exchange::AT_MOST;
+use muster_sys::edge::clock;
+use muster_sys::edge::http::serve::{Body, Handler, HttpServer, PendingResponse, now, response};
+use tokio::sync::Notify;
 
-use super::address::server_list::ServerListEndpoint;
-use super::group::ArrivalProbe;
-use super::report::status_endpoint::StatusEndpoint;
-use super::token::handover::Handover;
 use crate::balance::Ready;
-use crate::revisions::exchange::Exchange;
 
-/// Starts the listener. Must be called within a runtime.
-#[expect(clippy::too_many_arguments, reason = "one for each owner of a path")]
-pub(super) fn begin(
-    settings: &Settings,
-    own: IpAddr,
-    ready: &Arc<Ready>,
-    arrival: ArrivalProbe,
-    servers: &Arc<ServerListEndpoint>,
-    tokens: &Arc<Handover>,
-    share: Arc<Share>,
-    status: Arc<StatusEndpoint>,
-) -> HttpServer {
-    let port = settings.gossip_port;
-    // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
-    if HELD_BY_K3S.contains(&port) {
-        return HttpServer::failed(format!("gossip-port is {port}, and k3s needs TCP port {port} itself"));
-    }
-    let (ready, servers, tokens) = (Arc::clone(ready), Arc::clone(servers), Arc::clone(tokens));
-    let backups = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
-    let (state_dir, revisions) = (settings.state_dir.clone(), Exchange::new(settings));
-    let answers: Handler = Arc::new(move |request| {
-        let other = servers.answer(request).or_else(|| ready.answer(request)).map(now);
-        let other = other.or_else(|| ready.answer_for_web(request, own));
-        let other = other.or_else(|| arrival.answer(request).map(now));
-        let other = other.or_else(|| tokens.answer(request).or_else(|| revisions.answer(request)).map(now));
-        let other = other.or_else(|| super::upgrade::self_upgrade::answer(&state_dir, request).map(now));
-        let other = other.or_else(|| status.answer(request).map(now));
-        let other = other.or_else(|| share.answer(request).map(now));
-        other.unwrap_or_else(|| backups(request))
-    });
-    HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST)
+/// How long a shutdown may take to reach Muster, while pods end.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Returns `None` if the request is for something else.
+pub(crate) type Route = Box<dyn Fn(&Request<Incoming>) -> Option<PendingResponse> + Send + Sync>;
+
+/// A route that answers at once.
+pub(crate) fn route(
+    answer: impl Fn(&Request<Incoming>) -> Option<Response<Body>> + Send + Sync + 'static,
+) -> Route {
+    Box::new(move |request| answer(request).map(now))
 }
 
-pub(super) fn any_address(own: IpAddr) -> IpAddr {
+/// The listener, and what it tells load balancers.
+pub(crate) struct Listener {
+    server: Option<HttpServer>,
+    pub(crate) ready: Arc<Ready>,
+    reboot_began: Option<Duration>,
+    wake: Arc<Notify>,
+}
+
+impl Listener {
+    pub(super) fn new(wake: &Arc<Notify>) -> Self {
+        Self { server: None, ready: Arc::default(), reboot_began: None, wake: Arc::clone(wake) }
+    }
+
+    /// Must be called within a runtime.
+    pub(super) fn begin(&mut self, port: u16, own: IpAddr, routes: Vec<Route>) {
+        // Version 0.1.0 used the gossip port only for UDP, so it accepted any number.
+        if HELD_BY_K3S.contains(&port) {
+            let cause = format!("gossip-port is {port}, and k3s needs TCP port {port} itself");
+            self.server = Some(HttpServer::failed(cause));
+            return;
+        }
+
+        let ready = Arc::clone(&self.ready);
+        let answers: Handler = Arc::new(move |request| {
+            let answer = ready.answer(request).map(now).or_else(|| ready.answer_for_web(request, own));
+            let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
+            answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
+        });
+        self.server = Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST));
+    }
+
+    /// Why it does not listen.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.server.as_ref()?.failure()
+    }
+
+    /// Whether k3s may stop, because the balancers have sent their clients elsewhere. The first call announces it.
+    pub(super) fn has_traffic_left(&self) -> bool {
+        let was_announced = self.ready.is_stop_announced();
+        let may_stop = self.ready.may_stop();
+
+        // The floating address moves at once, while this server still answers.
+        if !was_announced && self.ready.is_stop_announced() {
+            self.wake.notify_one();
+        }
+        may_stop
+    }
+
+    pub(super) fn note_reboot(&mut self) {
+        self.reboot_began = Some(clock::since_boot());
+    }
+
+    pub(crate) fn is_rebooting(&self) -> bool {
+        self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN_TIMEOUT)
+    }
+}
+
+pub(crate) fn any_address(own: IpAddr) -> IpAddr {
     if own.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() }
 }

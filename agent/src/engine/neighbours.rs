@@ -40,7 +40,7 @@ impl Real {
             return;
         }
 
-        let mut strangers = self.discovery.list_cloud_addresses();
+        let mut strangers = self.peers.discovery.list_cloud_addresses();
         strangers.retain(|address| !seen.hears_from(*address));
         if check.asked_at.is_none() {
             if strangers.is_empty() {

@@ -6,10 +6,10 @@ use muster_core::database::Founder;
 use muster_core::types::NodeId;
 use muster_sys::edge::net::netif::PeerHints;
 
-pub(super) struct Node {
+pub(crate) struct Node {
     pub(super) id: NodeId,
-    pub(super) name: String,
-    pub(super) address: IpAddr,
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
     /// Its address of the other family, where k3s uses both.
     pub(super) second: Option<IpAddr>,
     /// Where the peers were expected when the address was chosen.

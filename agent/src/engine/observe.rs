@@ -9,19 +9,20 @@ use muster_core::decide::{AnnulRequest, Fault, HealReadings, HostSeen, NodeFacts
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{ClusterId, MusterProgress, Why, lock};
+use muster_core::types::{ClusterId, Why, lock};
 use muster_sys::edge::clock;
 
-use super::Real;
+use super::driver::Tick;
 use super::host::duplicates::same_address;
+use super::{Real, state_files};
 use crate::engine::requests::{current, reported};
 
 impl Real {
     pub(super) async fn read(&mut self) -> Readings {
         let now = clock::since_boot();
         let record = lock(&self.ledger).record().clone();
-        let mut peers = (**self.view.borrow_and_update()).clone();
-        peers.counters = self.gossip.counters();
+        let mut peers = (**self.peers.view.borrow_and_update()).clone();
+        peers.counters = self.peers.gossip.counters();
         // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are
         // random bytes.
         let random: [u8; 32] = loop {
@@ -39,16 +40,22 @@ impl Real {
         if self.k3s.met_other_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
         {
-            self.supervisors.check_again(server.address, self.node.address, now).await;
+            self.peers.supervisors.check_again(server.address, self.node.address, now).await;
         }
-        self.k3s.learn(&record, self.supervisors.shown());
-        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers, self.reset.release.as_deref());
-        self.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
+        self.k3s.learn(&record, self.peers.supervisors.shown());
+        self.k3s.aim(
+            &record,
+            &self.node.name,
+            &peers,
+            self.settings.servers,
+            self.datastore.reset.release.as_deref(),
+        );
+        self.peers.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
-        self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
+        self.datastore.reset.give_up_patch_release(&k3s.binary, &self.k3s);
         let host = self.host_seen(now, &peers, &record);
         let mut faults = Vec::new();
-        let mut discovery = self.discovery.seen();
+        let mut discovery = self.peers.discovery.seen();
         discovery.group = self.group.read(now);
         let (annul, permission) = self.read_founding(&record, &mut faults);
         let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut faults);
@@ -57,6 +64,8 @@ impl Real {
         self.reporter.warnings.extend(faults.iter().map(Fault::why));
         let adoption = self.read_adoption(&record, request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
+        let (drivers, context) = self.split_off_drivers();
+        let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, &context).await;
         Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),
@@ -66,22 +75,20 @@ impl Real {
                 name: self.node.name.clone(),
                 address: self.node.address,
                 generation: record.generation,
-                counter: self.claim.as_ref().map_or(0, |claim| claim.counter),
+                counter: self.peers.claim.as_ref().map_or(0, |claim| claim.counter),
                 fitness: self.host.class(),
             },
             annul,
             permission,
             host,
-            shared: Arc::clone(&self.shared),
-            checks: self.supervisors.checks(now, self.k3s.permanent()),
-            members: self.supervisors.members(now),
-            members_are_fresh: self.supervisors.take_fresh(),
-            api: self.supervisors.api(),
+            shared: Arc::clone(&self.peers.shared),
+            checks: self.peers.supervisors.checks(now, self.k3s.permanent()),
+            members: self.peers.supervisors.members(now),
+            members_are_fresh: self.peers.supervisors.take_fresh(),
+            api: self.peers.supervisors.api(),
             discovery,
-            database: self.database.read(now, &record, &self.settings),
-            backups: self.backups.read(&record),
-            address: self.read_address(&record),
-            traffic: self.read_traffic(now),
+            database: self.datastore.database.read(now, &record, &self.settings),
+            features,
             heal,
             k3s,
             record: Arc::new(record),
@@ -106,8 +113,10 @@ impl Real {
     /// Local faults that block nothing. They go to the status, past the decision.
     fn warnings(&mut self, peers: &PeerView, record: &Record) -> Vec<Why> {
         // These are about files that Muster writes.
-        let of_k3s = self.k3s.warnings(self.node.address).into_iter().filter(|_| record.adopting().is_none());
-        let duplicates = self.duplicates.detect(self.node.address, peers);
+        let damage = state_files::damage(&self.drivers.list, &self.settings.state_dir);
+        let of_k3s =
+            self.k3s.warnings(self.node.address, damage).into_iter().filter(|_| record.adopting().is_none());
+        let duplicates = self.peers.duplicates.detect(self.node.address, peers);
         self.host.warnings().into_iter().chain(duplicates).chain(of_k3s).collect()
     }
 
@@ -118,7 +127,7 @@ impl Real {
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.address_shared_with =
-            same_address(&self.duplicates.hashes, &self.node.name, self.node.address, peers);
+            same_address(&self.peers.duplicates.hashes, &self.node.name, self.node.address, peers);
         self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {
@@ -140,7 +149,7 @@ impl Real {
     ) -> (Option<AnnulRequest>, PermissionSeen) {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
-        let store = self.backups.read_store();
+        let store = self.datastore.backups.read(&self.settings);
         (annul, PermissionSeen { today: muster_sys::edge::date::today(), opened, store })
     }
 
@@ -153,7 +162,7 @@ impl Real {
         faults: &mut Vec<Fault>,
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
-        faults.extend(reported::<MusterProgress>(state).err());
+        faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
         // The request of a power-off is the more urgent one.
         let (leave, unread_leave) =
             match reported(run).transpose().or_else(|| reported(state).transpose()).transpose() {
@@ -171,9 +180,7 @@ impl Real {
             leave,
             stays: None,
             unread_leave,
-            upgrade: or_report(current(state, record), faults),
             pause: or_report(current(state, record), faults),
-            keys: or_report(current(state, record), faults),
             recover,
             fold,
             unread: unread.into_iter().next(),

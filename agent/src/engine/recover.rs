@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_config::Flags;
 use muster_core::config::K3sSettings;
 use muster_core::decide::heal::RestoreSeen;
 use muster_core::decide::recover::ResetSeen;
@@ -28,7 +29,6 @@ use tokio::sync::Notify;
 
 use super::Real;
 use super::k3s::K3s;
-use super::state_files::RESTORED_RELEASE;
 use super::tasks::Job;
 
 /// How often etcd's log is read while its member does not vote.
@@ -91,6 +91,8 @@ pub(super) struct Reset {
     pub(super) sealed: Option<String>,
     /// k3s's settings in the restored backup, which Muster itself does not have yet.
     pub(super) settings: Option<K3sSettings>,
+    /// Muster's own flags, which also apply to those settings.
+    pub(super) flags: Flags,
     damaged: BTreeSet<String>,
     /// The backup that `failure` is about.
     backup: String,
@@ -99,6 +101,10 @@ pub(super) struct Reset {
 }
 
 impl Reset {
+    pub(super) fn new(flags: &Flags) -> Self {
+        Self { flags: flags.clone(), ..Self::default() }
+    }
+
     /// Whether a reset is being prepared.
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
@@ -183,7 +189,7 @@ impl Real {
         k3s: &K3sSeen,
         peers: &PeerView,
     ) -> EtcdFiles {
-        match self.reset.log {
+        match self.datastore.reset.log {
             _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
             Some((at, files)) if now.saturating_sub(at) < LOG_INTERVAL => files,
             _ => {
@@ -195,7 +201,7 @@ impl Real {
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.reset.log = Some((clock::since_boot(), files));
+                self.datastore.reset.log = Some((clock::since_boot(), files));
                 files
             }
         }
@@ -203,7 +209,7 @@ impl Real {
 
     /// The progress of a reset that is due.
     pub(super) async fn read_restore(&mut self, record: &Record) -> RestoreSeen {
-        let (reset, k3s) = (&mut self.reset, &self.k3s);
+        let (reset, k3s) = (&mut self.datastore.reset, &self.k3s);
         match &record.data {
             Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
                 reset: reset.seen(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
@@ -218,13 +224,8 @@ impl Real {
                     sealed: reset.sealed.as_ref() == Some(backup),
                     restorer: reset.restorer.clone(),
                     damaged: reset.damaged.clone(),
-                    release: None,
                 }
             }
-            _ if record.is_member_server() && record.wanted().is_none() => RestoreSeen {
-                release: RESTORED_RELEASE.read(&k3s.paths.state_dir).assume_absent("it is read again"),
-                ..RestoreSeen::default()
-            },
             _ => RestoreSeen::default(),
         }
     }
@@ -243,7 +244,7 @@ impl Real {
         let Some(spec) = self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca })? else {
             return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
         };
-        if self.reset.runs() {
+        if self.datastore.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
         let files = ResetFiles::new(&self.k3s.paths, number, attempt);
@@ -251,7 +252,7 @@ impl Real {
             reset::files(&spec, &self.k3s.paths, &files, restores.as_deref(), self.k3s.init.kind());
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
-        self.reset.begin(&self.wake, async move {
+        self.datastore.reset.begin(&self.wake, async move {
             if unfinished::finish_reset(paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }

@@ -6,14 +6,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use muster_core::decide::adoption::AdoptRequest;
-use muster_core::decide::change::KeysRequest;
 use muster_core::decide::heal::{Hold, LeaveRequest};
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::decide::requests::{Expires, ReadAt};
 use muster_core::decide::{AnnulRequest, Fault};
 use muster_core::founding::OpenRequest;
 use muster_core::ledger::Record;
-use muster_core::types::{Known, MusterProgress, Pause, Upgrade, chain};
+use muster_core::types::{Known, Pause, chain};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::fs::{self, FsError};
@@ -46,10 +45,7 @@ requests! {
     LeaveRequest: "leave.json", "run the command again: muster leave --yes, or muster leave --cancel";
     RecoverRequest: "recover.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
     FoldRequest: "fold.json", "nothing is done for it, and the file is kept; run the command again, or delete the file";
-    Upgrade: "upgrade.json", "nothing is upgraded for it; run the command again: muster upgrade k3s";
-    MusterProgress: "muster-upgrade.json", "delete the file: this machine asks the servers again";
     Pause: "pause.json", "run the command again: muster pause, or muster resume";
-    KeysRequest: "secrets.json", "run the command again: muster secrets rotate";
     AdoptRequest: "adopt.json", "run the command again: muster adopt";
     Hold: "drill.json", "";
 }
@@ -106,26 +102,41 @@ fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) 
 
 /// Deletes the requests that are over. An unreadable one is kept.
 pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) {
-    fn delete<R: Request + Expires>(directory: &Path, record: &Record) {
-        if matches!(read::<R>(directory), Known::Yes(one) if !counts(&one, directory, record)) {
-            finish::<R>(directory);
-        }
-    }
-    delete::<OpenRequest>(run_dir, record);
-    delete::<AnnulRequest>(state_dir, record);
-    delete::<RecoverRequest>(state_dir, record);
-    delete::<FoldRequest>(state_dir, record);
-    delete::<Upgrade>(state_dir, record);
-    delete::<Pause>(state_dir, record);
-    delete::<MusterProgress>(state_dir, record);
-    delete::<KeysRequest>(state_dir, record);
-    delete::<AdoptRequest>(state_dir, record);
+    delete_if_expired::<OpenRequest>(run_dir, record);
+    delete_if_expired::<AnnulRequest>(state_dir, record);
+    delete_if_expired::<RecoverRequest>(state_dir, record);
+    delete_if_expired::<FoldRequest>(state_dir, record);
+    delete_if_expired::<Pause>(state_dir, record);
+    delete_if_expired::<AdoptRequest>(state_dir, record);
 }
 
 /// Deletes a request that is over.
 pub(crate) fn finish<R: Request>(directory: &Path) {
     if let Err(error) = withdraw::<R>(directory) {
         tracing::warn!(error = %chain(&error), "a finished request could not be deleted");
+    }
+}
+
+fn delete_if_expired<R: Request + Expires>(directory: &Path, record: &Record) {
+    if matches!(read::<R>(directory), Known::Yes(one) if !counts(&one, directory, record)) {
+        finish::<R>(directory);
+    }
+}
+
+/// A feature's request in the state directory, without its type.
+pub(crate) struct RequestFile {
+    pub(super) name: &'static str,
+    pub(super) find_fault: fn(&Path) -> Option<Fault>,
+    pub(super) delete_expired: fn(&Path, &Record),
+}
+
+impl RequestFile {
+    pub(crate) const fn of<R: Request + Expires>() -> Self {
+        Self {
+            name: R::FILE.name,
+            find_fault: |directory| reported::<R>(directory).err(),
+            delete_expired: delete_if_expired::<R>,
+        }
     }
 }
 
@@ -140,6 +151,20 @@ mod tests {
         assert!(reported::<R>(state).is_err_and(|fault| fault.why().detail.contains(R::FILE.name)));
         delete_expired(state, state, &Record::new("lab"));
         assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
+    }
+
+    #[test]
+    fn each_damaged_request_of_a_feature_is_reported_and_kept() {
+        let requests = crate::features::list().requests;
+        assert!(!requests.is_empty());
+        for request in requests {
+            let state = tempfile::tempdir().unwrap();
+            let path = state.path().join(request.name);
+            fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
+            assert!((request.find_fault)(state.path()).unwrap().why().detail.contains(request.name));
+            (request.delete_expired)(state.path(), &Record::new("lab"));
+            assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use muster_config::sources::revision;
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
 use muster_core::database::DatabaseSeen;
@@ -58,7 +59,9 @@ impl Real {
         let Some(due) = due else { return };
 
         self.group.settings_check.run_if(true, || {
-            let revision = self.k3s.revisions.keeper.stored().map(Revisions::in_force);
+            let stored = revision::FILE.read(&self.settings.state_dir);
+            let stored = stored.assume_absent("the configuration does not load with a damaged file");
+            let revision = stored.as_ref().map(Revisions::in_force);
             SettingsCheck {
                 due,
                 flags_failure: None,
@@ -69,7 +72,7 @@ impl Real {
                 settings: self.settings.clone(),
                 ca: self.k3s.token_ca(&certificate.ca_hash),
                 cluster: certificate.cluster_id.clone(),
-                database_token: self.database.token.clone(),
+                database_token: self.datastore.database.token.clone(),
                 init: Arc::clone(&self.k3s.init),
                 http: Arc::clone(&self.http),
             }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_config::ShownSetting;
+use muster_config::{Flags, Loaded, ShownSetting};
 use muster_core::config::discovery::SweepNetwork;
 use muster_core::config::{FoundingMode, Seed, Settings};
 use muster_core::decide::standstill::unfit_name;
@@ -30,32 +30,34 @@ use muster_sys::ledger::{Ledger, LedgerError};
 use ring::signature::Ed25519KeyPair;
 use tokio::sync::Notify;
 
-use super::address::floating::Floating;
-use super::address::server_list::{ServerListClient, ServerListEndpoint};
-use super::backup::Backups;
 use super::database::Database;
+use super::driver::Launch;
+use super::drivers::{DriverList, Drivers};
 use super::heal::survey::Survey;
+use super::health::Health;
 use super::host::duplicates::{Duplicates, fingerprint};
 use super::k3s::K3s;
 use super::k3s::supervisors::Supervisors;
+use super::listen::{Listener, Route, route};
 use super::node::Node;
+use super::old_tokens::OldTokens;
+pub(crate) use super::old_tokens::gossip_keys;
+use super::peers::Peers;
 use super::recover::Reset;
 use super::report::decisions::Decisions;
 use super::report::reporter::Reporter;
 use super::report::status_endpoint::StatusEndpoint;
-use super::tasks::{Job, Probe};
-use super::token::old_tokens::OldTokens;
-pub(crate) use super::token::old_tokens::gossip_keys;
-use super::token::rotation::Rotation;
-use super::upgrade::self_upgrade::SelfUpgrade;
-use super::{Real, SharedLedger, host, listen};
+use super::store_search::BackupStore;
+use super::tasks::Job;
+use super::{Datastore, Healing, Real, SharedLedger, host};
 use crate::adopt::settings::ADDRESSES;
 
 /// Opens the ledger, and starts gossip and the background work.
 ///
 /// # Errors
 /// The first failure. Everything opened before it is closed again.
-pub async fn begin(settings: &Settings) -> Result<Real, Why> {
+pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<Real, Why> {
+    let settings = &loaded.settings;
     // k3s's file has the name and the address that a member must keep.
     if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
         && saved_record(settings).is_some_and(|record| record.is_member())
@@ -68,12 +70,6 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
         hides_name(&Paths::of(settings), is_member).map_err(|unread| Trouble::Unreadable(unread).why())?;
     }
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
-    // It could be mistaken for the node's address.
-    if let Err(error) =
-        super::address::leftover::remove_unwanted(&settings.run_dir, settings.floating_address)
-    {
-        tracing::warn!("the former floating address stays until a reboot: {error:#}");
-    }
     // Names may take seconds to resolve.
     let copy = settings.clone();
     let peers = tokio::task::spawn_blocking(move || peers_at(&copy)).await;
@@ -89,7 +85,8 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     };
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
-    let (gossip_signer, list_signer, token_signer) = (signer(&ledger)?, signer(&ledger)?, signer(&ledger)?);
+    let gossip_signer = signer(&ledger)?;
+    let launch = Launch { loaded, flags, signer: Arc::new(signer(&ledger)?) };
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
@@ -106,64 +103,59 @@ pub async fn begin(settings: &Settings) -> Result<Real, Why> {
     let discovery = discover(settings, &gossip, &ledger, &wake);
     let host = host::Host::new(view.clone(), &wake);
     let group = super::group::Group::new(settings, &id, &wake);
-    let ready = Arc::default();
-    let servers = Arc::new(ServerListEndpoint::new(settings));
-    let server_list = ServerListClient::new(settings, &http, list_signer);
-    let rotation = Rotation::new(settings, &http, token_signer);
-    let share = Arc::clone(&k3s.share);
     let status_endpoint = StatusEndpoint::new(settings);
-    let (arrival, status) = (group.probe.clone(), Arc::clone(&status_endpoint));
-    let served =
-        listen::begin(settings, address, &ready, arrival, &servers, &rotation.handover, share, status);
-    let backups = Backups::new(settings, &name, &http, &init, &wake, served);
-    let database = Database::new(settings, k3s.passwords.server.clone(), &wake);
-    super::address::programs::stop_unwanted(settings, &init).await;
-    let floating = Floating::new(settings, &init, servers, server_list);
-    Ok(Real {
+    let mut real = Real {
         settings: settings.clone(),
-        shared: Arc::new(settings.parameters().into()),
         node: Node { id, name, address, second: chosen.second, peers },
-        duplicates: Duplicates::new(settings, &chosen.interface),
         ledger,
-        gossip,
-        old_tokens: OldTokens::new(settings),
-        rotation,
-        view,
-        self_upgrade: SelfUpgrade::default(),
-        reboot_began: None,
-        reboot_ordered: false,
-        adoption_work: super::adopt::interrupted_copy(),
-        sqlite_job: Job::default(),
-        claim: None,
-        supervisors: Supervisors::new(&http),
-        http,
-        host,
-        discovery,
-        group,
-        k3s,
-        database,
         memory: Memory::new(started),
-        survey: Survey::new(&wake),
-        instances: super::heal::instances::Instances::new(&wake),
-        reset: Reset::default(),
-        backups,
-        floating,
-        fallback_duties: Default::default(),
-        ready,
-        web_ports: Probe::new(&wake),
-        vitals: Probe::new(&wake),
-        shortage: Probe::new(&wake),
-        k3s_deaths: Default::default(),
-        etcd_space: super::etcd_space::EtcdSpace::new(&wake),
-        add_ons: super::heal::add_ons::AddOns::new(&wake),
-        local_volumes: super::heal::local_volumes::LocalVolumes::new(&wake),
-        pruning: super::prune::Pruning::new(&wake),
-        check: Job::default(),
-        pod_tests: super::pod_test::PodTests::new(&wake),
-        decisions,
-        reporter: Reporter::new(&settings.run_dir, started, status_endpoint),
+        host,
+        peers: Peers {
+            discovery,
+            gossip,
+            old_tokens: OldTokens::new(settings),
+            view,
+            claim: None,
+            shared: Arc::new(settings.parameters().into()),
+            duplicates: Duplicates::new(settings, &chosen.interface),
+            supervisors: Supervisors::new(&http),
+            listener: Listener::new(&wake),
+        },
+        group,
+        health: Health::new(&wake),
+        datastore: Datastore {
+            database: Database::new(settings, k3s.passwords.server.clone(), &wake),
+            backups: BackupStore::new(settings, &http, &wake),
+            reset: Reset::new(flags),
+            adoption_work: super::adopt::interrupted_copy(),
+            sqlite_job: Job::default(),
+        },
+        healing: Healing {
+            survey: Survey::new(&wake),
+            instances: super::heal::instances::Instances::new(&wake),
+        },
+        drivers: Drivers::default(),
+        reporter: Reporter::new(&settings.run_dir, started, Arc::clone(&status_endpoint), decisions),
+        k3s,
+        http,
         wake,
-    })
+    };
+
+    let mut routes = list_own_routes(&real, status_endpoint);
+    let (drivers, context) = real.split_off_drivers();
+    *drivers = Drivers::start(list, &context, &launch).await;
+    routes.extend(drivers.list_routes(&context));
+    real.peers.listener.begin(settings.gossip_port, address, routes);
+    Ok(real)
+}
+
+fn list_own_routes(real: &Real, status: Arc<StatusEndpoint>) -> Vec<Route> {
+    let (arrival, share) = (real.group.probe.clone(), Arc::clone(&real.k3s.share));
+    vec![
+        route(move |request| arrival.answer(request)),
+        route(move |request| status.answer(request)),
+        route(move |request| share.answer(request)),
+    ]
 }
 
 /// By this time after boot, every expected interface is up.

@@ -2,25 +2,22 @@
 
 use std::path::Path;
 
-use muster_config::token::next_token_file;
 use muster_core::types::Why;
 use muster_k3s::config::{last_good, permanent, started};
 use muster_k3s::data::data_mounts;
 use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
 
+use super::drivers::DriverList;
 pub(crate) use super::k3s::repair::REPAIRS;
 
 /// The release that a restore has needed instead of the one in this machine's image.
-pub(super) const RESTORED_RELEASE: StateFile<String> =
+pub(crate) const RESTORED_RELEASE: StateFile<String> =
     StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
-const ALL: &[&dyn AnyStateFile] = &[
-    &next_token_file::FILE,
-    &super::token::old_tokens::FILE,
+/// Each driver names its own.
+const OF_KERNEL: &[&dyn AnyStateFile] = &[
+    &super::old_tokens::FILE,
     &permanent::FILE,
-    &super::k3s::revisions::APPLIED,
-    &muster_k3s::config::cluster_files::REPLACED,
-    &muster_k3s::config::cluster_files::PLACED,
     &last_good::GOOD,
     &last_good::FAILED,
     &started::FILE,
@@ -30,9 +27,7 @@ const ALL: &[&dyn AnyStateFile] = &[
     &RESTORED_RELEASE,
     &super::database::REVISION,
     &super::group::ARRIVED,
-    &super::restart::trial::WORKING,
-    &super::restart::recent_reboots::FILE,
-    &muster_k3s::backup::drill::LAST,
+    &super::trial::WORKING,
     &crate::drill::record::LAST,
     &muster_config::sources::inherited::FILE,
     &crate::adopt::originals::FILE,
@@ -41,13 +36,19 @@ const ALL: &[&dyn AnyStateFile] = &[
     &super::heal::leave_order::LAST_ORDER,
 ];
 
-/// The names of the state files and of the requests, for the lab.
-pub fn names() -> impl Iterator<Item = &'static str> {
-    ALL.iter().map(|file| file.name()).chain(super::requests::FILES.iter().copied())
+fn list_all(drivers: &DriverList) -> impl Iterator<Item = &'static dyn AnyStateFile> {
+    OF_KERNEL.iter().chain(&drivers.state_files).copied()
 }
 
-pub(super) fn damage(state_dir: &Path) -> impl Iterator<Item = Why> {
-    ALL.iter().filter_map(move |file| file.damage(state_dir))
+/// The names of the state files and of the requests, for the lab.
+pub fn names(drivers: &DriverList) -> Vec<&'static str> {
+    let requests =
+        super::requests::FILES.iter().copied().chain(drivers.requests.iter().map(|file| file.name));
+    list_all(drivers).map(AnyStateFile::name).chain(requests).collect()
+}
+
+pub(super) fn damage(drivers: &DriverList, state_dir: &Path) -> impl Iterator<Item = Why> {
+    list_all(drivers).filter_map(move |file| file.damage(state_dir))
 }
 
 #[cfg(test)]
@@ -103,23 +104,26 @@ mod tests {
                 |line: &&str| line.contains("const ") && line.contains(concat!(": State", "File<"));
             declared.extend(text.lines().filter(declares).map(|line| format!("{}: {line}", file.display())));
         }
-        assert_eq!(declared.len(), ALL.len(), "add the new file to ALL: {declared:#?}");
+        let drivers = crate::features::list();
+        let listed = list_all(&drivers).count() + drivers.requests.len();
+        assert_eq!(declared.len(), listed, "add the new file to OF_KERNEL or its driver: {declared:#?}");
     }
 
     #[test]
     fn each_damaged_file_is_reported_and_kept_and_changes_no_setting() {
         let ca = muster_core::founding::testing::certificate(1).ca_hash.clone();
+        let drivers = crate::features::list();
         for (file, content) in
-            ALL.iter().flat_map(|file| ["", "{\"half", "\0\0"].map(|content| (file, content)))
+            list_all(&drivers).flat_map(|file| ["", "{\"half", "\0\0"].map(|content| (file, content)))
         {
             let (root, name) = (tempfile::tempdir().unwrap(), file.name());
             let paths = server(root.path());
             let state = &paths.state_dir;
-            assert_eq!(damage(state).count(), 0);
+            assert_eq!(damage(&drivers, state).count(), 0);
             fs::write_atomic(&state.join(name), content.as_bytes(), 0o600).unwrap();
             let before = fs::known_names(state).required("").unwrap();
 
-            let reported: Vec<Why> = damage(state).collect();
+            let reported: Vec<Why> = damage(&drivers, state).collect();
             assert!(reported.len() == 1 && reported[0].detail.contains(name), "{name}: {reported:?}");
             let mut kept = last_good::LastGood::load(&paths);
             assert_eq!(kept.choose(&spec(200)).unwrap().keys, spec(100).keys, "{name}");

@@ -6,33 +6,38 @@
 //! | database | `database.rs` | on a server or a possible one | 3 s | 15 s |
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
-//! | local volumes | `heal/local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
-//! | add-ons | `heal/add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
-//! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
-//! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
-//! | redundant data | `prune.rs` | on a Ready member | 1 h | |
-//! | clues in k3s's log | `pod_test/mod.rs` | while the pod test fails | 30 s | |
-//! | the pods' network | `pod_test/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
 //! | path MTU | `host/path_mtu.rs` | after the machine was measured | 1 h | |
 //! | answers to the group | `group.rs` | with a cloud | 10 s | |
 //! | check of new settings | `settings_check.rs` | on a new spare with an external database, or with settings that no server has | once; 15 s while it fails or has no result | |
-//! | search for backups | `backup/probes.rs` | with a store, while no cluster serves | 20 s | 60 s |
-//! | check of the store | `backup/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
-//! | k3s's sources | `backup/sources.rs` | on a server that serves, with automatic restores | a day | |
-//! | heartbeat | `backup/heartbeat.rs` | with a store, on a server that serves | 60 s | |
+//! | search for backups | `store_search.rs` | with a store, while no cluster serves | 20 s | 60 s |
 //!
-//! The jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
-//! (`restart/trial.rs`), a reset of etcd (`recover.rs`), asking for a new token (`token/rotation.rs`), an
-//! Event (`report/events.rs`), a report to the monitor (`report/monitor.rs`), a backup step
-//! (`backup/worker.rs`), pruning (`prune.rs`), asking the cloud's other machines (`neighbours.rs`), and the
-//! three downloads in `upgrade/`.
+//! The probes of the drivers, in `features/`:
 //!
-//! Tasks with their own timing: the floating address and its proxies (`address/`), gossip, discovery, the
+//! | probe | in | runs | interval | maximum age |
+//! |---|---|---|---|---|
+//! | local volumes | `local_volumes.rs` | on a server that serves | 60 s; 4 s while a machine ends | 150 s |
+//! | add-ons | `add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
+//! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
+//! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
+//! | redundant data | `pruning/mod.rs` | on a Ready member | 1 h | |
+//! | clues in k3s's log | `pod_tests/mod.rs` | while the pod test fails | 30 s | |
+//! | the pods' network | `pod_tests/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
+//! | check of the store | `backups/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
+//! | k3s's sources | `backups/sources.rs` | on a server that serves, with automatic restores | a day | |
+//! | heartbeat | `backups/heartbeat.rs` | with a store, on a server that serves | 60 s | |
+//! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
+//!
+//! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
+//! (`trial.rs`), a reset of etcd (`recover.rs`), an Event (`report/events.rs`), a report to the monitor
+//! (`report/monitor.rs`), asking the cloud's other machines (`neighbours.rs`), and fetching k3s (`k3s/fetch.rs`).
+//! A driver's jobs carry out its slow steps.
+//!
+//! Tasks with their own timing: the floating address and its proxies (`features/address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).
 
 use std::sync::{Arc, Mutex};
@@ -173,7 +178,7 @@ impl<S: Sensor> Probe<S> {
 }
 
 /// Work with a result, one piece at a time.
-pub(super) struct Job<T>(Option<(Task, oneshot::Receiver<T>)>);
+pub(crate) struct Job<T>(Option<(Task, oneshot::Receiver<T>)>);
 
 impl<T> Default for Job<T> {
     fn default() -> Self {
@@ -184,7 +189,7 @@ impl<T> Default for Job<T> {
 impl<T: Send + 'static> Job<T> {
     /// Starts a job that wakes the loop when it ends. Returns false while another one runs or its result is
     /// uncollected.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         wake: &Arc<Notify>,
         work: impl Future<Output = T> + Send + 'static,
@@ -203,12 +208,12 @@ impl<T: Send + 'static> Job<T> {
         true
     }
 
-    pub(super) fn runs(&self) -> bool {
+    pub(crate) fn runs(&self) -> bool {
         self.0.is_some()
     }
 
     /// Takes the result, once it is there.
-    pub(super) fn poll(&mut self) -> Option<T> {
+    pub(crate) fn poll(&mut self) -> Option<T> {
         let (_, result) = self.0.as_mut()?;
         match result.try_recv() {
             Err(oneshot::error::TryRecvError::Empty) => None,

@@ -1,78 +1,21 @@
 //! Muster's writes to the Kubernetes API.
 
-use Field::{Annotation, Condition, ConfiguredLabels, Label, Spec};
-use Verb::{Create, Delete, Patch, Update};
-use muster_core::types::labels::{
-    CORDONED, DESTROYED, IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED,
-};
-use muster_kube::{
-    CONTROL_PLANE, ENCRYPTION_HASH, ETCD_ADDRESS, ETCD_NAME, add_ons, former_server, local_volumes, orders,
-    test_pod,
-};
+use muster_core::footprint::Field::{Annotation, Condition, ConfiguredLabels, Label, Spec};
+use muster_core::footprint::Verb::{Create, Delete, Patch, Update};
+use muster_core::footprint::{Purpose, Write, patch, whole};
+use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
+use muster_kube::{CONTROL_PLANE, ENCRYPTION_HASH, ETCD_ADDRESS, ETCD_NAME, former_server, orders};
 
-use super::Purpose;
 use crate::engine::report::events::CONDITION;
 
-/// The verbs of Kubernetes's audit log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verb {
-    Create,
-    Update,
-    Patch,
-    Delete,
-}
-
-impl Verb {
-    pub fn word(self) -> &'static str {
-        match self {
-            Create => "create",
-            Update => "update",
-            Patch => "patch",
-            Delete => "delete",
-        }
-    }
-}
-
-/// A part of an object that belongs to somebody else.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Field<'a> {
-    Label(&'a str),
-    /// Those that the settings name.
-    ConfiguredLabels,
-    Annotation(&'a str),
-    Spec(&'a str),
-    Condition(&'a str),
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Request {
-    pub verbs: &'static [Verb],
-    /// With its subresource, such as `nodes/status`.
-    pub resource: &'static str,
-    /// `namespace/name`, or the name alone if the resource has no namespace. `*` stands for any text.
-    pub object: &'static str,
-    /// What a patch may change; empty if the whole object is Muster's.
-    pub fields: &'static [Field<'static>],
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct Write {
-    pub requests: &'static [Request],
-    pub purpose: Purpose,
-}
-
-const fn whole(verbs: &'static [Verb], resource: &'static str, object: &'static str) -> Request {
-    Request { verbs, resource, object, fields: &[] }
-}
-
-const fn patch(resource: &'static str, object: &'static str, fields: &'static [Field<'static>]) -> Request {
-    Request { verbs: &[Patch], resource, object, fields }
-}
-
-const NO_SPREADING: &str = "`healing.spread-add-ons = \"off\"`";
 const NO_HEALING: &str = "`healing.mode = \"off\"`";
 
-pub const WRITES: &[Write] = &[
+/// The writes of the kernel and the commands, then those of each feature.
+pub fn list_writes() -> Vec<&'static Write> {
+    WRITES.iter().chain(muster_features::list().writes()).collect()
+}
+
+const WRITES: &[Write] = &[
     Write {
         requests: &[
             whole(&[Create, Update], "leases", "kube-system/muster"),
@@ -193,79 +136,6 @@ pub const WRITES: &[Write] = &[
             why: "Its machine has left or is gone, or a new machine has its name",
             stopped_by: "`healing.mode = \"off\"` keeps the Nodes of machines that are gone",
             undone: "A machine that returns registers a new Node",
-        },
-    },
-    Write {
-        requests: &[
-            whole(&[Create, Delete], "pods", "kube-system/muster-test-*"),
-            patch("nodes/status", "*", &[Annotation(test_pod::MARK)]),
-        ],
-        purpose: Purpose {
-            why: "A machine shows that it can run a pod",
-            stopped_by: "`healing.pod-test = \"off\"`",
-            undone: "Muster removes both after the test",
-        },
-    },
-    Write {
-        requests: &[
-            patch("nodes", "*", &[Label(LOCAL_CLAIMS), Annotation(LOCAL_CLAIMS)]),
-            patch("persistentvolumes", "*", &[Annotation(INSTANCE)]),
-        ],
-        purpose: Purpose {
-            why: "They say which volumes would be lost with a machine",
-            stopped_by: "",
-            undone: "They go with the volumes",
-        },
-    },
-    Write {
-        requests: &[
-            patch(
-                "persistentvolumes",
-                "*",
-                &[Annotation(local_volumes::REPLACEMENT), Spec("persistentVolumeReclaimPolicy")],
-            ),
-            whole(&[Delete], "persistentvolumes", "*"),
-            whole(&[Create, Delete], "persistentvolumeclaims", "*/*"),
-            whole(&[Delete], "pods", "*/*"),
-        ],
-        purpose: Purpose {
-            why: "An expendable claim whose machine is gone is replaced by an empty one, and its pod starts again",
-            stopped_by: "No annotation `muster.internal/expendable`, or `healing.mode = \"off\"`",
-            undone: "It cannot be: the data went with the machine",
-        },
-    },
-    Write {
-        requests: &[patch("namespaces", "kube-system", &[Annotation(add_ons::MARK)])],
-        purpose: Purpose {
-            why: "It marks a cluster whose add-ons get two pods by default",
-            stopped_by: "",
-            undone: "Remove the annotation",
-        },
-    },
-    Write {
-        requests: &[
-            patch(
-                "deployments",
-                "kube-system/coredns",
-                &[Annotation(add_ons::MARK), Spec("replicas"), Spec("template")],
-            ),
-            whole(&[Create, Delete], "secrets", "kube-system/muster-traefik-values"),
-            patch("helmcharts", "kube-system/traefik", &[Spec("valuesSecrets")]),
-            whole(&[Create, Delete], "poddisruptionbudgets", "kube-system/muster-*"),
-            whole(&[Create], "pods/eviction", "kube-system/*"),
-        ],
-        purpose: Purpose {
-            why: "CoreDNS and Traefik get two pods on different machines, and a pause before they stop",
-            stopped_by: NO_SPREADING,
-            undone: "By that setting, or by values of your own for Traefik",
-        },
-    },
-    Write {
-        requests: &[whole(&[Delete], "helmchartconfigs", "kube-system/traefik")],
-        purpose: Purpose {
-            why: "Muster 0.5.0 kept its values in the place for yours",
-            stopped_by: "Any change that you have made to it",
-            undone: "The values move to the Secret above",
         },
     },
     Write {

@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use muster_config::files::file_kinds::FileKind;
+use muster_core::footprint::Purpose;
 use muster_core::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
 use muster_k3s::Paths;
-
-use super::Purpose;
 
 const UNINSTALL: &str = "`muster uninstall`";
 const REVERT: &str = "`muster revert`";

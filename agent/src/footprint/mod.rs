@@ -6,12 +6,3 @@ pub mod api;
 mod host;
 #[cfg(test)]
 mod page;
-
-/// What the page says about a write.
-#[derive(Debug, Clone, Copy)]
-pub struct Purpose {
-    pub why: &'static str,
-    /// The setting that prevents it; empty if there is none.
-    pub stopped_by: &'static str,
-    pub undone: &'static str,
-}

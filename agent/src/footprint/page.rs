@@ -2,11 +2,12 @@
 
 use std::fmt::Write as _;
 
+use muster_core::footprint::{Field, Purpose, Request};
 use muster_sys::edge::fs;
 use muster_sys::manual::{sources, stands};
 
-use super::api::{Field, Request, WRITES};
-use super::{Purpose, host};
+use super::api::list_writes;
+use super::host;
 
 fn render_table(rows: Vec<(String, Purpose)>) -> String {
     let mut text = String::from("| what | why | stopped by | undone |\n|---|---|---|---|\n");
@@ -42,7 +43,7 @@ fn describe_request(request: &Request) -> String {
 fn render_api_table() -> String {
     let describe = |requests: &[Request]| Vec::from_iter(requests.iter().map(describe_request)).join("<br>");
 
-    render_table(WRITES.iter().map(|write| (describe(write.requests), write.purpose)).collect())
+    render_table(list_writes().iter().map(|write| (describe(write.requests), write.purpose)).collect())
 }
 
 #[test]

@@ -12,7 +12,7 @@ pub(crate) mod restored;
 pub(crate) mod testing;
 
 use muster_core::config::revisions::Revisions;
-use muster_core::order::revision::Overview;
+use muster_features::revisions::receipt::Overview;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 
 /// The next copy, from a command or a restored backup.

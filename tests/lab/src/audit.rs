@@ -6,7 +6,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
-use muster::footprint::api::{Field, Request, WRITES};
+use muster::footprint::api::list_writes;
+use muster_core::footprint::{Field, Request};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -117,7 +118,8 @@ impl Event {
                 && request.resource == resource
                 && matches_pattern(request.object, &object)
         };
-        let declared: Vec<&Request> = WRITES.iter().flat_map(|write| write.requests).filter(fits).collect();
+        let declared: Vec<&Request> =
+            list_writes().into_iter().flat_map(|write| write.requests).filter(fits).collect();
 
         if declared.is_empty() {
             return Some(format!("docs/footprint.md lacks `{what}`"));

@@ -329,7 +329,6 @@ impl State {
         digest[..3].copy_from_slice(&fresh);
         Observed {
             database: Known::Absent,
-            traffic: Default::default(),
             now: Duration::from_secs(1_000_000),
             fresh_cluster: ClusterId::from_digest(&digest),
             node: NodeFacts {
@@ -348,7 +347,6 @@ impl State {
             }),
             permission: muster_core::founding::PermissionSeen::default(),
             host: HostSeen { prepared: true, ..HostSeen::default() },
-            address: None,
             peers: Arc::new(peers),
             shared: Arc::clone(shared),
             watch: Watch {
@@ -383,7 +381,8 @@ impl State {
                 ..muster_core::decide::heal::HealSeen::default()
             }),
             discovery: DiscoverySeen::default(),
-            backups: None,
+            features: Default::default(),
+            condition: Default::default(),
         }
     }
 

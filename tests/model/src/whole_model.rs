@@ -47,16 +47,11 @@ impl Whole {
                 }
                 Act::RemoveNode { name, .. } => state.remove(n, &name),
                 Act::PrepareHost
-                | Act::HoldAddress { .. }
+                | Act::Feature(_)
                 | Act::FetchK3s
-                | Act::Backup { .. }
-                | Act::FreeSpace { .. }
                 | Act::Check { .. }
                 | Act::AskMembers { .. }
                 | Act::Enable { .. }
-                | Act::LocalVolume { .. }
-                | Act::Prune { .. }
-                | Act::RestartStrandedPods
                 | Act::Mark
                 | Act::RecordInstance { .. }
                 | Act::Adopt { .. }
@@ -64,18 +59,12 @@ impl Whole {
                 | Act::PromoteLearner { .. }
                 | Act::Restart { .. }
                 | Act::StopForDrill { .. }
-                | Act::Reboot { .. }
-                | Act::ChangeKeys { .. }
-                | Act::FetchMuster { .. }
-                | Act::TryMuster
-                | Act::ChangeToken { .. }
                 | Act::Heal { .. }
                 | Act::ResetEtcd { .. }
                 | Act::Restore { .. }
                 | Act::HoldDatabase { .. }
                 | Act::FreeDatabase
                 | Act::Halt
-                | Act::FinalBackup { .. }
                 | Act::Repair { .. }
                 | Act::RaiseDatabase
                 | Act::Seal { .. } => {}

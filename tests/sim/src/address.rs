@@ -1,15 +1,17 @@
 //! The floating address: the real election, on a LAN that delivers at once and loses the frames of a cut. Mirrors
-//! `engine/address/candidate.rs`.
+//! `features/address/candidate.rs`.
 
 use std::time::Duration;
 
-use muster_core::decide::address::election::{
+use muster_core::decide::Observed;
+use muster_features::address;
+use muster_features::address::election::{
     ADDRESS_LIFETIME, Election, Fitness, HEARTBEAT_INTERVAL, Hardware, Heard, Output,
 };
-use muster_core::decide::traffic::TrafficSeen;
-use muster_core::decide::{AddressSeen, Observed, address};
+use muster_features::address::{Address, AddressSeen, TrafficSeen};
 
 use crate::control::Control;
+use crate::features::view_of;
 use crate::machine::Machine;
 use crate::world::World;
 
@@ -73,7 +75,8 @@ impl World {
     }
 
     pub fn steer_address(&mut self, number: u8, seen: &Observed) {
-        let Some(address) = seen.address else { return };
+        let seen = view_of::<Address>(seen);
+        let Some(address) = seen.own.floating else { return };
         let fitness = address::judge_fitness(seen, &self.settings[usize::from(number) - 1]);
         self.floating(number).is_alone = address::is_alone(seen);
 

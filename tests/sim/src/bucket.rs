@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::{
-    BackupInfo, BackupsSeen, DataVersion, FolderSeen, Heartbeat, RestoreTerms, Roster, Standing,
-    StoreContents, made_at,
+    BackupInfo, DataVersion, FolderSeen, Heartbeat, RestoreTerms, Roster, Standing, StoreContents, made_at,
 };
 use muster_core::config::StoreSettings;
 use muster_core::decide::{Observed, Readings, loss, tasks};
@@ -15,8 +14,10 @@ use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::Known;
 use muster_core::types::recovery::number as recovery_number;
+use muster_features::backups::{Backups, BackupsSeen, writes_heartbeat};
 
 use crate::control::Control;
+use crate::features::view_of;
 use crate::kube::Kube;
 use crate::machine::Data;
 use crate::outage::Outage;
@@ -147,7 +148,7 @@ impl World {
             let BackupInfo { id, cluster, version, .. } = copy.info.clone();
             (backups.own.newest, backups.own.data) = (id, Some(BackupData { cluster, version }.into()));
         }
-        readings.backups = Some(backups);
+        readings.features.get_mut::<Backups>().here = Some(backups);
     }
 
     fn find_store_failure(&self, number: u8) -> Option<Outage> {
@@ -164,7 +165,7 @@ impl World {
         let mut own = running.unwrap_or_else(|| Tasks { generation, ..Tasks::default() });
         let store_time = self.now + self.bucket().ahead;
 
-        if tasks::writes_heartbeat(seen) && self.reaches_store(number) {
+        if writes_heartbeat(view_of(seen)) && self.reaches_store(number) {
             let roster = loss::build_roster(seen, &self.settings[usize::from(number) - 1]);
             let is_due = |last: &Written| last.roster != roster || store_time >= last.at + HEARTBEAT_INTERVAL;
             if own.written.as_ref().is_none_or(is_due) {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::change::{keys_are_rotated, wants_turn};
+use muster_core::decide::change::wants_turn;
 use muster_core::decide::heal::{Holder, NodeSeen, Remedy, ended};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
 use muster_core::types::{Instance, Known, NodeId, NodeReady};
+use muster_features::token::Token;
 
 use crate::control::Control;
 use crate::kube::Node;
@@ -122,7 +123,7 @@ impl One<'_> {
                 seen.heal.restart.servers = 0;
             }
             self.world.observe_pause(number, seen);
-            seen.heal.token = Some(self.world.observe_token(number));
+            seen.features.get_mut::<Token>().tokens = Some(self.world.observe_token(number));
             if let Some(fact) = self.world.hidden_fact(number) {
                 fact.hide(seen);
             }
@@ -141,10 +142,9 @@ impl One<'_> {
             machine.healer.voters = seen.voters().into_owned();
         }
         machine.healer.told_until = seen.heal.lease.yes().and_then(|holder| holder.until);
-        if !seen.heal.needs_own_drain() {
+        if !seen.needs_own_drain() {
             machine.healer.forget_drain(&machine.name);
         }
-        machine.maintenance.keys_request.take_if(|_| keys_are_rotated(seen));
     }
 
     /// Addresses of machines that their cloud has ended, where it tells; the broken agent takes the silence of an agent for that.

@@ -21,6 +21,7 @@ mod dice;
 mod door;
 mod facts;
 mod faults;
+mod features;
 mod gossip;
 mod hand_over;
 mod heal;

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_core::decide::HealReadings;
-use muster_core::decide::change::{KeysRequest, KeysSeen};
+use muster_core::decide::Readings;
 use muster_core::decide::heal::Order;
 use muster_core::engine::Outcome;
 use muster_core::types::{KeyState, KeyStep};
+use muster_features::muster_upgrade::MusterUpgrade;
+use muster_features::reboots::Reboots;
+use muster_features::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
 
 use crate::control::Control;
 use crate::machine::{Crash, Data};
@@ -42,26 +44,28 @@ pub fn key_state(steps: u32) -> KeyState {
 }
 
 impl World {
-    pub fn observe_maintenance(&mut self, number: u8, heal: &mut HealReadings) {
+    pub fn observe_maintenance(&mut self, number: u8, seen: &mut Readings) {
         let servers = self.settings[usize::from(number) - 1].servers;
         let hasty = self.control == Control::KeysNotLoaded;
         let machine = self.machine(number);
         let own = &mut machine.maintenance;
-        heal.restart.muster.clone_from(&own.program.progress);
-        (heal.restart.reboot, heal.restart.servers) = (own.needs_reboot, servers);
+        seen.features.get_mut::<MusterUpgrade>().progress.clone_from(&own.program.progress);
+        seen.features.get_mut::<Reboots>().is_needed = own.needs_reboot;
+        seen.heal.restart.servers = servers;
         if !matches!(machine.disk.data, Data::Server { .. }) {
             own.keys_request = None;
             own.keys_on_disk = own.keys_on_disk.min(FIRST_KEY);
             return;
         }
         let at_start = if hasty { own.keys_on_disk } else { own.keys_at_start };
-        heal.restart.keys = KeysSeen {
+        let secrets = seen.features.get_mut::<SecretsKey>();
+        secrets.keys = KeysSeen {
             on_disk: Some(key_state(own.keys_on_disk)),
             at_start: Some(key_state(at_start)),
             count: (own.keys_on_disk >= FIRST_KEY).then_some(1),
             ..KeysSeen::default()
         };
-        heal.requests.keys.clone_from(&own.keys_request);
+        secrets.request.clone_from(&own.keys_request);
     }
 
     /// A server that starts takes the keys from the datastore.

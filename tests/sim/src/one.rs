@@ -9,14 +9,16 @@ use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
 use muster_core::decide::{
     Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings, Standstill,
-    TokenStep,
 };
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::{AdoptionStep, ClusterId, Known, Why};
+use muster_features::address::{Address, AddressStep};
+use muster_features::token;
 
 use crate::control::Control;
+use crate::features::has_crash_points;
 use crate::machine::{Data, Token, Writes};
 use crate::world::World;
 
@@ -151,7 +153,12 @@ impl Door for One<'_> {
         let k3s = world.k3s_looked_at(self.number);
         let no_check = world.control == Control::NoLiveCheck;
         let permission = world.store_seen(self.number, world.permission_seen(self.number));
-        let (address, traffic) = (world.address_seen(self.number), world.traffic_seen(self.number));
+        let mut features = muster_features::list();
+        let address = features.get_mut::<Address>();
+        address.floating = world.address_seen(self.number);
+        address.traffic = world.traffic_seen(self.number);
+        features.get_mut::<token::Token>().claim =
+            world.machine(self.number).maintenance.tokens.claim.clone();
         let restore = world.restore_seen(self.number);
         let machine = &mut world.machines[usize::from(self.number) - 1];
         let id = world.identities[usize::from(machine.disk.identity)].clone();
@@ -177,7 +184,6 @@ impl Door for One<'_> {
         }
         let mut readings = Readings {
             database: Known::Absent,
-            traffic,
             now,
             fresh_cluster,
             node: NodeFacts {
@@ -192,7 +198,6 @@ impl Door for One<'_> {
             annul: machine.words.annulment(world.now, &machine.record),
             permission,
             host: HostSeen { prepared: true, ..HostSeen::default() },
-            address,
             peers: Arc::clone(&machine.ears.view),
             shared,
             dice,
@@ -206,7 +211,7 @@ impl Door for One<'_> {
             heal: HealReadings { wal: k3s.server_data.clone(), restore, ..HealReadings::default() },
             k3s,
             discovery: DiscoverySeen::default(),
-            backups: None,
+            features,
         };
         if self.world.heals.is_some() {
             self.read_healing(&mut readings);
@@ -236,12 +241,14 @@ impl Door for One<'_> {
         }
         self.world.choose_password(self.number, seen);
         self.world.save_settings(self.number);
-        #[cfg(test)]
-        self.keep_revisions(seen);
     }
 
     fn waits(&mut self) -> &mut muster_core::decide::Waits {
         &mut self.world.machine(self.number).memory.waits
+    }
+
+    fn retries(&mut self) -> &mut muster_core::decide::Retries {
+        &mut self.world.machine(self.number).memory.retries
     }
 
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
@@ -317,10 +324,9 @@ impl Door for One<'_> {
 
     fn own_facts(&mut self, _role: Role) -> OwnFacts {
         let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
-        let token = self.world.machine(self.number).maintenance.tokens.claim.clone();
         let receipts = self.world.issued_receipts(self.number);
         let muster_version = self.world.overlap.as_ref().map(|_| env!("CARGO_PKG_VERSION").to_owned());
-        OwnFacts { k3s_version, muster_version, receipts, token, ..OwnFacts::default() }
+        OwnFacts { k3s_version, muster_version, receipts, ..OwnFacts::default() }
     }
 
     async fn publish(&mut self, mut claim: Claim) {
@@ -344,17 +350,17 @@ impl Door for One<'_> {
         self.world.say_claim(number, claim);
     }
 
-    async fn perform(&mut self, act: Admitted<Act>) -> Outcome {
+    async fn perform(&mut self, act: Admitted<Act>, seen: &Observed) -> Outcome {
         let act = act.into_inner();
         let calls_api =
             matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::Mark | Act::RecordInstance { .. });
         self.world.machine(self.number).healer.api_load += usize::from(calls_api);
 
         let heals = matches!(act, Act::Heal { .. } | Act::RemoveNode { .. } | Act::ResetEtcd { .. });
-        let in_turn = matches!(
-            act,
-            Act::Restart { .. } | Act::Reboot { .. } | Act::ChangeKeys { .. } | Act::ChangeToken { .. }
-        );
+        let in_turn = match &act {
+            Act::Feature(step) => has_crash_points(step),
+            _ => matches!(act, Act::Restart { .. }),
+        };
         let heals = heals || in_turn && self.world.releases.is_some();
         let step = self.world.machine(self.number).record.adopting();
         let heals = heals || step.is_some_and(|step| step != AdoptionStep::Watching);
@@ -362,10 +368,8 @@ impl Door for One<'_> {
             return Outcome::Failed("power cut".to_owned());
         }
         // An act that only reads or changes nothing keeps the last observation of k3s valid.
-        let asks = matches!(
-            act,
-            Act::Check { .. } | Act::AskMembers { .. } | Act::Enable { .. } | Act::HoldAddress { .. }
-        );
+        let asks = matches!(act, Act::Check { .. } | Act::AskMembers { .. } | Act::Enable { .. })
+            || matches!(&act, Act::Feature(step) if step.get::<AddressStep>().is_some());
         let configures = matches!(act, Act::Configure { .. });
         self.settled = false;
         let number = self.number;
@@ -377,15 +381,7 @@ impl Door for One<'_> {
         self.world.check_pause(number, &act);
         let outcome = match act {
             Act::PrepareHost | Act::FetchK3s => Outcome::Done,
-            Act::Backup { .. } | Act::FreeSpace { .. } | Act::Prune { .. } | Act::RestartStrandedPods => {
-                Outcome::Begun
-            }
-            Act::FinalBackup { step } => self.world.continue_final_backup(number, step),
-            Act::HoldAddress { may } => {
-                self.world.hold_address(number, may);
-                Outcome::Done
-            }
-            Act::LocalVolume { .. } => unreachable!("there are no local volumes here"),
+            Act::Feature(step) => self.perform_for_feature(&step, seen),
             Act::HoldDatabase { .. } | Act::FreeDatabase | Act::Halt | Act::RaiseDatabase => {
                 unreachable!("k3s's own etcd keeps every cluster here")
             }
@@ -449,28 +445,6 @@ impl Door for One<'_> {
                 Outcome::Done
             }
             Act::Restart { next, .. } => self.restart_k3s(next),
-            Act::Reboot { .. } => {
-                self.world.reboot(number);
-                self.crashed = true;
-                Outcome::Done
-            }
-            Act::ChangeKeys { step } => self.world.change_keys(number, step),
-            Act::ChangeToken { step: step @ (TokenStep::AddPassword | TokenStep::RemoveOldPasswords) } => {
-                self.world.change_passwords(number, &step)
-            }
-            Act::ChangeToken { step } => {
-                self.world.change_token(number, step);
-                Outcome::Begun
-            }
-            Act::FetchMuster { release, from } => {
-                self.world.fetch_muster(number, *release, !from.is_empty());
-                Outcome::Begun
-            }
-            Act::TryMuster => {
-                self.world.try_muster(number);
-                self.crashed = true;
-                Outcome::Done
-            }
             Act::Adopt { wanted } => self.adopt(wanted),
             Act::StopForDrill { .. } => Outcome::Refused("there are no drills here".to_owned()),
             Act::ResetEtcd { number: recovery, attempt } => {
@@ -498,10 +472,13 @@ impl Door for One<'_> {
         if self.crashed {
             return;
         }
-        if let Some((act, Outcome::Refused(_))) = report.done.last()
-            && let Err(refusal) = admit_act(seen, act)
-        {
-            self.world.broken(|| format!("a rule has planned {act:?} without asking the table: {refusal}"));
+        for (act, outcome) in &report.done {
+            if let Outcome::Refused(_) = outcome
+                && let Err(refusal) = admit_act(seen, act)
+            {
+                self.world
+                    .broken(|| format!("a rule has planned {act:?} without asking the table: {refusal}"));
+            }
         }
         self.world.check_repair_receipt(self.number, seen, report);
         self.world.check_receipts(self.number, seen, report);

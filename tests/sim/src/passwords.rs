@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use muster_core::decide::change::passwords::{PasswordsSeen, to_configure};
-use muster_core::decide::{HealReadings, Observed, TokenStep};
+use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
+use muster_features::passwords::{PasswordStep, PasswordsSeen, to_configure};
 
+use crate::features::view_of;
 use crate::machine::Data;
 use crate::world::World;
 
@@ -54,7 +55,7 @@ impl World {
         self.etcds.iter().any(|etcd| etcd.kube.entries == Entries::New)
     }
 
-    pub fn observe_passwords(&mut self, number: u8, heal: &mut HealReadings) {
+    pub fn observe_passwords(&mut self, number: u8, seen: &mut Readings) {
         let live = self.api(number).map(|cluster| self.etcds[cluster].kube.entries);
         // Only an overlap hands the token from machine to machine.
         let knows = |machine: &crate::machine::Machine| {
@@ -69,7 +70,7 @@ impl World {
         let ids = |entries: Entries| {
             [false, true].into_iter().filter(|new| entries.has(*new)).map(id).collect::<BTreeSet<_>>()
         };
-        heal.passwords = Some(PasswordsSeen {
+        seen.features.get_mut::<muster_features::passwords::Passwords>().ids = Some(PasswordsSeen {
             known: vec![id(true), id(false)],
             configured: machine.disk.config.is_some().then(|| id(own.configured)),
             running: matches!(machine.disk.data, Data::Server { .. }).then(|| id(own.running)),
@@ -78,7 +79,7 @@ impl World {
     }
 
     pub fn choose_password(&mut self, number: u8, seen: &Observed) {
-        self.machine(number).maintenance.passwords.chosen = to_configure(seen) == Some(NEW);
+        self.machine(number).maintenance.passwords.chosen = to_configure(view_of(seen)) == Some(NEW);
     }
 
     /// Writes the chosen password into k3s's files. Returns whether they changed.
@@ -101,12 +102,12 @@ impl World {
         }
     }
 
-    pub fn change_passwords(&mut self, number: u8, step: &TokenStep) -> Outcome {
+    pub fn change_passwords(&mut self, number: u8, step: &PasswordStep) -> Outcome {
         let Some(cluster) = self.api(number) else { return Outcome::Failed("no answer".to_owned()) };
         let entries = &mut self.etcds[cluster].kube.entries;
         *entries = match (step, *entries) {
-            (TokenStep::AddPassword, Entries::Old) => Entries::Both,
-            (TokenStep::RemoveOldPasswords, Entries::Both) => Entries::New,
+            (PasswordStep::AddPassword, Entries::Old) => Entries::Both,
+            (PasswordStep::RemoveOldPasswords, Entries::Both) => Entries::New,
             _ => return Outcome::AlreadySo,
         };
         self.say(number, || format!("k3s's passwords: {step:?}"));

@@ -11,6 +11,7 @@ use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{Aim, OwnRelease, choose};
 use muster_core::gossip::Unwell;
 use muster_core::types::Upgrade;
+use muster_features::k3s_upgrade::K3sUpgrade;
 
 use crate::control::Control;
 use crate::dice::Dice;
@@ -122,12 +123,12 @@ fn etcd(release: &str) -> usize {
 impl World {
     /// Looks at the releases on a machine, which gets at once what it is to have.
     pub fn look_at_release(&mut self, number: u8, seen: &mut Readings) {
-        let heal = &mut seen.heal;
         if self.releases.is_none() {
             return;
         }
-        self.observe_maintenance(number, heal);
-        self.observe_passwords(number, heal);
+        self.observe_maintenance(number, seen);
+        self.observe_passwords(number, seen);
+        let heal = &mut seen.heal;
         let machine = &self.machines[usize::from(number) - 1];
         // A k3s that exits for its settings still runs its release.
         let running =
@@ -179,7 +180,8 @@ impl World {
             next: next.or(other.then_some(k3s.installed)).map(str::to_owned),
             replaced: other,
         };
-        heal.requests.upgrade = k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
+        seen.features.get_mut::<K3sUpgrade>().request =
+            k3s.word.clone().filter(|word| Some(word) > seen.record.wanted());
     }
 
     /// Starts k3s with the release on disk. Returns when it becomes ready, which may be never.

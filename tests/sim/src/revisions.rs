@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use muster_core::config::revisions::{Progress, Revision, Revisions, Stage};
-use muster_core::decide::change::revision::{members, rollout};
+use muster_core::decide::shared_settings::members;
 use muster_core::decide::{Observed, Readings, Report};
-use muster_core::engine::{Applied, RevisionKeeper, RevisionStore};
 use muster_core::gossip::{Role, WantedRole};
-use muster_core::order::revision::{self, Overview, Snapshot};
 use muster_core::order::{Cause, Receipt, State};
+use muster_features::revisions::receipt::{self, Overview, Snapshot};
+use muster_features::revisions::{Applied, ClusterSettings, RevisionKeeper, RevisionStore, rollout};
 
 use crate::dice::Dice;
 use crate::healing::{FORMATION_TIMEOUT, one, until};
@@ -111,19 +111,19 @@ impl One<'_> {
         let Some(own) = &self.world.machines[usize::from(self.number) - 1].maintenance.revisions else {
             return;
         };
-        let sources = own.keeper.sources(seen);
+        let sources = own.keeper.sources(seen.view());
         let source =
             self.world.machines.iter().find(|other| other.agent && sources.contains(&other.address()));
         let fetched = source.and_then(|source| files(source).disk.stored.clone());
         let Files { disk, request, keeper, .. } = self.world.revisions(self.number);
-        let taken = request.clone().map_or(Ok(()), |copy| keeper.take_request(seen, disk, copy));
+        let taken = request.clone().map_or(Ok(()), |copy| keeper.take_request(seen.view(), disk, copy));
         let stepped = taken.and_then(|()| {
             // After a refusal, the person runs the command again.
             if keeper.refused.is_none() {
                 *request = None;
             }
-            fetched.map_or(Ok(()), |copy| keeper.take(seen, disk, copy))?;
-            keeper.advance(seen, disk)
+            fetched.map_or(Ok(()), |copy| keeper.take(seen.view(), disk, copy))?;
+            keeper.advance(seen.view(), disk)
         });
         if let Some(crash) = stepped.err().or(keeper.is_outdated(seen.now).then_some(Crash::Agent)) {
             self.world.stop(self.number, crash);
@@ -133,7 +133,7 @@ impl One<'_> {
 }
 
 fn build_overview(seen: &Observed, keeper: &RevisionKeeper) -> Overview {
-    let describe = |name: &str, role, revision| revision::Machine {
+    let describe = |name: &str, role, revision| receipt::Machine {
         name: name.to_owned(),
         role,
         revision,
@@ -141,9 +141,9 @@ fn build_overview(seen: &Observed, keeper: &RevisionKeeper) -> Overview {
         lacks: Vec::new(),
     };
     let own = describe(&seen.node.name, Role::Server, Some(keeper.claim.clone()));
-    let others = members(seen)
+    let others = members(seen.view())
         .map(|claim| describe(&claim.name, claim.role, claim.restart.revision.as_deref().cloned()));
-    let awaited = keeper.stored().into_iter().flat_map(|copy| rollout::list_awaited(seen, copy));
+    let awaited = keeper.stored().into_iter().flat_map(|copy| rollout::list_awaited(seen.view(), copy));
 
     Overview {
         // The simulated person repeats a refused command.
@@ -168,8 +168,7 @@ impl World {
         }
         self.observe_settings(number, seen);
         let keeper = &self.revisions(number).keeper;
-        seen.heal.restart.revision = keeper.seen();
-        seen.heal.restart.settings.runs_failed |= keeper.runs_failed;
+        seen.features.get_mut::<ClusterSettings>().revision = keeper.seen();
     }
 
     fn submit_revision(&mut self, server: u8, copy: Revisions) {

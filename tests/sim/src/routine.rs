@@ -108,7 +108,7 @@ impl World {
             Act::Start { .. } if machine.routine.stopped_until.is_some() => {
                 self.broken(|| format!("node{number} starts a k3s that was stopped by hand"));
             }
-            Act::Restart { .. } | Act::Reboot { .. } => {
+            _ if matches!(act, Act::Restart { .. }) || crate::features::is_reboot(act) => {
                 let is_loop = machine.routine.restarts.add(now, 1);
                 if is_loop {
                     self.broken(|| format!("node{number} restarts again and again"));

@@ -93,7 +93,6 @@ impl World {
         seen.heal.trial = Some(TrialReading {
             kubelet: restart.release.runs.clone(),
             check,
-            pods: Default::default(),
             untried: own.memory.untried(own.good.as_ref(), || runs_written),
             settings_version: own.memory.version(),
         });

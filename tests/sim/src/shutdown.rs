@@ -2,15 +2,17 @@
 
 use std::time::Duration;
 
-use muster_core::backup::FinalBackupSeen;
-use muster_core::decide::final_backup::{self, FinalStep, Stage};
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
 use muster_core::ledger::Data;
 use muster_core::types::Known;
+use muster_features::backups::final_backup::{self, Stage};
+use muster_features::backups::{Backups, FinalBackupSeen, FinalStep};
+use muster_features::local_volumes::LocalVolumes;
 
 use crate::control::Control;
+use crate::features::view_of;
 use crate::machine::Crash;
 use crate::world::World;
 
@@ -31,7 +33,7 @@ impl World {
     /// Adds the readings of a machine that may end, and the faults of the controls.
     pub fn read_shutdown(&self, number: u8, readings: &mut Readings) {
         let is_blind = self.control == Control::OnlyLastServerStores && readings.record.voters.len() > 1;
-        if let Some(backups) = &mut readings.backups
+        if let Some(backups) = &mut readings.features.get_mut::<Backups>().here
             && !is_blind
         {
             backups.final_backup =
@@ -39,7 +41,7 @@ impl World {
         }
 
         if self.cloud.as_ref().is_some_and(|cloud| cloud.with_volume.contains(&number)) {
-            readings.heal.volumes.own = Known::Yes(vec!["shop/data".to_owned()]);
+            readings.features.get_mut::<LocalVolumes>().named_here = Known::Yes(vec!["shop/data".to_owned()]);
             readings.discovery.group.has_lifecycle = self.control != Control::KeptServerStops;
         }
 
@@ -57,12 +59,12 @@ impl World {
 
     /// As in the agent, a backup from an earlier stage does not count.
     pub fn follow_final_backup(&mut self, number: u8, seen: &Observed) {
-        let stage = Stage::of(seen);
+        let stage = Stage::of(view_of(seen));
         let work = &mut self.machine(number).healer.final_backup;
         if !stage.zip(work.stage).is_some_and(|(stage, earlier)| stage.continues(earlier)) {
             *work = FinalBackup { stage, ..FinalBackup::default() };
         }
-        work.is_stored = final_backup::is_stored(seen);
+        work.is_stored = final_backup::is_stored(view_of(seen));
     }
 
     pub fn continue_final_backup(&mut self, number: u8, step: FinalStep) -> Outcome {

@@ -103,7 +103,6 @@ impl World {
                 sealed: machine.restoring.sealed,
                 restorer: machine.restoring.elsewhere.then(|| "another machine".to_owned()),
                 damaged: machine.restoring.damaged.clone(),
-                release: None,
             },
             Kept::Recovering { number, attempt, .. } => RestoreSeen {
                 reset: reset(machine.words.reset == Some((*number, *attempt))),

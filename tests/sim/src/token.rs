@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{NextToken, Stage};
-use muster_core::decide::heal::{TokenChange, TokenSeen};
-use muster_core::decide::{TokenStep, token};
 use muster_core::gossip::TokenClaim;
 use muster_core::identity::{GroupToken, successor};
 use muster_core::types::Secret;
+use muster_features::token;
+use muster_features::token::{TokenChange, TokenSeen, TokenStep};
 
 use crate::machine::Crash;
 use crate::world::World;
@@ -156,7 +156,6 @@ impl World {
             TokenStep::Accept => own.received.take(),
             TokenStep::List(members) => own.next.clone().map(|next| NextToken { members, ..next }),
             TokenStep::Reach(stage) => own.next.clone().map(|next| NextToken { stage, ..next }),
-            TokenStep::AddPassword | TokenStep::RemoveOldPasswords => None,
         };
         if let Some(next) = next {
             self.save_token(number, next);

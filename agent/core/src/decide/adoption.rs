@@ -4,11 +4,8 @@
 //! **k3s starts only on the cluster's whole data, and with either all of the old files or all of the new ones.**
 //! So the ledger closes the gate before the first file changes, and opens it after the last one.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
-
-use serde::{Deserialize, Serialize};
 
 use super::admission::{self, Operation};
 use super::founding::trust;
@@ -19,12 +16,15 @@ use super::ready::starting;
 use super::rules::{Case, RuleResult};
 use super::{by_hand, change, heal, member, parked};
 use crate::config::Settings;
+use crate::decide::take_over::held;
 use crate::founding::Certificate;
-use crate::gossip::{Claim, Role};
+use crate::gossip::Claim;
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
-use crate::types::{Adoption, AdoptionClaim, CaHash, Known, Phase, Rule, Switch, Why, brief};
+use crate::types::{Adoption, AdoptionClaim, Known, Phase, Rule, Switch, Why, brief};
+
+pub use crate::decide::facts::{AdoptRequest, AdoptionSeen};
 
 /// How long a server waits to be stopped with the gate closed, before it puts its files back.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,40 +35,6 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 /// The length of any other trial. A move gets one more second for each MiB of sqlite: k3s reads all of it, and
 /// syncs etcd's log for every key.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// The request that `muster adopt` leaves for the agent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum AdoptRequest {
-    /// Become a member as this machine's k3s is. The `first` machine writes the certificate: the cluster has
-    /// given that right to it alone.
-    Watch {
-        role: Role,
-        ca: CaHash,
-        first: bool,
-        sqlite: bool,
-    },
-    TakeOver {
-        order: u64,
-    },
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AdoptionSeen {
-    pub request: Option<AdoptRequest>,
-    /// Why k3s would not run as before under Muster, or does not in its trial; absent if that is proved.
-    pub obstacle: Known<String>,
-    /// etcd's log.
-    pub wal: Known<()>,
-    /// sqlite's file. k3s renames it when etcd has every key.
-    pub sqlite: Known<()>,
-    /// Its size, while k3s moves it.
-    pub sqlite_mib: u64,
-    /// How this agent's last [`Act::Adopt`] in the ledger's step ended.
-    pub work: Option<Result<(), String>>,
-    /// When this agent first saw that step.
-    pub since: Duration,
-}
 
 /// `None` on a machine that follows the ordinary rules.
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
@@ -249,35 +215,6 @@ fn is_down(case: &Case<'_>) -> Why {
     Why::new(Rule::K3sStopped, "k3s does not run on this machine", next)
 }
 
-/// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
-fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
-    if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
-        return Some(next);
-    }
-    if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
-        return Some(format!("waits, because it {unread}").into());
-    }
-    if role == Role::Agent && seen.other_servers().next().is_none() {
-        return Some("waits until a server answers".into());
-    }
-    seen.other_servers().find_map(|claim| {
-        let (name, theirs) = (&claim.name, claim.adoption.as_ref()?);
-        if theirs.obstacle.is_some() {
-            return Some(format!("waits, because {name} cannot be taken over: run muster why there").into());
-        }
-        let is_ahead = theirs.switching || role == Role::Agent && theirs.watched;
-        is_ahead.then(|| format!("waits until {name} is taken over").into())
-    })
-}
-
-/// Whether this machine asks for its turn to restart, or is using it.
-pub(super) fn is_due(seen: &Observed) -> bool {
-    let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
-    let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
-    let is_proved = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
-    adoption.step == Switching(Switch::Service) || is_ordered && is_proved()
-}
-
 /// sqlite is copied while k3s is stopped. The new unit is written while k3s runs, because it is made from the
 /// flags that k3s reports: after a crash in between, the machine goes back and begins again.
 fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
@@ -371,13 +308,6 @@ fn progress(step: AdoptionStep) -> Why {
         Done => "Muster has taken k3s over on this machine",
     };
     Why::new(Rule::Adopting, detail, "continues by itself; pods keep running")
-}
-
-/// Why no member is added or removed: a live server is not taken over yet.
-pub(super) fn holds_members(seen: &Observed) -> Option<Why> {
-    let detail = admission::hazard(seen, admission::Hazard::ServerWatched).yes()?.detail.clone();
-    let next = "run muster why on that server";
-    Some(Why::new(Rule::AdoptionWatching, format!("{detail}, so no machine is added or replaced"), next))
 }
 
 /// `record` is the ledger as it is on disk.

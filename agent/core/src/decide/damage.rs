@@ -115,48 +115,6 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
-pub(super) fn restart_stranded_pods(seen: &Observed) -> Option<Act> {
-    let pods = &seen.k3s.damage.stranded_pods;
-    let is_wanted = !pods.addresses.is_empty() && pods.is_restart_due && !seen.k3s.damage.only_reports;
-
-    (is_wanted && pause::holds(seen).is_none()).then_some(Act::RestartStrandedPods)
-}
-
-/// Reports the stranded pods that Muster may not restart, or could not.
-pub(super) fn report_stranded_pods(seen: &Observed) -> Option<Why> {
-    let pods = &seen.k3s.damage.stranded_pods;
-    let name = &seen.node.name;
-    if let Some(unread) = &pods.unread {
-        let detail = format!("the addresses of the pods on {name} are not checked: Muster {unread}");
-        return Some(Why::new(
-            Rule::PodNetwork,
-            detail,
-            "check that path and its disk: new pods need it, too",
-        ));
-    }
-
-    let example = pods.addresses.first()?;
-    let obstacle = if seen.k3s.damage.only_reports {
-        "healing.mode is \"off\"".to_owned()
-    } else if pause::holds(seen).is_some() {
-        "repairs are paused".to_owned()
-    } else if let Some(failure) = &pods.failure {
-        format!("their restart has failed: {failure}")
-    } else if pods.restarts > 1 {
-        "a restart has not helped".to_owned()
-    } else {
-        return None;
-    };
-
-    let detail = format!(
-        "pods on {name} have unreachable addresses from its earlier range, such as {example}, and {obstacle}"
-    );
-    let next = format!(
-        "delete these pods. To find them: kubectl get pods -A -o wide --field-selector spec.nodeName={name}"
-    );
-    Some(Why::new(Rule::PodNetwork, detail, next))
-}
-
 /// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
 /// word shows it.
 pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
@@ -323,10 +281,10 @@ fn without_quorum(seen: &Observed) -> String {
 
 /// A backup is verified before any machine claims it, and again before it is restored.
 fn newest_backup(seen: &Observed) -> Option<String> {
-    let here = seen.backups.as_ref()?;
-    let all = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([&here.own]);
+    let own = seen.condition.backups.as_ref()?;
+    let all = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([own]);
     let (made, id) = all.filter_map(|one| Some((made_at(&one.newest)?, &one.newest))).max()?;
-    let minutes = here.now_unix.saturating_sub(made).max(0) / 60;
+    let minutes = seen.heal.now_unix.saturating_sub(made).max(0) / 60;
     Some(format!("The newest backup is {id}, {minutes} min old"))
 }
 

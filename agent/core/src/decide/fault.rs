@@ -211,9 +211,7 @@ impl Fault {
                 ),
                 "put that release into one of k3s.sources, here and in your image. Muster checks again within 10 minutes",
             ),
-            Self::StoreUnusable(cause) => {
-                super::warnings::not_stored(cause, "correct that, then: systemctl restart muster")
-            }
+            Self::StoreUnusable(cause) => not_stored(cause, "correct that, then: systemctl restart muster"),
             Self::HeartbeatFailed(cause) => Why::new(
                 Rule::BackupNotStored,
                 format!("this server could not write to the store that the cluster runs: {cause}"),
@@ -331,4 +329,8 @@ fn shared(fact: UniqueFact, with: &str) -> Why {
             "give each machine one of its own: otherwise they lose packets in a common network",
         ),
     }
+}
+
+pub fn not_stored(cause: &str, next: &'static str) -> Why {
+    Why::new(Rule::BackupNotStored, format!("the store does not have the newest backup: {cause}"), next)
 }

@@ -2,19 +2,21 @@
 
 use std::time::Duration;
 
-use super::count_wanted_servers;
 use super::join::give_up;
 use super::new_settings::{self, Verdict};
 use super::observed::Observed;
-pub use super::observed::{GroupFailure, GroupSeen, Neighbours};
 use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
 use super::ready::{lacks_binary, lacks_host};
 use super::rules::RuleResult;
+use super::{count_wanted_servers, features};
 use crate::config::{HealingMode, Settings};
+use crate::feature::Objection;
 use crate::gossip::{Claim, Role, WantedRole};
 use crate::k3s::facts::digest_of;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
+
+pub use super::facts::{GroupFailure, GroupSeen, Neighbours};
 
 /// How long a new machine waits for its metadata service before it continues without it.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(20);
@@ -73,12 +75,10 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
 /// Whether the cluster loses nothing when this machine ends.
 pub fn may_go(seen: &Observed) -> bool {
     let is_out = (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
-        || super::final_backup::is_stored(seen)
-        || super::final_backup::is_removed_without_witness(seen);
+        || features::have_stored_cluster(seen)
+        || is_removed_without_witness(seen);
 
-    is_out
-        && super::local_volumes::list_own_claims(seen).is_empty()
-        && !super::local_volumes::are_claims_unknown(seen)
+    is_out && features::object_to_end(seen, "it stays").is_none()
 }
 
 /// Why this machine will not agree to its end. Its group may then keep it, also after the hook has run out.
@@ -91,7 +91,7 @@ pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
     }
 
     let then = "it keeps the cluster running until it shuts down";
-    super::local_volumes::object_to_end(seen, then).or_else(|| super::local_volumes::await_claims(seen, then))
+    features::object_to_end(seen, then).map(Objection::into_why)
 }
 
 /// Whether no server serves, so that the cluster may need this server's disk to come back.
@@ -186,6 +186,13 @@ pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
         GroupFailure::Request(_) => "Muster retries",
     };
     Some(Why::new(Rule::GroupUnanswered, format!("this machine cannot answer its group: {failure}"), next))
+}
+
+/// Whether etcd has removed this ending server, and no server is left to confirm that. The machine may go, and
+/// keeps its data.
+pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
+    let is_ending = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
+    is_ending && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())
 }
 
 #[cfg(test)]

@@ -8,18 +8,19 @@ use std::time::Duration;
 
 use super::change::{RENEW_NOW, is_back, settings_are_back};
 use super::database::{Blocker, bar};
-use super::final_backup::{FinalStep, is_only_voter};
+use super::facts::Learner;
 use super::heal::guard::needed;
-use super::heal::quorum::{MemberChange, needed as needed_of, voters};
+use super::heal::quorum::{MemberChange, is_only_voter, needed as needed_of, voters};
 use super::heal::{NODELESS_ALONE, NodeSeen, Reach, guard as remedy};
-use super::local_volumes::VolumeStep;
-use super::observed::{Learner, Observed};
+use super::observed::Observed;
 use super::plan::{Act, K3sWanted};
-pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
+use crate::feature::Guard;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::AdoptionStep::{Resuming, Reverting, Stopping, Switching, Trying, Watching};
 use crate::types::{Datastore, Known, NodeId, Switch, Unread};
+
+pub use crate::decide::heal::guard::{Question, Quorum, Refusal};
 
 /// The facts just before a step. A fact that was not fetched is unknown, and makes the guard refuse.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,25 +80,27 @@ pub fn asks(act: &Act) -> Vec<Question> {
     match act {
         Act::RemoveNode { name, .. } => vec![Question::Quorum, Question::Node(name.clone())],
         Act::Restart { role: Role::Server, .. }
-        | Act::Reboot { role: Role::Server }
         | Act::StopInTurn { role: Role::Server }
-        | Act::ChangeKeys { .. }
         | Act::StopForDrill { costs_quorum: false } => {
             vec![Question::Quorum]
         }
         Act::ResetEtcd { .. } | Act::Restore { .. } | Act::RaiseDatabase => vec![Question::ServerDown],
-        Act::FinalBackup { step: FinalStep::StopK3s } => vec![Question::Quorum],
-        Act::FinalBackup { step: FinalStep::StoreDatabase } => vec![Question::ServerDown],
+        Act::Feature(step) => match step.declare().guard {
+            Guard::ServerWithQuorum | Guard::OnlyVoter | Guard::MayGoDown(Role::Server) => {
+                vec![Question::Quorum]
+            }
+            Guard::ServerDown => vec![Question::ServerDown],
+            Guard::None
+            | Guard::Managed
+            | Guard::Member
+            | Guard::MemberOf(_)
+            | Guard::Server
+            | Guard::Healer
+            | Guard::MayGoDown(_) => Vec::new(),
+        },
         Act::Heal { remedy, .. } => remedy::asks(remedy),
         Act::PrepareHost
-        | Act::HoldAddress { .. }
         | Act::FetchK3s
-        | Act::Backup { .. }
-        | Act::FinalBackup { step: FinalStep::StoreSnapshot }
-        | Act::FreeSpace { .. }
-        | Act::FetchMuster { .. }
-        | Act::TryMuster
-        | Act::ChangeToken { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }
@@ -106,13 +109,9 @@ pub fn asks(act: &Act) -> Vec<Question> {
         | Act::Retire { .. }
         | Act::Repair { .. }
         | Act::Restart { role: Role::Agent | Role::Undecided | Role::Unknown, .. }
-        | Act::Reboot { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::StopInTurn { role: Role::Agent | Role::Undecided | Role::Unknown }
         | Act::Adopt { .. }
         | Act::StopForDrill { costs_quorum: true }
-        | Act::LocalVolume { .. }
-        | Act::Prune { .. }
-        | Act::RestartStrandedPods
         | Act::Mark
         | Act::RecordInstance { .. }
         | Act::PromoteLearner { .. }
@@ -129,13 +128,7 @@ pub fn asks(act: &Act) -> Vec<Question> {
 /// An unknown fact causes a refusal.
 pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
     let data = &record.data;
-    let ledger = |allows: bool| {
-        if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
-    };
-    let starts_again = matches!(
-        act,
-        Act::Restart { .. } | Act::Reboot { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. }
-    );
+    let starts_again = matches!(act, Act::Restart { .. } | Act::StopInTurn { .. } | Act::StopForDrill { .. });
     if let Some(file) = facts.unreadable.as_ref().filter(|_| starts_again) {
         return Err(Refusal::Unknown(file.clone()));
     }
@@ -145,33 +138,18 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             (Act::StopInTurn { .. }, Switching(Switch::Service))
             | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
             | (Act::Start { .. }, Trying(_) | Resuming)
-            | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_))
-            | (Act::Backup { .. }, _) => Ok(()),
+            | (Act::Adopt { .. }, Watching | Switching(_) | Reverting(_)) => Ok(()),
+            (Act::Feature(step), _) => ledger(step.declare().guard == Guard::None),
             _ => ledger(false),
         };
     }
     match act {
         Act::Adopt { .. } | Act::StopInTurn { .. } => ledger(false),
-        // These steps lose nothing. The Lease picks one holder of the address.
-        Act::PrepareHost
-        | Act::HoldAddress { .. }
-        | Act::FetchK3s
-        | Act::FetchMuster { .. }
-        | Act::TryMuster
-        | Act::ChangeToken { .. }
-        | Act::Check { .. }
-        | Act::AskMembers { .. }
-        | Act::Seal { .. } => Ok(()),
-        // Pruning deletes only expired backups, and never the newest.
-        Act::Backup { .. } => Ok(()),
-        Act::FinalBackup { step: FinalStep::StoreDatabase } => is_down(facts),
-        Act::FinalBackup { step: FinalStep::StoreSnapshot } => ledger(record.is_member_server()),
-        Act::FinalBackup { step: FinalStep::StopK3s } => {
-            let is_last = is_only_voter(&needed(&facts.quorum, "the members of etcd")?.members, &facts.name);
-            if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
+        // These steps lose nothing.
+        Act::PrepareHost | Act::FetchK3s | Act::Check { .. } | Act::AskMembers { .. } | Act::Seal { .. } => {
+            Ok(())
         }
-        // It changes no current value.
-        Act::FreeSpace { .. } => ledger(record.is_member_server()),
+        Act::Feature(step) => holds_for_feature(&step.declare().guard, record, facts),
         // k3s's own gate checks the ledger at every start.
         Act::Enable { .. } => Ok(()),
         // Write `cluster-init` only if the ledger allows it.
@@ -203,31 +181,13 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
             if *role == Role::Server { restarts(facts) } else { Ok(()) }
         }
-        Act::Reboot { role } => {
-            ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
-            if *role == Role::Server { pauses(facts) } else { Ok(()) }
-        }
-        // k3s cannot save the keys without a quorum. It compares the servers' keys itself.
-        Act::ChangeKeys { .. } => {
-            ledger(record.is_member_server())?;
-            needed(&facts.quorum, "the members of etcd").map(drop)
-        }
         Act::StopForDrill { costs_quorum } => {
             ledger(record.is_member_server())?;
             if *costs_quorum { Ok(()) } else { pauses(facts) }
         }
-        Act::Prune { data: old } => {
-            ledger(matches!(data, Data::Member { .. }) && record.lineage().as_ref() == Some(&old.lineage))
-        }
-        Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } } => {
-            ledger(record.is_member_server())
-        }
-        // The step reads the claim and the Nodes again itself.
-        Act::LocalVolume { .. } if facts.heals => Ok(()),
-        Act::LocalVolume { .. } => Err(Refusal::no("another server holds the Lease, or nobody does")),
         // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
-        Act::RecordInstance { .. } | Act::RestartStrandedPods => ledger(record.is_member()),
+        Act::RecordInstance { .. } => ledger(record.is_member()),
         // etcd itself refuses a learner that lags, and a promotion that would leave no majority.
         Act::PromoteLearner { member } => {
             ledger(record.is_joining_server())?;
@@ -269,6 +229,37 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Discard { .. } => ledger(matches!(data, Data::Discarding { .. })),
         Act::RemoveNode { name, address, by, seen_dead, .. } => {
             removes(name, *address, by, *seen_dead, facts)
+        }
+    }
+}
+
+fn ledger(allows: bool) -> Result<(), Refusal> {
+    if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
+}
+
+fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Result<(), Refusal> {
+    match guard {
+        Guard::None | Guard::Managed => Ok(()),
+        Guard::Member => ledger(record.is_member()),
+        Guard::MemberOf(lineage) => ledger(record.is_member() && record.lineage().as_ref() == Some(lineage)),
+        Guard::Server => ledger(record.is_member_server()),
+        Guard::ServerWithQuorum => {
+            ledger(record.is_member_server())?;
+            needed(&facts.quorum, "the members of etcd").map(drop)
+        }
+        Guard::OnlyVoter => {
+            let is_last = is_only_voter(&needed(&facts.quorum, "the members of etcd")?.members, &facts.name);
+            if is_last { Ok(()) } else { Err(Refusal::no("another server votes now")) }
+        }
+        Guard::Healer if facts.heals => Ok(()),
+        Guard::Healer => Err(Refusal::no("another server holds the Lease, or nobody does")),
+        Guard::ServerDown => is_down(facts),
+        Guard::MayGoDown(role) => {
+            if let Some(file) = &facts.unreadable {
+                return Err(Refusal::Unknown(file.clone()));
+            }
+            ledger(record.is_member() && record.role() == Some(*role))?;
+            if *role == Role::Server { pauses(facts) } else { Ok(()) }
         }
     }
 }

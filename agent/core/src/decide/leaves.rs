@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use super::admission::{Hazard, Refusal, admit_now, hazard, leave_operation};
-use super::final_backup;
-use super::hand_over;
-use super::heal::quorum;
-use super::heal::{self, Remedy};
+use super::heal::{self, Remedy, quorum};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, RuleResult, Step};
-use super::traffic;
+use super::{features, hand_over};
+use crate::feature::Passage;
 use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
@@ -18,13 +16,14 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
-const AGENT: &[Step] = &[is_not_admitted, waits_for_a_server, moves_its_pods, waits_for_balancer, is_free];
+const AGENT: &[Step] =
+    &[is_not_admitted, waits_for_a_server, moves_its_pods, |case| is_held(case, Passage::StopAgent), is_free];
 
 /// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
 /// check.
 const SERVER: &[Step] = &[
     has_left,
-    final_backup::finish,
+    |case| is_held(case, Passage::StartToLeave),
     // Its own API gives no answer.
     has_another_address,
     starts_first,
@@ -34,7 +33,7 @@ const SERVER: &[Step] = &[
     is_not_listed,
     hand_over::waits_for_successor,
     keeps_cluster_running,
-    final_backup::begin,
+    |case| is_held(case, Passage::GiveUpVote),
     is_not_admitted,
     resigns_its_vote,
     is_removed,
@@ -115,14 +114,8 @@ fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
-fn waits_for_balancer(case: &Case<'_>) -> Option<RuleResult> {
-    if !traffic::waits_for_balancer(case.seen) {
-        return None;
-    }
-
-    let detail = format!("this agent leaves: {}", reason(case));
-    let why = Why::new(Rule::Leaving, detail, "its load balancer gets a few seconds to drop it");
-    RuleResult::plan(waits(Phase::Degraded, why, WAITING_TICK))
+fn is_held(case: &Case<'_>, passage: Passage) -> Option<RuleResult> {
+    features::hold(case.seen, passage).map(RuleResult::Plan)
 }
 
 fn is_free(case: &Case<'_>) -> Option<RuleResult> {

@@ -13,12 +13,12 @@ use super::plan::{
 };
 use super::ready::{starting, waits_to_run};
 use super::rules::{Case, RuleResult, Step, first};
-use super::{by_hand, damage, database, drill, leaves, local_volumes};
-use crate::config::{HealingMode, Settings};
+use super::{by_hand, damage, database, drill, features, leaves};
+use crate::config::Settings;
 use crate::decide::change;
 use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
-use crate::types::{Datastore, Phase, Rule, Why};
+use crate::types::{Datastore, Hazard, Phase, Rule, Why};
 
 /// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
 /// coming back.
@@ -133,10 +133,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let tick = if heal::is_spare_needed(case) { WAITING_TICK } else { STEADY_TICK };
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
     plan.commit = learned(case);
-    plan.acts.extend(damage::restart_stranded_pods(seen));
     if case.is_server() {
-        // Before the remedies: one that is refused must not leave a machine without its claims.
-        plan.acts.extend(local_volumes::next_step(seen, settings.healing.mode != HealingMode::Off));
+        plan.tends_cluster = true;
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
     }
@@ -150,13 +148,9 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     }
     // A name is refused until the volumes of its Node are freed.
     plan.acts.extend(frees_a_name(case));
-    change::fetches_muster(seen, role, &mut plan);
-    change::passwords::change(seen, certificate, &mut plan);
+    features::plan_while_serving(seen, role, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
-    plan.acts.extend(super::redundant::next_step(seen));
     plan.why.extend(notes);
-    plan.why.extend(damage::report_stranded_pods(seen));
-    plan.why.extend(super::pod_test::report_tests(seen));
     plan.why.extend(database::notes(seen));
     plan.why.extend(give_up::gave_up(seen).filter(|_| role == Role::Agent));
     if settings.balances {
@@ -178,25 +172,18 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
     plan.why.extend(notes);
 
-    plan.acts.extend(local_volumes::next_step(case.seen, case.settings.healing.mode != HealingMode::Off));
+    plan.tends_cluster = true;
     heal::heals(case, &mut plan);
     drain_while_waiting(case.seen, &mut plan);
     plan
 }
 
-/// The ledger update with the facts that a serving member has learned.
+/// Saves the release that has passed its trial.
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
-    let Case { seen, certificate, .. } = *case;
-    let upgrade = if case.is_server() { change::learns(seen, certificate) } else { None };
-    let ran = seen.heal.restart.release.runs.as_ref().filter(|runs| seen.record.ran.as_ref() != Some(runs));
-    let ran = ran.filter(|_| seen.heal.restart.wellness.unwell.is_none());
-    if upgrade.is_none() && ran.is_none() {
-        return None;
-    }
-    let mut next = Record::clone(&seen.record);
-    next.upgrade = upgrade.or(next.upgrade);
-    next.ran = ran.cloned().or(next.ran);
-    Some(Box::new(next))
+    let seen = case.seen;
+    let runs = seen.heal.restart.release.runs.as_ref()?;
+    let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.wellness.unwell.is_none();
+    has_passed.then(|| Box::new(Record { ran: Some(runs.clone()), ..Record::clone(&seen.record) }))
 }
 
 /// The problems that k3s reports when too few voters are live.
@@ -255,7 +242,10 @@ fn announce_split(case: &Case<'_>) -> Option<Ask> {
 /// Servers that disagree about the members, or about the keys for Secrets.
 fn split(case: &Case<'_>) -> Option<Why> {
     case.is_server()
-        .then(|| heal::split(case.seen, case.certificate).or_else(|| change::keys_differ(case.seen)))
+        .then(|| {
+            heal::split(case.seen, case.certificate)
+                .or_else(|| features::find_hazard(case.seen, Hazard::KeysDiffer).yes().cloned())
+        })
         .flatten()
 }
 

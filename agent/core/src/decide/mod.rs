@@ -4,18 +4,17 @@
 //! there is a cluster, `join/joining.rs` on the way into one, `member.rs` and `leaves.rs` in it. Every rule
 //! reads the world through `view.rs`, and no rule calls another one.
 
-pub mod add_ons;
-pub mod address;
 pub mod admission;
 pub mod adoption;
-mod backups;
+mod answers;
 mod by_hand;
 pub mod change;
 pub(crate) mod damage;
 mod database;
 mod drill;
+pub(crate) mod facts;
 mod fault;
-pub mod final_backup;
+mod features;
 mod firewall;
 pub mod founding;
 pub mod gate;
@@ -28,7 +27,6 @@ mod join;
 mod k3s_file_fault;
 mod late_disk;
 mod leaves;
-pub mod local_volumes;
 pub mod loss;
 mod member;
 pub mod new_settings;
@@ -36,8 +34,7 @@ mod observed;
 pub mod obstacle;
 mod parked;
 pub mod pause;
-mod plan;
-pub mod pod_test;
+pub(crate) mod plan;
 mod progress;
 mod readings;
 mod ready;
@@ -48,18 +45,21 @@ pub mod release;
 mod report;
 pub mod requests;
 mod retired;
+mod retries;
 mod rules;
 mod server_count;
 mod settled;
+pub mod shared_settings;
 pub mod shortcoming;
 mod since;
 pub mod standstill;
 pub mod suppliers;
+mod take_over;
 pub mod tasks;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod token;
-pub mod traffic;
 mod view;
 mod voters;
 pub mod warnings;
@@ -67,26 +67,30 @@ pub mod warnings;
 use std::collections::BTreeMap;
 
 pub use database::{bar, cluster_of, complete as complete_by_database};
-pub use fault::Fault;
+pub use facts::{
+    AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, SourceSeen,
+    UnitSeen, Watch,
+};
+pub use fault::{Fault, not_stored};
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub(crate) use join::old_image::warn_of_dead_seeds;
 pub use k3s_file_fault::K3sFileFault;
-pub use observed::{
-    AddressSeen, AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts,
-    Observed, SourceSeen, UnitSeen, Watch,
-};
+pub use observed::Observed;
 pub use obstacle::Obstacle;
-pub use plan::{Act, BackupStep, K3sWanted, Plan, RepairCause, TokenStep};
+pub use plan::{Act, K3sWanted, Plan, RepairCause};
 pub use progress::Waits;
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};
-pub(crate) use receipts::UPGRADE_FAILURES;
+pub use receipts::UPGRADE_FAILURES;
 pub use receipts::issue_receipts;
 pub use report::{Outcome, Report};
 pub(crate) use retired::is_token_retired;
+pub use retired::is_used_by_most;
+pub use retries::Retries;
 pub(crate) use server_count::count_wanted_servers;
-pub use since::Since;
+pub use since::{Since, lasts};
 pub use standstill::Standstill;
+pub use view::is_server;
 
 use founding::{annul, trust};
 use plan::{WAITING_TICK, waits};
@@ -121,17 +125,19 @@ const FIRST: &[First] = &[
 
 /// Computes the plan for an observation.
 pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
-    let mut plan = adoption::decide(seen, settings).unwrap_or_else(|| of_own_k3s(seen, settings));
+    let mut plan = match adoption::decide(seen, settings) {
+        Some(plan) => of_other_tools_k3s(seen, settings, plan),
+        None => of_own_k3s(seen, settings),
+    };
     remember(seen, &mut plan);
     pause::save(seen, &mut plan);
+    plan
+}
+
+fn of_other_tools_k3s(seen: &Observed, settings: &Settings, mut plan: Plan) -> Plan {
     plan.role = role_of(&seen.record);
-    // A backup step only starts a task, so it delays no other step. It comes first, so that none blocks it.
-    let backup = backups::next_step(seen, settings, &plan);
-    plan.acts.splice(0..0, backup.map(|step| Act::Backup { step }));
-    if plan.commit.as_deref().is_none_or(Record::is_member_server) {
-        plan.acts.splice(0..0, final_backup::store_snapshot(seen));
-        plan.acts.splice(0..0, change::etcd_space::next_step(seen).map(|step| Act::FreeSpace { step }));
-    }
+    let steps = features::plan_unmanaged(seen, settings, &plan);
+    plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
     plan
 }
 
@@ -164,8 +170,8 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     redundant::record_redundancy(seen, &mut plan);
     plan.why.extend(group::explain_wait(seen, settings, &plan));
     plan.why.extend(new_settings::report(seen, settings));
-    plan.why.extend(local_volumes::explain_silence(seen, &plan));
-    local_volumes::save(seen, &mut plan);
+    plan.role = role_of(&seen.record);
+    let steps = features::plan(seen, settings, &mut plan);
     keep_node_name(seen, &mut plan);
     plan.eligible =
         plan.phase != Phase::Parked && may_vote(seen, settings) && join::give_up::unfit(seen).is_none();
@@ -177,7 +183,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let runs_none = settings.balances && seen.record.data == Data::None;
     let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
     plan.acts.extend((begins && lacks_k3s && !runs_none).then_some(Act::FetchK3s));
-    plan.acts.splice(0..0, address::hold(seen, settings).into_iter().chain(token::change(seen, settings)));
+    plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
     plan
 }
 

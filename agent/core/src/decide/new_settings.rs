@@ -4,9 +4,11 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::change::revision;
 use super::database::{Blocker, find_member_blocker};
-use super::observed::{GroupFailure, Observed};
+pub use super::facts::CheckResult;
+use super::facts::GroupFailure;
+use super::observed::Observed;
+use super::shared_settings;
 use crate::config::compared::{
     Compared, Conflict, SERVER_CONFIG, find_release_conflict, list_conflicts, list_other_parts,
 };
@@ -48,21 +50,6 @@ pub struct DueChecks {
     pub password: Option<IpAddr>,
     /// Machines publish nothing about their user and password for an external database.
     pub database: bool,
-}
-
-/// The result of the [`DueChecks`]. A `String` is the cause.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum CheckResult {
-    #[default]
-    Pending,
-    /// A check has no result, and is repeated.
-    Unknown(String),
-    /// Also without a sandbox, and after [`gives_up_rehearsal`].
-    Passed,
-    FlagsFail(String),
-    ReleaseMissing(String),
-    PasswordRefused,
-    DatabaseUnusable(String),
 }
 
 /// A server whose settings have arrived.
@@ -224,7 +211,7 @@ fn is_candidate(seen: &Observed, settings: &Settings) -> bool {
 }
 
 fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
-    let digests = seen.heal.restart.revision.claim.as_ref().map_or("", |own| &own.digests);
+    let digests = seen.condition.revision.claim.as_ref().map_or("", |own| &own.digests);
 
     Compared {
         parameters: &seen.shared.values,
@@ -235,8 +222,9 @@ fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
 
 /// A revision is no difference, so only servers with the same one as this machine count.
 fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
-    let servers =
-        seen.other_servers().filter(|claim| claim.serves() && revision::is_shared_with(seen, claim));
+    let servers = seen
+        .other_servers()
+        .filter(|claim| claim.serves() && shared_settings::is_shared_with(seen.view(), claim));
 
     let comparable = servers.filter_map(|claim| {
         let parameters = if claim.parameters == seen.shared.hash {

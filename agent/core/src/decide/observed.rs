@@ -1,23 +1,19 @@
 //! Everything observed at one moment. A decision has no other input except the settings.
 //! Warnings are no part of it, so no decision can read one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Obstacle;
+use super::facts::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Watch};
 use super::heal::HealSeen;
-use super::traffic::TrafficSeen;
-use crate::backup::BackupsSeen;
 use crate::database::DatabaseSeen;
+use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
-use crate::k3s::Trouble;
-use crate::k3s::damage::DamageSeen;
-use crate::k3s::facts::MissingMount;
 use crate::ledger::Record;
-use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId};
+use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen};
 
 /// One observation of the world.
 #[derive(Debug, Clone)]
@@ -36,9 +32,6 @@ pub struct Observed {
     /// The facts that decide whether a founding may begin.
     pub permission: PermissionSeen,
     pub host: HostSeen,
-    /// The floating address, and a balancer's own; none where there is neither.
-    pub address: Option<AddressSeen>,
-    pub traffic: TrafficSeen,
     pub peers: Arc<PeerView>,
     /// This node's values of the parameters that every node must share.
     pub shared: Arc<HashedParameters>,
@@ -57,8 +50,9 @@ pub struct Observed {
     pub heal: Arc<HealSeen>,
     /// The results of peer discovery.
     pub discovery: DiscoverySeen,
-    /// None if backups are off, and on a machine with a worker token.
-    pub backups: Option<BackupsSeen>,
+    /// Only `features.rs` and the engine ask them.
+    pub features: Arc<Features>,
+    pub condition: Condition,
 }
 
 impl Observed {
@@ -69,331 +63,5 @@ impl Observed {
             // A database that does not answer is still the datastore.
             Known::Yes(_) | Known::Unknown(_) => Datastore::Database,
         }
-    }
-}
-
-/// This machine's state in its cloud's group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct GroupSeen {
-    /// Whether a cloud is configured whose metadata service has not answered yet.
-    pub awaits_metadata: bool,
-    /// Whether its cloud says that a group controls its life. Only AWS does.
-    pub has_lifecycle: bool,
-    /// The [`identify_group`](super::group::identify_group) of its group, once the cloud has named that.
-    pub id: Option<Box<str>>,
-    pub in_warm_pool: bool,
-    /// Whether Muster's launch hook keeps this machine out of service.
-    pub awaits_arrival: bool,
-    /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
-    /// notice.
-    pub hook_holds: bool,
-    /// Set if its heartbeats fail, and the hook is about to run out.
-    pub hook_expires_in: Option<Duration>,
-    /// The time that this machine's notice leaves it, if the cloud promises one.
-    pub notice_period: Option<Duration>,
-    /// How long the cloud lets a shutdown take, if it has a fixed limit.
-    pub shutdown_period: Option<Duration>,
-    pub failure: Option<GroupFailure>,
-    /// Whether this machine has never arrived.
-    pub is_new: bool,
-    pub settings_check: super::new_settings::CheckResult,
-    pub neighbours: Neighbours,
-}
-
-/// The machines that the cloud lists next to this one, and that do not answer in gossip.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Neighbours {
-    /// There are none, or each has refused the connection.
-    #[default]
-    NoServer,
-    /// They are being asked for the first time.
-    Unknown,
-    /// These have given no clear answer, so each may be a server of k3s.
-    Silent(BTreeSet<IpAddr>),
-    Server {
-        address: IpAddr,
-        ca: CaHash,
-    },
-}
-
-impl Neighbours {
-    /// The state after these answers. A server that was found before stays one while it gives no clear answer.
-    pub fn update(self, answers: Vec<(IpAddr, Known<CaHash>)>) -> Self {
-        let mut silent = BTreeSet::new();
-        for (address, answer) in answers {
-            match answer {
-                Known::Yes(ca) => return Self::Server { address, ca },
-                Known::Unknown(_) => {
-                    silent.insert(address);
-                }
-                Known::Absent => {}
-            }
-        }
-
-        if matches!(&self, Self::Server { address, .. } if silent.contains(address)) {
-            self
-        } else if silent.is_empty() {
-            Self::NoServer
-        } else {
-            Self::Silent(silent)
-        }
-    }
-}
-
-/// Why the group gets no answer.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum GroupFailure {
-    #[error("its role lacks the permission {permission}")]
-    Denied { permission: String },
-    #[error("{0}")]
-    Request(String),
-}
-
-/// Discovery results other than addresses: facts from an authority (a cloud's API or metadata service), and
-/// the state of every source. Nothing is concluded from a failed look-up: the field stays empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct DiscoverySeen {
-    pub group: GroupSeen,
-    /// The zone this machine runs in.
-    pub zone: Option<String>,
-    /// The most machines that this machine's group may have.
-    pub group_max: Option<u32>,
-    /// Addresses of machines that a cloud reports as terminated, with the source. Never the address of a
-    /// running machine.
-    pub terminated: BTreeMap<IpAddr, String>,
-    /// The text of this machine's termination notice.
-    pub ending: Option<String>,
-    /// Every configured source, in the order of the configuration.
-    pub sources: Vec<SourceSeen>,
-}
-
-/// One source of peers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct SourceSeen {
-    /// Its name in the configuration.
-    pub source: String,
-    /// The number of addresses in its last good answer. `None` if it has never answered, which differs from
-    /// "no peers".
-    pub found: Option<usize>,
-    /// Age of that answer in milliseconds.
-    pub age_ms: Option<u64>,
-    /// Why the latest attempt failed, if it did.
-    pub error: Option<String>,
-}
-
-impl SourceSeen {
-    /// Its state in a few words, without its age: `sweep: 2 addresses`, `dns: unknown (...)`.
-    pub fn state(&self) -> String {
-        let found = match self.found {
-            None => "unknown".to_owned(),
-            Some(1) => "1 address".to_owned(),
-            Some(count) => format!("{count} addresses"),
-        };
-        match &self.error {
-            Some(error) => format!("{}: {found} ({error})", self.source),
-            None => format!("{}: {found}", self.source),
-        }
-    }
-
-    /// The state with the answer's age.
-    pub fn words(&self) -> String {
-        match self.age_ms {
-            Some(age) => format!("{}, {} s ago", self.state(), age / 1_000),
-            None => self.state(),
-        }
-    }
-}
-
-/// This machine's part in holding the floating address.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct AddressSeen {
-    /// Whether it takes part in the election of the holder.
-    pub works: bool,
-    /// The network card on which it does.
-    pub card: Option<super::address::election::Hardware>,
-}
-
-/// The request that `muster founding annul` left for the agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct AnnulRequest {
-    /// The era to end; a request for another one is stale and does nothing.
-    pub era: u64,
-    pub reason: String,
-    /// Silent machines that the operator declared destroyed.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub destroyed: BTreeSet<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NodeFacts {
-    pub id: NodeId,
-    /// Its Kubernetes name.
-    pub name: String,
-    pub address: IpAddr,
-    /// Its gossip generation.
-    pub generation: u64,
-    /// The counter of its latest published claim.
-    pub counter: u64,
-    pub fitness: u8,
-}
-
-/// The results of the host checks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostSeen {
-    /// Whether preparation has completed since Muster started.
-    pub prepared: bool,
-    /// Whether the host must be checked again, after a fault or before another k3s release.
-    pub due: bool,
-    /// Reasons why nothing may run here.
-    pub blocks_all: Vec<Obstacle>,
-    /// Reasons why no server may run here.
-    pub blocks_server: Vec<Obstacle>,
-    /// The active firewall, if it is not known to let k3s through and no warning names it.
-    pub firewall: Option<Obstacle>,
-    /// The other live machines that claim this machine's address.
-    pub address_shared_with: Vec<String>,
-    /// The servers' ports that this machine cannot reach, one for each port number.
-    pub closed_ports: Vec<ClosedPort>,
-}
-
-/// A TCP port that has stayed unreachable on a server that answers in gossip.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ClosedPort {
-    pub server: String,
-    pub address: IpAddr,
-    pub port: u16,
-    pub error: String,
-    /// All ports that a machine must open, for the advice.
-    pub to_open: String,
-}
-
-/// Timers in the agent's memory. Safety never depends on them.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Watch {
-    /// When the set of live eligible peers last changed.
-    pub settled_since: Duration,
-    /// When the highest proposal of another live node was first seen.
-    pub nominee_since: Duration,
-    /// This node does not nominate itself before this time.
-    pub retry_at: Duration,
-    /// When the agent started.
-    pub started: Duration,
-    /// Since when k3s has continuously reported that it was removed.
-    pub out_since: Option<Duration>,
-    /// Since when the local server has run with an etcd log but without a known vote.
-    pub voteless_since: Option<Duration>,
-    /// Whether this machine's etcd voted when that was last known.
-    pub voted: bool,
-    /// How long this machine has tried to become a server of a serving cluster. Time spent waiting for others
-    /// is not counted.
-    pub trying_for: Duration,
-    /// When it gave up trying.
-    pub gave_up: Option<Duration>,
-    /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
-    pub stalled_since: Option<Duration>,
-    /// Since when k3s has accepted connections without answering.
-    pub hung_since: Option<Duration>,
-    /// Since when this server's k3s has tried in vain to serve, while another server serves.
-    pub useless_since: Option<Duration>,
-    /// How often it has moved its data aside since it was last Ready.
-    pub failed_joins: u32,
-    /// When it last moved its data aside.
-    pub discarded_at: Duration,
-    /// Since when its member has voted and its API has been ready.
-    pub serving_since: Option<Duration>,
-}
-
-/// The state of the k3s binary.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Binary {
-    /// Missing, or not the wanted one. Fetching has not begun.
-    #[default]
-    Wanted,
-    Fetching {
-        /// The current step and its progress.
-        progress: String,
-    },
-    /// In place.
-    Ready,
-    /// Every source failed, and no later attempt has received anything.
-    Failed {
-        /// Every source with its failure.
-        cause: String,
-        /// Whether the next attempt should begin.
-        is_due: bool,
-    },
-}
-
-/// The relevant states of a systemd unit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum UnitSeen {
-    /// Stopped, or never started, or its start condition refused.
-    Inactive,
-    /// Starting, or waiting for its automatic restart.
-    Starting,
-    /// It has reported to systemd that it is ready.
-    Active,
-    /// systemd has given up on it.
-    Failed,
-}
-
-/// k3s on this machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct K3sSeen {
-    pub binary: Binary,
-    /// `k3s.service`.
-    pub server_unit: Known<UnitSeen>,
-    /// `k3s-agent.service`.
-    pub agent_unit: Known<UnitSeen>,
-    /// Server data on disk (an etcd log, a sqlite database, or a server's TLS directory).
-    pub server_data: Known<()>,
-    pub agent_data: Known<()>,
-    /// The hash of the CA on disk, for server data.
-    pub disk_ca: Known<CaHash>,
-    /// The hash that the local `/cacerts` serves.
-    pub served_ca: Known<CaHash>,
-    /// Whether the local etcd member votes and is healthy.
-    pub voter: Known<bool>,
-    /// Etcd members, as the local supervisor lists them.
-    pub members: Known<Vec<MemberSeen>>,
-    /// Whether the API answers `/readyz`.
-    pub api: Known<bool>,
-    /// Whether this node is Ready.
-    pub ready: Known<bool>,
-    /// Whether there is a configuration of k3s on disk.
-    pub configuration: Known<()>,
-    /// The server address in the configuration on disk.
-    pub configured_server: Known<IpAddr>,
-    /// The problems that block k3s, read from its log, its configuration directory and its ports.
-    pub trouble: Vec<Trouble>,
-    /// The kubelet's own reason, if it reports that the Node is not Ready.
-    pub not_ready: Option<String>,
-    /// A file system for k3s's data that is not mounted, while k3s does not run.
-    pub missing_mount: Option<MissingMount>,
-    /// Whether k3s ran in this boot and was stopped by something other than Muster.
-    pub stopped_by_hand: bool,
-    /// Whether the running etcd has a different log open than the one in the data directory.
-    pub data_replaced: bool,
-    pub damage: DamageSeen,
-    /// The local etcd member, while it reports that it is a learner.
-    pub learner: Option<Learner>,
-}
-
-/// A new server whose etcd member has no vote yet.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Learner {
-    /// etcd's id of the member.
-    pub member: u64,
-    /// Whether its containerd accepts connections. k3s starts its other parts only after the vote.
-    pub runtime_is_up: bool,
-    /// Whether k3s has crashed since Muster started it.
-    pub has_crashed: bool,
-}
-
-impl Learner {
-    /// Whether it may get its vote before k3s's own timer gives it. A voter that then fails costs a small
-    /// cluster its quorum.
-    pub fn has_started(self) -> bool {
-        self.runtime_is_up && !self.has_crashed
     }
 }

@@ -49,8 +49,8 @@ impl Obstacle {
                 Why::new(Rule::HostPreparationFailed, cause.clone(), next)
             }
             Self::ForeignK3s(signs) => {
-                let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that cluster: muster adopt. Or leave this machine out of \
-                            the group (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
+                let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that cluster: muster adopt. Or do not run Muster on \
+                            this machine (systemctl disable --now muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
                 Why::new(Rule::ForeignK3s, signs.clone(), next)
             }
             Self::K3sFileUnreadable(cause) => {

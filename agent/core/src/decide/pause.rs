@@ -16,15 +16,7 @@ use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 use crate::types::{Pause, Phase};
 
-/// The newest order that this machine knows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PauseSeen {
-    pub order: Pause,
-    /// The time that is left on this machine.
-    pub left: Duration,
-    /// The other live servers whose time is not over.
-    pub kept_by: Vec<String>,
-}
+pub use crate::decide::facts::PauseSeen;
 
 impl PauseSeen {
     pub fn is_in_force(&self) -> bool {

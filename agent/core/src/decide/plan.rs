@@ -1,7 +1,6 @@
 //! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,11 +8,11 @@ use serde::Serialize;
 
 use super::heal::Remedy;
 use super::observed::Observed;
-use crate::config::Stage;
+use crate::feature::FeatureStep;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{CaHash, Datastore, KeyStep, MusterRelease, NodeId, Phase, Rule, Why};
+use crate::types::{CaHash, Datastore, NodeId, Phase, Rule, Why};
 
 /// How k3s should be configured.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
@@ -42,76 +41,6 @@ impl K3sWanted {
     }
 }
 
-/// One step of this machine in a change of the token.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum TokenStep {
-    /// Ask one of these servers for the new token.
-    Ask(Vec<SocketAddr>),
-    /// Save the token that was received.
-    Accept,
-    /// Save which machines get the new token.
-    List(BTreeSet<NodeId>),
-    Reach(Stage),
-    /// Restart the agent, so that it derives everything from the new token.
-    RestartAfter(Duration),
-    /// Store k3s's keys in etcd under the new server password, too.
-    AddPassword,
-    /// Delete k3s's keys under the old server passwords.
-    RemoveOldPasswords,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum FinalStep {
-    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
-    /// works.
-    StoreSnapshot,
-    StopK3s,
-    /// Store the database that k3s has left on the disk.
-    StoreDatabase,
-}
-
-/// It runs in the background, and never fails a plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum SpaceStep {
-    Compact,
-    /// Compact, then defragment the local member.
-    Defragment,
-    Disarm {
-        member: u64,
-    },
-    /// Find the largest kinds of object.
-    Measure,
-}
-
-/// One piece of work on backups. It runs in the background, and never fails a plan.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum BackupStep {
-    /// Delete the expired backups on this disk, except `keep`.
-    Prune {
-        keep: Option<String>,
-    },
-    Make,
-    /// Copy a backup from one of these machines.
-    Copy {
-        id: String,
-        from: Vec<IpAddr>,
-    },
-    /// Restore a backup in a sandbox, preferably a copy from one of these machines.
-    Test {
-        id: String,
-        from: Vec<IpAddr>,
-    },
-    /// Put a backup into the store, and delete the expired ones there, except `keep`.
-    Upload {
-        id: String,
-        keep: Option<String>,
-    },
-}
-
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepairCause {
     DamagedFiles,
@@ -124,13 +53,10 @@ pub enum RepairCause {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "do")]
 pub enum Act {
+    /// A step of a feature, which has its own declaration.
+    Feature(FeatureStep),
     /// Prepare the host: swap, modules, sysctls.
     PrepareHost,
-    /// Compete for the floating address, or release it.
-    HoldAddress {
-        /// Whether this machine may hold it.
-        may: bool,
-    },
     /// Put the pinned k3s binary in place.
     FetchK3s,
     /// Fetch `/cacerts` from an address.
@@ -170,18 +96,6 @@ pub enum Act {
     Adopt { wanted: K3sWanted },
     /// Stop a k3s that serves, once its clients have moved away.
     StopInTurn { role: Role },
-    /// Begin a step that keeps etcd below its quota.
-    FreeSpace { step: SpaceStep },
-    /// Reboot this machine.
-    Reboot { role: Role },
-    /// Have k3s take a step towards a new key for Secrets.
-    ChangeKeys { step: KeyStep },
-    /// Fetch a new Muster from these servers.
-    FetchMuster { release: Box<MusterRelease>, from: Vec<IpAddr> },
-    /// Restart the agent, so that it tries the new Muster.
-    TryMuster,
-    /// Take a step towards a new token.
-    ChangeToken { step: TokenStep },
     /// Stop k3s on this server for a drill; it starts again when the drill is over.
     StopForDrill {
         /// Whether the drill may break the quorum.
@@ -189,14 +103,6 @@ pub enum Act {
     },
     /// Ask etcd to give this server's member its vote. k3s does that only every 15 seconds.
     PromoteLearner { member: u64 },
-    /// A step of the last server's final backup.
-    FinalBackup { step: FinalStep },
-    /// Delete old data that the cluster also holds.
-    Prune { data: super::redundant::Prunable },
-    /// Restart the pods whose address lies outside this Node's range.
-    RestartStrandedPods,
-    /// As the healer, look after a volume on a machine's own disk.
-    LocalVolume { step: super::local_volumes::VolumeStep },
     /// Write this machine's identity on its Node.
     Mark,
     /// Write this machine's instance ID on its Node.
@@ -216,8 +122,6 @@ pub enum Act {
         /// The attempt number within that decision.
         attempt: u32,
     },
-    /// Begin to make, copy, test, upload or prune backups.
-    Backup { step: BackupStep },
     /// Fetch a backup and let k3s create a provisional cluster from it.
     Restore {
         backup: String,
@@ -276,6 +180,8 @@ pub struct Plan {
     pub asks: Option<Ask>,
     /// Whether it joins, and k3s has met nothing but the usual waits. The next server may then start, too.
     pub starts_well: bool,
+    /// Whether this server looks after other machines in this plan.
+    pub tends_cluster: bool,
     /// The rule that gives up this machine's data in this plan.
     pub discarded_by: Option<Rule>,
     /// Whether this node may vote and create the cluster, as published in its claim.
@@ -287,9 +193,9 @@ pub struct Plan {
 }
 
 /// The tick interval during local work that does not wake the agent when it ends.
-pub(super) const FAST_TICK: Duration = Duration::from_millis(250);
+pub const FAST_TICK: Duration = Duration::from_millis(250);
 /// The tick interval while waiting for peers, whose claims also wake the agent.
-pub(super) const WAITING_TICK: Duration = Duration::from_secs(1);
+pub const WAITING_TICK: Duration = Duration::from_secs(1);
 /// The tick interval of a node that serves.
 pub(super) const STEADY_TICK: Duration = Duration::from_secs(5);
 
@@ -302,6 +208,7 @@ pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
         acts: Vec::new(),
         asks: None,
         starts_well: false,
+        tends_cluster: false,
         discarded_by: None,
         eligible: false,
         role: Role::Undecided,

@@ -7,23 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::adoption::AdoptionSeen;
-use super::change::passwords::PasswordsSeen;
-use super::change::{Check, RebootHeld, SettingsTrial, SettingsVerdict, Trial, Untried, is_on_trial};
-use super::heal::{
-    HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen, TokenSeen,
-};
+use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, Untried, is_on_trial};
+use super::features::find_hazard;
+use super::heal::{HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen};
 use super::pause::PauseTimer;
-use super::pod_test::{PodReading, PodTest};
 use super::since::{Departures, Since, TerminatedPollers, Watcher};
-use super::{AddressSeen, AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
-use crate::backup::BackupsSeen;
+use super::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Observed, database};
 use crate::config::Settings;
 use crate::database::DatabaseSeen;
+use crate::decide::heal::HeldDrain;
+use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::labels::Labelled;
-use crate::types::{AdoptionStep, CaHash, ClusterId, Instance, InstancesSeen, Known, LogEnd, MemberSeen};
+use crate::types::{
+    AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Known, LogEnd, MemberSeen,
+};
 
 /// The readings of one tick. [`Observed`] describes the fields of the same name.
 #[derive(Debug)]
@@ -37,8 +37,6 @@ pub struct Readings {
     pub annul: Option<AnnulRequest>,
     pub permission: PermissionSeen,
     pub host: HostSeen,
-    pub address: Option<AddressSeen>,
-    pub traffic: super::traffic::TrafficSeen,
     pub peers: Arc<PeerView>,
     pub shared: Arc<HashedParameters>,
     pub checks: BTreeMap<IpAddr, Known<CaHash>>,
@@ -48,7 +46,7 @@ pub struct Readings {
     pub k3s: K3sSeen,
     pub database: Known<DatabaseSeen>,
     pub discovery: DiscoverySeen,
-    pub backups: Option<BackupsSeen>,
+    pub features: Features,
     pub heal: HealReadings,
 }
 
@@ -66,8 +64,6 @@ pub struct HealReadings {
     /// [`super::tasks::reads_etcd_log`] holds.
     pub log: (Option<LogEnd>, bool),
     pub revision: Option<u64>,
-    pub token: Option<TokenSeen>,
-    pub passwords: Option<PasswordsSeen>,
     pub restart: RestartSeen,
     /// `None` in the simulator, which has no workloads and sets `restart.wellness` itself.
     pub trial: Option<TrialReading>,
@@ -75,8 +71,6 @@ pub struct HealReadings {
     /// The wall clock, in seconds since 1970. It only ends a pause.
     pub now_unix: i64,
     pub restore: RestoreSeen,
-    pub volumes: super::local_volumes::VolumesSeen,
-    pub prunable: Option<super::redundant::Prunable>,
     /// Without `since`.
     pub adoption: AdoptionSeen,
 }
@@ -99,7 +93,7 @@ pub struct SurveyReading {
 pub struct Drains {
     pub draining: Option<String>,
     pub drained: Option<String>,
-    pub held: BTreeMap<String, RebootHeld>,
+    pub held: BTreeMap<String, HeldDrain>,
 }
 
 /// Muster's marks on this machine's Node.
@@ -117,7 +111,6 @@ pub struct TrialReading {
     pub kubelet: Option<String>,
     /// A check that has just ended, and the saved list of workloads that ran before.
     pub check: Option<(Check, Known<BTreeSet<String>>)>,
-    pub pods: PodReading,
     pub untried: Option<Untried>,
     /// Changes whenever k3s is given other settings.
     pub settings_version: u64,
@@ -134,10 +127,12 @@ pub struct Memory {
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
     trial: Trial,
-    pod_test: PodTest,
+    /// The features of the previous tick, with their memory.
+    features: Arc<Features>,
     settings_trial: SettingsTrial,
     settings_version: u64,
     pub waits: super::Waits,
+    pub retries: super::Retries,
     /// The verdict on k3s's settings, until it is saved.
     pub settings_verdict: Option<SettingsVerdict>,
     /// The workloads that run, while they differ from the saved list.
@@ -156,10 +151,11 @@ impl Memory {
             adopting: (None, now),
             pause: PauseTimer::default(),
             trial,
-            pod_test: PodTest::default(),
             settings_trial,
             settings_version: 0,
+            features: Arc::default(),
             waits: super::Waits::default(),
+            retries: super::Retries::default(),
             settings_verdict: None,
             unsaved_workloads: None,
         }
@@ -168,6 +164,17 @@ impl Memory {
     /// Whether the local k3s is due for a check.
     pub fn wants_check(&self, now: Duration) -> bool {
         self.trial.wants_check(now)
+    }
+
+    fn add_features(&mut self, seen: &mut Observed, mut features: Features) {
+        features.recall(&self.features, seen.view());
+        self.features = Arc::new(features);
+        seen.features = Arc::clone(&self.features);
+        seen.condition = seen.features.report_condition();
+
+        if seen.heal.nodes.yes().is_some() {
+            self.since.keys_agreed = find_hazard(seen, Hazard::KeysDiffer).is_absent();
+        }
     }
 
     /// Adds ages and verdicts to the readings.
@@ -188,14 +195,13 @@ impl Memory {
             annul: readings.annul,
             permission: readings.permission,
             host: readings.host,
-            address: readings.address,
-            traffic: readings.traffic,
             shared: readings.shared,
             checks: readings.checks,
             members: readings.members,
             members_are_fresh: readings.members_are_fresh,
             api: readings.api,
-            backups: readings.backups,
+            features: Arc::default(),
+            condition: Condition::default(),
             // The healing facts are derived from all the others, below.
             heal: Arc::default(),
         };
@@ -211,9 +217,12 @@ impl Memory {
         heal.adoption.since = self.adopting.1;
         let trial = heal.trial.take();
         let pause = self.pause.observe(&seen, heal.requests.pause.as_ref(), heal.now_unix);
-        let mut heal = HealSeen { pause, ..heal.interpret(&seen) };
+        *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(&seen) };
+        self.add_features(&mut seen, readings.features);
+
+        let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
+        heal.restart.settings.runs_failed |= seen.condition.revision.runs_failed;
         if let Some(trial) = trial {
-            heal.restart.wellness.pods = self.pod_test.observe(&seen, trial.pods);
             self.trial.observe(&seen, &heal, trial.kubelet.as_deref());
             if let Some((check, saved)) = trial.check {
                 self.unsaved_workloads = self.trial.record_against(check, saved);
@@ -233,10 +242,10 @@ impl Memory {
 
         self.since.update(&seen, &mut heal, servers, settings.healing.grace);
         heal.departed = self.departures.announce(&seen, &heal);
-        if !heal.needs_own_drain() {
-            heal.drained.take_if(|name| *name == seen.node.name);
-        }
         *Arc::make_mut(&mut seen.heal) = heal;
+        if !seen.needs_own_drain() {
+            Arc::make_mut(&mut seen.heal).drained.take_if(|name| *name == seen.node.name);
+        }
         if is_on_trial(&seen) {
             self.watcher.excuse(&mut seen.watch);
         }
@@ -293,14 +302,11 @@ impl HealReadings {
                 wal: self.wal,
                 tombstone: self.tombstone,
             },
-            token: self.token,
-            passwords: self.passwords,
             restart: self.restart,
             requests: self.requests,
             restore: self.restore,
             adoption: self.adoption,
-            volumes: self.volumes,
-            prunable: self.prunable,
+            now_unix: self.now_unix,
             since: Since::default(),
             judged: None,
             pause: None,

@@ -3,7 +3,8 @@
 
 use std::borrow::Cow;
 
-use super::observed::{Binary, Observed};
+use super::facts::Binary;
+use super::observed::Observed;
 use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};

@@ -1,7 +1,6 @@
 //! This machine's answers to the orders that it carries out. `order/` combines the answers of all machines.
 
 use super::admission::{admit_now, hazard, leave_operation};
-use super::change::reboot;
 use super::heal::LeaveRequest;
 use super::rules::{Case, RuleResult};
 use super::{Act, Observed, Outcome, Plan, Report, leaves};
@@ -12,7 +11,7 @@ use crate::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
 use crate::types::{Phase, Rule, Why};
 
 /// The rules under which a machine cannot move to another release of k3s.
-pub(crate) const UPGRADE_FAILURES: [Rule; 4] =
+pub const UPGRADE_FAILURES: [Rule; 4] =
     [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
 
 /// The receipts of one tick. `warnings` has the problems that the edge found.
@@ -27,8 +26,8 @@ pub fn issue_receipts(
     if let Some(request) = &seen.heal.requests.leave {
         receipts.push(Receipt::new(request.id(), leave_state(seen, settings, report, request)));
     }
-    receipts.extend(answer_upgrade(seen, &report.plan, warnings));
-    receipts.extend(reboot::answer_reboots(seen));
+    let reasons = Vec::from_iter(report.plan.why.iter().chain(warnings));
+    receipts.extend(seen.features.iter().flat_map(|feature| feature.issue_receipts(seen.view(), &reasons)));
     receipts
 }
 
@@ -41,16 +40,15 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
         _ => {}
     }
 
-    if super::final_backup::is_removed_without_witness(seen) {
+    if super::group::is_removed_without_witness(seen) {
         return State::Done;
     }
-    if super::final_backup::is_stored(seen) {
+    if super::features::have_stored_cluster(seen) {
         let cause = "it is the last server, and the store has its final backup".to_owned();
         return State::Refused(Blocker::new(Cause::Machine, cause));
     }
 
-    let has_failed =
-        report.done.iter().any(|(_, outcome)| matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)));
+    let has_failed = report.done.iter().any(|(_, outcome)| outcome.failure().is_some());
     if plan.asks == Some(Ask::Leaving) && !has_failed {
         return State::Running;
     }
@@ -90,11 +88,4 @@ fn answer_remedy(report: &Report) -> Option<Receipt> {
         let blocker = Blocker::from_reason(Cause::Failed, &why).needing_person();
         Some(Receipt::new(OrderId::new(OrderKind::Heal, remedy.subject().0), State::Waiting(blocker)))
     })
-}
-
-/// Agents follow the servers' release, and do not know the order's number. So the key is the machine's name.
-fn answer_upgrade(seen: &Observed, plan: &Plan, warnings: &[Why]) -> Option<Receipt> {
-    let why = plan.why.iter().chain(warnings).find(|why| why.is_any(&UPGRADE_FAILURES))?;
-    let blocker = Blocker::from_reason(Cause::Failed, why).needing_person();
-    Some(Receipt::new(OrderId::new(OrderKind::UpgradeK3s, &seen.node.name), State::Waiting(blocker)))
 }

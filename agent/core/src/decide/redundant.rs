@@ -3,9 +3,6 @@
 //! **Only data that other servers held when it was moved, and only while the same cluster serves without a
 //! recovery in between.** Everything else may be the only copy.
 
-use std::path::PathBuf;
-
-use super::admission::{Operation, admit_now};
 use super::observed::Observed;
 use super::plan::{Act, Plan, RepairCause};
 use crate::ledger::{Data, Lineage, Record, Redundant};
@@ -47,35 +44,12 @@ pub fn find_holder(act: &Act, record: &Record) -> Option<Lineage> {
     }
 }
 
-/// The redundant data on this disk that is due for deletion.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
-pub struct Prunable {
-    /// The lineage that also holds it.
-    pub lineage: Lineage,
-    pub paths: Vec<PathBuf>,
-}
-
-pub(super) fn next_step(seen: &Observed) -> Option<Act> {
-    let data = seen.heal.prunable.as_ref()?;
-
-    (find_deletable(seen).as_ref() == Some(&data.lineage)).then(|| Act::Prune { data: data.clone() })
-}
-
-/// The lineage whose redundant data may be deleted now.
-pub fn find_deletable(seen: &Observed) -> Option<Lineage> {
-    let Data::Member { role, .. } = seen.record.data else { return None };
-    if !seen.is_ready(role) || seen.k3s.damage.only_reports || admit_now(seen, Operation::Heal).is_err() {
-        return None;
-    }
-    seen.record.lineage()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::decide::heal::tests::healer;
     use crate::decide::plan::discards;
-    use crate::decide::tests::{heal_of, hears, pause, record, server, settings, view};
+    use crate::decide::tests::{heal_of, hears, record, server, settings, view};
     use crate::types::Known;
 
     fn serving() -> Observed {
@@ -106,37 +80,5 @@ mod tests {
         }
         assert!(!is_redundant(Rule::Leaving, |seen| view(seen).peers.clear()));
         assert!(!is_redundant(Rule::Leaving, |seen| record(seen).kept_against = Some(1)));
-    }
-
-    #[test]
-    fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
-        use crate::decide::admission::admit_act;
-        use crate::decide::guard::{GuardFacts, holds};
-
-        let mut seen = serving();
-        let data = Prunable { lineage: seen.record.lineage().unwrap(), paths: vec!["/old".into()] };
-        heal_of(&mut seen).prunable = Some(data.clone());
-        let act = Act::Prune { data };
-        assert!(crate::decide::decide(&seen, &settings(&[])).acts.contains(&act));
-
-        let facts = GuardFacts::new(&seen);
-        assert!(holds(&act, &seen.record, &facts).is_ok());
-        assert!(holds(&act, &seen.record.with_data(Data::None), &facts).is_err());
-
-        heal_of(&mut seen).pause = pause();
-        assert!(next_step(&seen).is_none() && admit_act(&seen, &act).is_err());
-    }
-
-    #[test]
-    fn nothing_is_deleted_in_an_outage_or_a_pause() {
-        assert!(find_deletable(&serving()).is_some());
-
-        let mut down = serving();
-        down.k3s.voter = Known::Yes(false);
-        assert_eq!(find_deletable(&down), None);
-
-        let mut paused = serving();
-        heal_of(&mut paused).pause = pause();
-        assert_eq!(find_deletable(&paused), None);
     }
 }

@@ -18,6 +18,14 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Why the step was refused, or has failed.
+    pub fn failure(&self) -> Option<&str> {
+        match self {
+            Self::Refused(cause) | Self::Failed(cause) => Some(cause),
+            Self::Done | Self::AlreadySo | Self::Begun => None,
+        }
+    }
+
     /// A failure with the error's text. The alternate form includes the causes of an `anyhow` error.
     pub fn failed(error: impl std::fmt::Display) -> Self {
         Self::Failed(format!("{error:#}"))

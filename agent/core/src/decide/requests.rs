@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::AnnulRequest;
 use super::adoption::AdoptRequest;
-use super::change::KeysRequest;
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};
@@ -90,12 +89,6 @@ impl Expires for AdoptRequest {
             Self::Watch { .. } => record.data == Data::None,
             Self::TakeOver { order } => record.adoption.as_ref().is_some_and(|known| known.order < *order),
         }
-    }
-}
-
-impl Expires for KeysRequest {
-    fn counts(&self, record: &Record, _: ReadAt) -> bool {
-        record.is_member_server()
     }
 }
 

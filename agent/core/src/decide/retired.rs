@@ -1,10 +1,13 @@
 //! Handles a machine whose token its cluster no longer uses. It comes from an old image, or was off while the
 //! token was changed.
 
+use std::collections::BTreeSet;
+
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
-use crate::gossip::Claim;
+use crate::feature::View;
+use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
@@ -49,6 +52,21 @@ pub(super) fn named(seen: &Observed) -> Option<Why> {
     let detail = "the cluster's token was changed, and this machine has the old one. The others ignore its messages; k3s keeps running";
     let knows = seen.peers.retired && seen.record.certificate.is_some();
     knows.then(|| Why::new(Rule::TokenRetired, detail, NEXT))
+}
+
+/// Whether most servers use this server's token. A single machine that got another token by mistake retires
+/// nothing.
+pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
+    let live =
+        seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);
+    let speaking: BTreeSet<&str> = live.map(|peer| &*peer.claim.name).chain([&*seen.node.name]).collect();
+    let voters = &seen.record.voters;
+    // An external database has no list of voters.
+    let most = match voters.len() {
+        0 => speaking.len() * 2 > settings.servers,
+        all => voters.keys().filter(|name| speaking.contains(name.as_str())).count() * 2 > all,
+    };
+    seen.kernel.serves() && most
 }
 
 #[cfg(test)]

@@ -4,10 +4,10 @@
 //! machine and falls with the last old one, whichever server does the healing. A spare that has failed as a server
 //! does not count: each of its tries would otherwise promote another spare, and demote it again.
 
-use super::change::revision::is_current;
 use super::join::give_up;
 use super::new_settings::{Verdict, judge};
 use super::observed::Observed;
+use super::shared_settings::is_current;
 use crate::config::Settings;
 use crate::config::compared::can_resize;
 use crate::gossip::{Claim, Role, WantedRole};
@@ -18,7 +18,7 @@ pub(crate) fn count_wanted_servers(seen: &Observed, settings: &Settings) -> usiz
         return own;
     }
 
-    let counted = seen.live_in_own().filter(|claim| counts(claim) && is_current(seen, claim));
+    let counted = seen.live_in_own().filter(|claim| counts(claim) && is_current(seen.view(), claim));
     let numbers = counted.filter_map(|claim| read_number(seen, claim));
     numbers.chain(counts_itself(seen, settings).then_some(own)).max().unwrap_or(own)
 }

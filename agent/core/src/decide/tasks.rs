@@ -1,11 +1,9 @@
-//! Which background tasks run. They probe, renew Leases, test pods and spread the add-ons. Every other
-//! change is a step of a plan.
+//! Which of the kernel's background tasks run. They probe, and renew Leases. Every other change is a step of a plan.
 
 use super::{K3sSeen, Observed};
 use crate::config::Settings;
 use crate::gossip::{PeerView, Role, WantedRole};
 use crate::ledger::Record;
-use crate::types::Datastore;
 
 /// Whether this machine surveys the cluster, competes for the healer's Lease and answers balancers.
 pub fn surveys(seen: &Observed) -> bool {
@@ -15,17 +13,6 @@ pub fn surveys(seen: &Observed) -> bool {
 /// Whether this machine reads etcd's metrics.
 pub fn reads_vitals(seen: &Observed) -> bool {
     seen.record.is_member_server() && seen.k3s.voter.yes().is_some()
-}
-
-/// Whether it reads the size of etcd's database. A full etcd answers even while k3s cannot start.
-pub fn reads_etcd_space(seen: &Observed) -> bool {
-    seen.record.is_member_server() && seen.datastore() == Datastore::Etcd && seen.runs(Role::Server)
-}
-
-/// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.
-pub fn writes_heartbeat(seen: &Observed) -> bool {
-    // No machine may restore an older backup while the final one is on its way.
-    seen.record.role() == Some(Role::Server) && seen.k3s.serves() || super::final_backup::has_stopped(seen)
 }
 
 /// Whether it reads the newest backup and the heartbeat from the store: it knows no cluster, or may have lost it.

@@ -1,141 +1,15 @@
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use super::testing::{
+    address, alone, certified, claim, decide, etcd_voter, heal_of, hears, pause, quiet, record, rule, server,
+    settings, view,
+};
 use super::*;
-pub(crate) use crate::config::testing::settings;
 use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate};
-use crate::gossip::{Claim, Echo, Peer, PeerView};
-use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, Rule};
-
-pub(crate) fn address(n: u8) -> IpAddr {
-    [10, 0, 0, n].into()
-}
-
-/// Machine `n` as a voting member of etcd.
-pub(super) fn etcd_voter(n: u8) -> MemberSeen {
-    MemberSeen {
-        node: format!("node{n}"),
-        learner: false,
-        address: Some(address(n)),
-        datastore: Datastore::Etcd,
-    }
-}
-
-pub(crate) fn quiet() -> K3sSeen {
-    K3sSeen {
-        binary: Binary::Ready,
-        server_unit: Known::Yes(UnitSeen::Inactive),
-        agent_unit: Known::Yes(UnitSeen::Inactive),
-        server_data: Known::Absent,
-        agent_data: Known::Absent,
-        disk_ca: Known::Absent,
-        served_ca: Known::Absent,
-        voter: Known::Absent,
-        members: Known::Absent,
-        api: Known::Absent,
-        ready: Known::Absent,
-        configuration: Known::Absent,
-        configured_server: Known::Absent,
-        ..K3sSeen::default()
-    }
-}
-
-/// Node 1 with a prepared host, alone, a minute after its start.
-pub(crate) fn alone(settings: &Settings) -> Observed {
-    Observed {
-        database: Known::Absent,
-        now: Duration::from_secs(100),
-        fresh_cluster: ClusterId::from_digest(&[9; 32]),
-        node: NodeFacts {
-            id: id(1),
-            name: "node1".into(),
-            address: address(1),
-            generation: 1,
-            counter: 5,
-            fitness: 2,
-        },
-        record: Record::new(&settings.cluster).into(),
-        annul: None,
-        permission: crate::founding::PermissionSeen::default(),
-        host: HostSeen { prepared: true, ..HostSeen::default() },
-        address: None,
-        traffic: Default::default(),
-        peers: PeerView::default().into(),
-        shared: std::sync::Arc::new(settings.parameters().into()),
-        watch: Watch {
-            started: Duration::from_secs(40),
-            settled_since: Duration::from_secs(40),
-            ..Watch::default()
-        },
-        checks: BTreeMap::new(),
-        members: Known::unknown("members", "not asked"),
-        members_are_fresh: true,
-        api: BTreeMap::new(),
-        k3s: quiet(),
-        heal: Arc::default(),
-        discovery: DiscoverySeen::default(),
-        backups: None,
-    }
-}
-
-pub(super) fn record(seen: &mut Observed) -> &mut Record {
-    std::sync::Arc::make_mut(&mut seen.record)
-}
-
-pub(crate) fn view(seen: &mut Observed) -> &mut PeerView {
-    std::sync::Arc::make_mut(&mut seen.peers)
-}
-
-pub(crate) fn heal_of(seen: &mut Observed) -> &mut crate::decide::heal::HealSeen {
-    Arc::make_mut(&mut seen.heal)
-}
-
-/// A pause that is in force.
-pub(super) fn pause() -> Option<super::pause::PauseSeen> {
-    let order = crate::types::Pause::after(0, 0, ClusterId::from_digest(&[1; 32]), "node2", "", 3_600);
-    Some(super::pause::PauseSeen { order, left: Duration::from_secs(3_600), kept_by: Vec::new() })
-}
-
-pub(crate) fn claim(n: u8, settings: &Settings) -> Claim {
-    Claim {
-        register: Some(crate::founding::Register::default()),
-        ..Claim::new(id(n), format!("node{n}"), address(n), settings.parameters().hash())
-    }
-}
-
-pub(crate) fn hears(seen: &mut Observed, claim: Claim, settings: &Settings) {
-    let gossip_address = std::net::SocketAddr::new(claim.address, 7846);
-    let peer = Peer {
-        parameters: Some(settings.parameters()),
-        live: true,
-        gossip_address,
-        quiet: false,
-        claim: claim.into(),
-    };
-    let me = seen.node.id.clone();
-    record(seen).heard.extend([peer.claim.owner.clone(), me]);
-    view(seen).peers.insert(peer.claim.owner.clone(), peer);
-}
-
-pub(super) fn server(n: u8, certificate: &Arc<Certificate>, settings: &Settings) -> Claim {
-    Claim {
-        role: Role::Server,
-        phase: Phase::Serving,
-        voter: Some(true),
-        api: Some(true),
-        ready: Some(true),
-        register: None,
-        certificate: Some(Arc::clone(certificate)),
-        ..claim(n, settings)
-    }
-}
-
-pub(super) fn rule(plan: &Plan) -> &str {
-    &plan.why[0].rule
-}
+use crate::gossip::{Claim, Echo};
+use crate::types::{CaHash, Datastore, Known, MemberSeen, Rule};
 
 #[test]
 fn without_a_certificate_each_obstacle_has_its_name() {
@@ -423,17 +297,6 @@ fn a_certificate_of_another_era_is_not_stored_and_clashes_with_none() {
         let plan = decide(&seen, &ours);
         assert_ne!((rule(&plan), plan.phase), ("two-clusters", Phase::Parked), "era {era}");
     }
-}
-
-/// A node that knows the certificate of node 2, which serves.
-pub(super) fn certified(ours: &Settings) -> (Observed, Arc<Certificate>) {
-    let mut seen = alone(ours);
-    let born =
-        Arc::new(Certificate { first_servers: vec![id(2), id(1), id(3)], ..(*certificate(2)).clone() });
-    hears(&mut seen, server(2, &born, ours), ours);
-    record(&mut seen).certificate = Some(born.clone());
-    record(&mut seen).ever_certified = true;
-    (seen, born)
 }
 
 #[test]
@@ -919,14 +782,6 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
 
 mod operator;
 mod recovery;
-
-/// [`super::decide`] after the servers were judged, as in a tick. The ages stay as the test has set them.
-pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
-    let (mut seen, mut heal) = (seen.clone(), (*seen.heal).clone());
-    Since::default().update(&seen, &mut heal, settings.servers, settings.healing.grace);
-    heal_of(&mut seen).judged = heal.judged;
-    super::decide(&seen, settings)
-}
 
 pub(crate) fn unmet(row: &str) -> super::Obstacle {
     super::Obstacle::Requirement { row: row.to_owned(), found: String::new(), fix: String::new() }

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::facts::{K3sSeen, UnitSeen};
 use super::heal::quorum::{self, has_vote, voters};
-use super::observed::{K3sSeen, Observed, UnitSeen};
+use super::observed::Observed;
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest};
 use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
@@ -33,12 +34,12 @@ const VOTELESS_TIMEOUT: Duration = Duration::from_secs(30);
 impl Observed {
     /// Every peer's latest claim, and whether the peer is live.
     pub(super) fn claims(&self) -> impl Iterator<Item = (&Claim, bool)> {
-        self.peers.peers.values().map(|peer| (&*peer.claim, peer.live))
+        self.view().claims()
     }
 
     /// Every peer's latest claim.
     pub(super) fn heard(&self) -> impl Iterator<Item = &Claim> {
-        self.claims().map(|(claim, _)| claim)
+        self.view().heard()
     }
 
     /// Whether a peer has this address, or had it.
@@ -66,7 +67,7 @@ impl Observed {
 
     /// The live machines of this machine's own cluster; none without a certificate.
     pub(super) fn live_in_own(&self) -> impl Iterator<Item = &Claim> {
-        self.record.certificate.iter().flat_map(|certificate| self.live_in(certificate))
+        self.view().live_in_own()
     }
 
     /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
@@ -149,7 +150,7 @@ impl Observed {
 
     /// The other live servers of this machine's cluster.
     pub(super) fn other_servers(&self) -> impl Iterator<Item = &Claim> {
-        self.live_in_own().filter(|claim| claim.role == Role::Server && self.is_current(claim))
+        self.view().other_servers()
     }
 
     /// The departure that the live machine of this name claims.
@@ -213,7 +214,12 @@ impl Observed {
 
     /// How long ago something began; zero if it has not.
     pub(super) fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
-        since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))
+        self.view().age(since)
+    }
+
+    /// Whether this machine must stay drained. Pods may return once a request to leave is withdrawn.
+    pub fn needs_own_drain(&self) -> bool {
+        self.heal.requests.leave.is_some() || self.condition.needs_drain
     }
 
     /// Whether k3s is known not to run in a role.
@@ -316,7 +322,7 @@ impl K3sSeen {
     }
 
     /// Whether it votes, and the API is ready.
-    pub(super) fn serves(&self) -> bool {
+    pub fn serves(&self) -> bool {
         self.service(Role::Server).serves()
     }
 
@@ -336,11 +342,11 @@ impl K3sSeen {
 }
 
 fn has_new_password(seen: &Observed, claim: &Claim) -> bool {
-    seen.heal.passwords.as_ref().is_some_and(|own| claim.token.password.as_ref() == own.known.first())
+    claim.token.password.is_some() && claim.token.password == seen.condition.newest_password
 }
 
 /// Whether a ledger belongs to a server, or to a machine that is becoming one.
-pub(super) fn is_server(record: &Record) -> bool {
+pub fn is_server(record: &Record) -> bool {
     record.role() == Some(Role::Server)
         || matches!(record.data, Data::Provisional { .. } | Data::Recovering { .. })
 }

@@ -7,7 +7,7 @@ use crate::decide::new_settings::{self, Verdict};
 use crate::decide::{
     Observed, Plan, adoption, change, is_token_retired, permission_claim, release, requested_backup,
 };
-use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, WantedRole};
+use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, TrafficClaim, WantedRole};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
 use crate::order::{Receipt, refusal};
@@ -24,8 +24,8 @@ pub struct OwnFacts {
     pub receipts: Vec<Receipt>,
     pub pods_by_route: bool,
     pub reserves_memory: bool,
-    /// The tokens that gossip uses now, and the retired ones.
-    pub token: TokenClaim,
+    /// The keys of retired tokens, sealed with the present one.
+    pub past_tokens: Vec<String>,
 }
 
 /// Builds the whole claim; its publisher only numbers it. `record` must be the one on disk.
@@ -46,7 +46,7 @@ pub fn build_claim(
     let certified = record.certificate.is_some();
     let asks = plan.asks;
     let verdict = new_settings::judge(seen, settings);
-    Claim {
+    let mut claim = Claim {
         v: 1,
         owner: seen.node.id.clone(),
         generation: seen.node.generation,
@@ -88,8 +88,8 @@ pub fn build_claim(
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
             retired: !certified && is_token_retired(seen, settings),
-            password: if server { change::passwords::running(seen).map(str::to_owned) } else { None },
-            ..own.token
+            past: own.past_tokens,
+            ..TokenClaim::default()
         },
         pods_by_route: own.pods_by_route,
         reserves_memory: own.reserves_memory,
@@ -103,13 +103,21 @@ pub fn build_claim(
         group: seen.discovery.group.id.clone().filter(|_| settings.role != WantedRole::Agent),
         only_reports: settings.healing.mode == HealingMode::Off,
         has_given_up: !server && record.gave_up.is_some(),
-        traffic: crate::decide::traffic::claim_traffic(seen),
-        backup: seen.backups.as_ref().map(|backups| backups.own.clone()),
+        traffic: TrafficClaim::default(),
+        backup: None,
         restores: requested_backup(seen, record).filter(|_| record.certificate.is_none()),
         adoption: adoption::claim(seen, record),
         asks,
         why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
+    };
+
+    for feature in seen.features.iter() {
+        feature.claim(seen.view(), &mut claim);
     }
+    if !in_cluster {
+        claim.restart = RestartClaim::default();
+    }
+    claim
 }
 
 pub(super) fn claimed_role(record: &Record) -> Role {
@@ -118,34 +126,20 @@ pub(super) fn claimed_role(record: &Record) -> Role {
     record.role().unwrap_or(Role::Undecided)
 }
 
-/// The part of the claim about planned restarts.
+/// The kernel's part of the claim about planned restarts.
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
-    let network_fault = seen.heal.restart.wellness.pods.network.fault.as_ref();
     RestartClaim {
         due: change::is_due(seen),
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: release::halted(record, &seen.peers).cloned(),
         unwell: change::unwell_claim(seen, role),
-        pod_test: seen.heal.restart.wellness.pods.request.clone().map(Box::new),
-        pod_network: network_fault.map(|fault| Box::new(fault.claim.clone())),
         agents_wait: change::agents_wait_claim(seen),
-        images: seen.heal.restart.images.clone(),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
         pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),
-        revision: seen.heal.restart.revision.claim.clone().map(Box::new),
-        etcd: change::etcd_claim(seen),
-        defragmentation: change::etcd_space::claim(seen),
-        reboot: change::asks_for_reboot(seen),
-        forced: seen.heal.restart.reboot && seen.heal.restart.forced,
-        keys: change::keys_claim(seen),
-        muster: seen.heal.restart.muster.clone().map(|mut own| {
-            // Servers keep the claims of thousands of agents.
-            own.release.sums.retain(|_, _| server);
-            Box::new(own)
-        }),
+        ..RestartClaim::default()
     }
 }
 

@@ -42,21 +42,6 @@ pub struct DamageSeen {
     pub copied_bytes: u64,
     /// Whether healing is off.
     pub only_reports: bool,
-    pub stranded_pods: StrandedPodsSeen,
-}
-
-/// The running pods whose address lies outside this Node's range.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct StrandedPodsSeen {
-    pub addresses: Vec<std::net::IpAddr>,
-    /// False during a restart, and shortly after it.
-    pub is_restart_due: bool,
-    /// How many restarts have begun since there were no such pods.
-    pub restarts: u32,
-    /// Why the last restart has failed.
-    pub failure: Option<String>,
-    /// Why the addresses are unknown.
-    pub unread: Option<Unread>,
 }
 
 /// The time that a database of this size adds to a start. k3s copies and defragments it before it answers.

@@ -15,7 +15,6 @@ pub mod older;
 pub mod reboot;
 pub mod recover;
 pub mod refusal;
-pub mod revision;
 pub mod rollout;
 #[cfg(test)]
 mod tests;

@@ -284,25 +284,3 @@ fn a_drill_that_stops_nothing_ends_with_the_reason_of_the_guard() {
     assert_eq!(drill::read_stop(&status, false, false), State::Refused(blocker));
     assert_eq!(drill::read_stop(&status, true, true), State::Done);
 }
-
-#[test]
-fn a_revision_waits_or_is_refused_as_the_table_says() {
-    use revision::{Overview, RefusedChange, Snapshot};
-
-    let ca = &crate::founding::testing::certificate(1).ca_hash;
-    let proposal = crate::config::revisions::Revisions::propose(None, ca, "node1", Default::default(), 0);
-    let submitted = &proposal.clone().unwrap().begin(Vec::new(), 0);
-    let state_under = |hazard| {
-        let blocker = Blocker::from_hazard(hazard, &Why::new(Rule::Removing, "", ""));
-        let refused = Some(RefusedChange { stamp: submitted.stamp.clone(), blocker });
-        let overview = Overview { refused, ..Overview::default() };
-        Snapshot { submitted, saved: proposal.clone(), overview, status: &cluster("0.4.0") }
-            .derive_receipt(true)
-            .state
-    };
-
-    for hazard in [Hazard::Paused, Hazard::ServerLeaving, Hazard::PasswordsChanging] {
-        assert!(matches!(state_under(hazard), State::Waiting(blocker) if blocker.hazard == Some(hazard)));
-    }
-    assert!(matches!(state_under(Hazard::Split), State::Refused(_)));
-}

@@ -3,10 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::Status;
-use crate::decide::Observed;
-use crate::gossip::{Claim, Role};
-use crate::types::version::takes_orders;
-use crate::types::{Pause, Rule, Why, brief, listed, span};
+use crate::types::{Rule, Why, listed, span};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -29,30 +26,6 @@ pub struct StatusPause {
 }
 
 impl StatusPause {
-    pub(super) fn of(seen: &Observed) -> Option<Self> {
-        let pause = seen.heal.pause.as_ref()?;
-        let Pause { number, by, reason, cluster, .. } = &pause.order;
-        let names = |is_it: &dyn Fn(&Claim) -> bool| -> Vec<String> {
-            seen.peers.live_in(cluster).filter(|claim| is_it(claim)).map(|claim| claim.name.clone()).collect()
-        };
-        let is_over = |claim: &Claim| {
-            claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
-        };
-        let obeys = |claim: &Claim| takes_orders(claim.muster_version.as_deref());
-        let in_force = pause.is_in_force();
-        Some(Self {
-            in_force,
-            number: *number,
-            by: brief(by),
-            reason: brief(reason),
-            left_seconds: pause.left.as_secs(),
-            kept_by: pause.kept_by.clone(),
-            over_on: names(&|claim| in_force && is_over(claim) == Some(true)),
-            unaware: names(&|claim| claim.role == Role::Server && obeys(claim) && is_over(claim).is_none()),
-            ignored_by: names(&|claim| in_force && claim.role != Role::Undecided && !obeys(claim)),
-        })
-    }
-
     /// How long it lasts, to follow the word "paused".
     pub fn length(&self) -> String {
         match self.left_seconds {

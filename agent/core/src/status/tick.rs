@@ -17,8 +17,8 @@ use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen, Waits};
 use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
-use crate::types::version::FIRST_VERSION;
-use crate::types::{Known, Phase, Why, brief};
+use crate::types::version::{FIRST_VERSION, takes_orders};
+use crate::types::{Known, Pause, Phase, Why, brief};
 
 /// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
@@ -35,9 +35,9 @@ pub fn status(
     let fact = |known: &Known<bool>| known.yes().copied();
     let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
     let server = plan.role == Role::Server;
-    let pause = StatusPause::of(seen);
+    let pause = describe_pause(seen);
     let paused = pause.iter().flat_map(StatusPause::reasons);
-    Status {
+    let mut status = Status {
         node: StatusNode {
             id: seen.node.id.to_string(),
             name: seen.node.name.clone(),
@@ -96,7 +96,7 @@ pub fn status(
         wanted: StatusWanted {
             spares: count_spares(seen, plan, settings),
             k3s: record.wanted().cloned(),
-            muster: seen.heal.restart.muster.clone(),
+            muster: None,
             api: settings.api_addresses.clone(),
             founders: match settings.founding {
                 FoundingMode::Auto => settings.listed_founders.iter().copied().collect(),
@@ -128,7 +128,11 @@ pub fn status(
         timeline: timeline.passed(seen.now),
         gossip: seen.peers.counters,
         ..stuck(&settings.cluster, &seen.node.name, plan.why.clone(), 0)
+    };
+    for feature in seen.features.iter() {
+        feature.show(seen.view(), &mut status);
     }
+    status
 }
 
 /// Calls for a person when a note or a warning that should pass by itself has outlasted the limit of its rule.
@@ -212,6 +216,30 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         timeline: Vec::new(),
         gossip: GossipCounters::default(),
     }
+}
+
+fn describe_pause(seen: &Observed) -> Option<StatusPause> {
+    let pause = seen.heal.pause.as_ref()?;
+    let Pause { number, by, reason, cluster, .. } = &pause.order;
+    let names = |is_it: &dyn Fn(&Claim) -> bool| -> Vec<String> {
+        seen.peers.live_in(cluster).filter(|claim| is_it(claim)).map(|claim| claim.name.clone()).collect()
+    };
+    let is_over = |claim: &Claim| {
+        claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
+    };
+    let obeys = |claim: &Claim| takes_orders(claim.muster_version.as_deref());
+    let in_force = pause.is_in_force();
+    Some(StatusPause {
+        in_force,
+        number: *number,
+        by: brief(by),
+        reason: brief(reason),
+        left_seconds: pause.left.as_secs(),
+        kept_by: pause.kept_by.clone(),
+        over_on: names(&|claim| in_force && is_over(claim) == Some(true)),
+        unaware: names(&|claim| claim.role == Role::Server && obeys(claim) && is_over(claim).is_none()),
+        ignored_by: names(&|claim| in_force && claim.role != Role::Undecided && !obeys(claim)),
+    })
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use super::BackupDir;
 
 /// The URL path of the backups.
-const PATH: &str = "/backups/";
+pub const PATH: &str = "/backups/";
 /// Longest transfer, whatever its size.
 pub const AT_MOST: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.

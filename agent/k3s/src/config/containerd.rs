@@ -6,7 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use muster_core::decide::pod_test::Runtime;
+use muster_features::pod_tests::Runtime;
 use muster_sys::edge::fs::{self, FsError};
 
 use crate::Paths;

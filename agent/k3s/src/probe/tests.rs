@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_core::types::NodeReady;
-use muster_kube::KubeApi;
-use muster_kube::KubeError;
+use muster_kube::{KubeApi, KubeError};
 use muster_sys::edge::exec::ExecError;
 use muster_sys::edge::fs::{create_directory, write_atomic};
 use muster_sys::edge::http::testing::{Authority, Reply, Seen, Server, closed_port, reply};

@@ -5,7 +5,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_core::decide::add_ons::{AddOn, Author};
+use muster_features::add_ons::{AddOn, Author};
 use muster_sys::edge::http::WriteMode;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

@@ -4,8 +4,6 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_core::decide::change::etcd_space::SpaceStep;
-use muster_core::decide::local_volumes::VolumeStep;
 use muster_core::decide::{Act, Outcome, Report};
 use muster_core::founding::{Ballot, Certificate};
 use muster_core::gossip::Role;
@@ -355,45 +353,15 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
         }
         Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
         Act::Repair { role, why, .. } => step(&k3s(role), "repair", &format!("{}: {}", why.rule, why.detail)),
-        Act::FreeSpace { step: SpaceStep::Compact } => step("etcd", "compact", "drop etcd's old revisions"),
-        Act::FreeSpace { step: SpaceStep::Defragment } => {
-            step("etcd", "defragment", "drop etcd's old revisions, and shrink its file")
-        }
-        Act::FreeSpace { step: SpaceStep::Disarm { member } } => {
-            step("etcd", "clear-alarm", &format!("clear the alarm NOSPACE of member {member:x}"))
-        }
-        Act::Reboot { .. } => step("machine", "reboot", "reboot this machine in its turn"),
-        Act::ChangeKeys { step: change } => {
-            step("k3s server", "change-keys", &format!("change the keys for Secrets: {change:?}"))
-        }
         Act::PromoteLearner { .. } => {
             step("k3s server", "promote-learner", "ask etcd to let this server vote: its k3s has started")
         }
-        Act::TryMuster => step("muster", "try-muster", "restart, and try the new Muster"),
         Act::StopForDrill { .. } => step("k3s server", "pause-k3s", "stop k3s for a drill"),
         Act::Heal { remedy, why } => {
             let (name, rule) = remedy.subject();
             step(name, rule, &format!("{}: {}", why.rule, why.detail))
         }
-        Act::FinalBackup { step: muster_core::decide::final_backup::FinalStep::StopK3s } => {
-            step("k3s server", "stop-last-server", "stop k3s, so that the final backup has every write")
-        }
-        Act::RestartStrandedPods => step(
-            "pods",
-            "restart-pods",
-            "restart the pods whose address is from an earlier range of this Node",
-        ),
-        Act::Prune { data } => {
-            let paths = Vec::from_iter(data.paths.iter().map(|path| path.display().to_string()));
-            step("old data", "prune", &format!("delete what the cluster also holds: {}", paths.join(", ")))
-        }
-        Act::LocalVolume { step: VolumeStep::Free { claim, volume, by } } => step(
-            claim,
-            "free-claim",
-            &format!("replace this expendable claim: the machine of {volume} is gone ({by})"),
-        ),
-        Act::FinalBackup { .. }
-        | Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } } => None,
+        Act::Feature(step) => step.declare().log.map(|entry| (entry.subject, entry.name, entry.detail)),
         Act::Halt => {
             let detail = "stop k3s: the database does not hold this machine's cluster as it was";
             step("k3s server", "halt-k3s", detail)
@@ -410,12 +378,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("database", "free-database", "let another machine create the cluster in the database")
         }
         Act::PrepareHost
-        | Act::HoldAddress { .. }
-        | Act::ChangeToken { .. }
         | Act::FetchK3s
-        | Act::Backup { .. }
-        | Act::FreeSpace { step: SpaceStep::Measure }
-        | Act::FetchMuster { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }

@@ -14,7 +14,7 @@ use anyhow::ensure;
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_config::Flags;
-use muster_core::order::revision::Machine;
+use muster_features::revisions::receipt::Machine;
 
 use self::change::{ChangeArgs, change};
 use self::edit::PutArgs;

@@ -12,11 +12,12 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
 use super::restart;
-use crate::engine;
 use crate::engine::report::console;
 use crate::engine::report::metrics::Metrics;
 use crate::engine::report::status_endpoint::serve_while_parked;
+use crate::features::address::{fallback, leftover};
 use crate::revisions::rescue::Rescue;
+use crate::{engine, features};
 
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -96,9 +97,13 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let metrics = Metrics::begin(settings.metrics_listen);
     let mut parking = Parking::new(&settings.run_dir, &settings.cluster, settings.node_name.as_deref());
     let mut rescue = Rescue::default();
-    engine::address::fallback::stop_checks().await;
+    fallback::stop_checks().await;
     let world = loop {
-        match engine::begin(&settings).await {
+        // It could be mistaken for the node's address.
+        if let Err(error) = leftover::remove_unwanted(&settings.run_dir, settings.floating_address) {
+            tracing::warn!("the former floating address stays until a reboot: {error:#}");
+        }
+        match engine::begin(&loaded, flags, &features::list()).await {
             Ok(world) => break world,
             Err(mut why) => {
                 if why.rule == Rule::NoNodeAddress {
@@ -135,7 +140,6 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let world = made.insert(world);
     world.show_in(metrics);
     world.watch(watch);
-    world.started_with(flags, &loaded);
     tracing::info!(address = %world.gossip_address(), "gossip listens");
     muster_core::engine::run(world, &settings).await;
     tracing::info!(

@@ -37,8 +37,8 @@ use muster_sys::ledger;
 
 use super::remove::wipe_check::WipeCheck;
 use super::remove::{leave, reset};
-use crate::engine::address::fallback;
 use crate::engine::requests;
+use crate::features::address::fallback;
 
 /// How long Muster keeps running after it has left, so that gossip reaches the others.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);

@@ -12,7 +12,7 @@ use muster_core::types::{MusterProgress, Upgrade};
 use super::request;
 use crate::cli::rollout::ServingServer;
 use crate::engine::requests;
-use crate::engine::upgrade::self_upgrade::progress;
+use crate::features::muster_upgrade::progress;
 
 pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let ServingServer { settings, record, status, .. } =
@@ -52,9 +52,9 @@ fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<Mus
 
 #[cfg(test)]
 mod tests {
-    use muster_core::decide::change::{Installed, after_fetching};
     use muster_core::status::testing::{K3S, cluster};
     use muster_core::types::{ClusterId, MusterRelease, MusterStage};
+    use muster_features::muster_upgrade::{Installed, after_fetching};
 
     use super::*;
 

@@ -27,7 +27,7 @@ use serde_json::Value;
 use super::SEE_PROGRESS;
 use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
 use crate::engine::requests;
-use crate::engine::upgrade::self_upgrade::{MAX_PROGRAM_BYTES, progress, store};
+use crate::features::muster_upgrade::{MAX_PROGRAM_BYTES, progress, store};
 
 pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use muster_core::config::Settings;
-use muster_core::decide::change::muster_trial::{MusterTrial, TrialStatus};
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, Phase};
+use muster_features::muster_upgrade::trial::{MusterTrial, TrialStatus};
 use muster_k3s::program;
 use muster_report::file::status_path;
 use muster_sys::edge::{clock, fs};
@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 
 use crate::engine::requests;
-use crate::engine::upgrade::self_upgrade::stored;
+use crate::features::muster_upgrade::stored;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -20,6 +20,7 @@ use muster_sys::edge::clock;
 use serde_json::json;
 
 use super::census::{inspect_node, node_seen};
+use super::leadership;
 use super::survey::Surveyor;
 use crate::engine::Real;
 use crate::engine::k3s::member;
@@ -38,7 +39,7 @@ impl Real {
             }
         }
         // After the questions, which may have taken seconds: the Lease may have run out meanwhile.
-        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::since_boot());
+        facts.heals = seen.heal.is_still_mine(&self.healing.survey.lease(), clock::since_boot());
         facts
     }
 
@@ -52,7 +53,7 @@ impl Real {
         }
         let members: Vec<MemberSeen> = try_yes!(live.members.as_ref()).iter().map(member).collect();
         let own = (facts.voter() == Known::Yes(true)).then(|| self.node.name.clone());
-        let view = self.view.borrow().clone();
+        let view = self.peers.view.borrow().clone();
         let named: BTreeSet<&str> =
             view.live().filter(|claim| claim.votes()).map(|claim| claim.name.as_str()).collect();
         let ask = members
@@ -93,13 +94,13 @@ impl Real {
         if matches!(outcome, Outcome::Done)
             && !matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. })
         {
-            self.survey.record_remedy();
+            self.healing.survey.record_remedy();
         }
         if let Remedy::MarkSilent { name, .. } | Remedy::Free { name, .. } | Remedy::Forget { name, .. } =
             &remedy
         {
             let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
-            self.survey.amend_census(name, is_deleted);
+            self.healing.survey.amend_census(name, is_deleted);
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -117,7 +118,7 @@ impl Real {
             let has_taints = node.metadata.annotation(IDENTITY) == Some(self.node.id.as_str());
             let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
-            if self.database.is_used() {
+            if self.datastore.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
             }
             if node.metadata.annotation(SCALE_DOWN_DISABLED).is_none() {
@@ -204,11 +205,11 @@ impl ClusterOps for Real {
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to move its pods also lets its clients go elsewhere first.
-            if self.survey.is_drained(&self.node.name) && !self.has_traffic_left() {
+            if self.healing.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
                 return Outcome::Begun;
             }
-            self.pass_leadership_on().await;
-            self.floating.step_aside().await;
+            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers).await;
+            self.drivers.step_aside().await;
         }
         if member.seen.datastore == Datastore::Database {
             let Some(node) = node else {
@@ -235,12 +236,12 @@ impl ClusterOps for Real {
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
         // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard
         // again.
-        if node.name == self.node.name && !self.has_traffic_left() {
+        if node.name == self.node.name && !self.peers.listener.has_traffic_left() {
             return Outcome::Begun;
         }
         if node.name == self.node.name {
-            self.pass_leadership_on().await;
-            self.floating.step_aside().await;
+            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers).await;
+            self.drivers.step_aside().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),
@@ -252,8 +253,8 @@ impl ClusterOps for Real {
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         match change {
-            NodeChange::Settle => self.survey.forget_drain(&node.name),
-            NodeChange::Labels(_) => self.survey.forget_labels(),
+            NodeChange::Settle => self.healing.survey.forget_drain(&node.name),
+            NodeChange::Labels(_) => self.healing.survey.forget_labels(),
             NodeChange::Order(_) | NodeChange::Silent | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
@@ -279,12 +280,13 @@ impl ClusterOps for Real {
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
         let leaves = purpose == DrainFor::Change && node.name == self.node.name;
-        let begun = self.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
+        let begun =
+            self.healing.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 
     fn is_drained(&self, name: &str) -> bool {
-        self.survey.is_drained(name)
+        self.healing.survey.is_drained(name)
     }
 }
 

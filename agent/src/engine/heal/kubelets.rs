@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_core::types::chain;
-use muster_kube::KubeApi;
+use muster_kube::KubeReader;
 use muster_sys::edge::clock;
 
 /// A kubelet renews its Lease every 10 s. After a longer silence, the census finds its Node.
@@ -26,7 +26,7 @@ pub(super) struct KubeletLeases {
 }
 
 impl KubeletLeases {
-    pub(super) async fn refresh(&mut self, api: &KubeApi<'_>) {
+    pub(super) async fn refresh(&mut self, api: &KubeReader<'_>) {
         let now = clock::since_boot();
         let count = u32::try_from(self.renewals.len()).unwrap_or(u32::MAX);
         if now < self.listed + PAUSE_PER_LEASE * count {

@@ -1,30 +1,26 @@
 //! Takes the readings for healing.
 
-pub(super) mod add_ons;
 mod census;
 pub(super) mod cluster;
 pub(super) mod instances;
 mod kubelets;
-mod leadership;
+pub(super) mod leadership;
 pub(crate) mod leave_order;
-pub(super) mod local_volumes;
 pub(super) mod survey;
 
 use std::path::Path;
 use std::time::Duration;
 
 use muster_core::decide::heal::{Order, Requests};
-use muster_core::decide::local_volumes::VolumesSeen;
 use muster_core::decide::{HealReadings, K3sSeen, OwnNode};
 use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::status::StatusVitals;
 use muster_core::types::Known;
-use muster_core::types::labels::{IDENTITY, INSTANCE, LOCAL_CLAIMS, ORDER, SCALE_DOWN_DISABLED};
+use muster_core::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
 use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
-use muster_kube::local_volumes::read_named_claims;
 
 use self::survey::Surveyor;
 use super::Real;
@@ -56,16 +52,10 @@ impl Real {
     ) -> HealReadings {
         self.k3s.check_certificates(now);
         let etcd = self.read_etcd_log(now, record, k3s, peers).await;
-        let senders = self.gossip.speakers();
+        let senders = self.peers.gossip.speakers();
         let facts = self.k3s.facts();
-        let node = facts.and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref());
-        let own_claims = node.clone().unwrap_or_default().map(read_named_claims);
-        let own_node = node.as_ref().and_then(|node| node.yes());
-        let is_unconfirmed = own_node.is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS));
         HealReadings {
-            prunable: self.pruning.read(now),
-            volumes: VolumesSeen { list: self.read_local_claims(now), own: own_claims, is_unconfirmed },
-            node: node.unwrap_or_default().map(|node| OwnNode {
+            node: self.k3s.node().map(|node| OwnNode {
                 // An older version has written only the identity, so that Node is marked again.
                 identity: node
                     .annotations
@@ -80,16 +70,14 @@ impl Real {
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
             now_unix: muster_sys::edge::clock::wall_seconds(),
-            drains: self.survey.read_drains(now),
-            survey: self.survey.read(now),
-            instances: self.instances.read(now),
-            restart: self.read_restarts(now, record, peers),
-            token: record.certificate.as_ref().and_then(|_| self.rotation.observe(now)),
+            drains: self.healing.survey.read_drains(now),
+            survey: self.healing.survey.read(now),
+            instances: self.healing.instances.read(now),
+            restart: self.read_restarts(now, record),
             trial: Some(self.read_trial()),
             log: (etcd.log_end, etcd.votes),
             revision: etcd.revision,
             restore: self.read_restore(record).await,
-            passwords: self.k3s.observe_passwords(now, &self.http, k3s.votes()).await,
             adoption: Default::default(),
         }
     }
@@ -98,7 +86,7 @@ impl Real {
     pub(super) fn vitals(&self, now: Duration) -> StatusVitals {
         let live = self.k3s.facts().and_then(|facts| facts.live.yes());
         let members = live.and_then(|live| live.members.yes()).map_or(&[][..], Vec::as_slice);
-        let mut vitals = self.vitals.get(now).status(now, members);
+        let mut vitals = self.health.vitals.get(now).status(now, members);
         if let Some(etcd) = &mut vitals.etcd {
             etcd.write_limit_seconds = Some(self.settings.host.limits.max_fsync_ms as f64 / 1_000.0);
         }
@@ -107,8 +95,8 @@ impl Real {
             inner.map_or_else(|_| path.to_owned(), |inner| inner.display().to_string())
         };
         vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
-        vitals.out_of_memory = self.k3s_deaths.status(now, &self.shortage.get(now));
-        vitals.datastore = self.database.status(now);
+        vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.shortage.get(now));
+        vitals.datastore = self.datastore.database.status(now);
         vitals
     }
 }

@@ -6,10 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::decide::change::RebootHeld;
 use muster_core::decide::hand_over::pods;
-use muster_core::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
-use muster_core::decide::local_volumes::list_own_claims;
+use muster_core::decide::heal::{HeldDrain, Holder, LeaveRequest, NodeSeen, Reach};
 use muster_core::decide::{Drains, Observed, SurveyReading};
 use muster_core::engine::DrainFor;
 use muster_core::k3s::K3sRole;
@@ -25,6 +23,7 @@ use tokio::sync::{Notify, watch};
 
 use super::census::{SilentServers, take_census};
 use super::kubelets::KubeletLeases;
+use crate::engine::client::{Reader, locate_api};
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 
 /// The interval while the cluster is healthy.
@@ -143,7 +142,7 @@ impl Survey {
             }
             Some((Drained::Held(cause) | Drained::Refused(cause) | Drained::Unfinished(cause), name)) => {
                 let earlier = drains.held.get(&name).map_or(0, |held| held.earlier.saturating_add(1));
-                drains.held.insert(name, RebootHeld { cause, at: now, earlier });
+                drains.held.insert(name, HeldDrain { cause, at: now, earlier });
             }
             Some((Drained::Failed, _)) | None => {}
         }
@@ -152,9 +151,9 @@ impl Survey {
     }
 
     /// A new request to leave does not wait for the drain that held an earlier one.
-    pub(crate) fn follow_leave(&mut self, seen: &Observed) {
+    pub(crate) fn follow_leave(&mut self, seen: &Observed, local_claims: &[String]) {
         self.can_wait = pods::can_wait(seen);
-        self.kept = if self.can_wait { list_own_claims(seen).to_vec() } else { Vec::new() };
+        self.kept = if self.can_wait { local_claims.to_vec() } else { Vec::new() };
 
         let leave = seen.heal.requests.leave.as_ref();
         if self.leave.as_ref() != leave {
@@ -254,7 +253,7 @@ impl Sensor for Round {
         let watches_kubelets = questions.has_cloud && output.peek(|last| is_held(&last.found.lease));
         let mut overdue = BTreeSet::new();
         let read_nodes = async {
-            if watches_kubelets && let Known::Yes(api) = surveyor.kube() {
+            if watches_kubelets && let Known::Yes(api) = surveyor.reader() {
                 self.kubelets.refresh(&api).await;
                 overdue = self.kubelets.list_overdue(MAX_ENDED_PER_ROUND);
             } else {
@@ -324,18 +323,19 @@ pub(crate) struct Surveyor {
     pub(crate) wake: Arc<Notify>,
 }
 
+impl From<Surveyor> for Reader {
+    fn from(Surveyor { http, paths, own, loopback, role, wake, .. }: Surveyor) -> Self {
+        Self { http, paths, own, loopback, role, wake }
+    }
+}
+
 impl Surveyor {
     pub(crate) fn reader(&self) -> Known<KubeReader<'_>> {
         self.kube().map(KubeApi::into_reader)
     }
 
     pub(crate) fn kube(&self) -> Known<KubeApi<'_>> {
-        let port = match self.role {
-            K3sRole::Server => 6443,
-            // Its balancer in front of the servers.
-            K3sRole::Agent => 6444,
-        };
-        let at = SocketAddr::new(self.loopback, port);
+        let at = locate_api(self.loopback, self.role);
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
@@ -478,7 +478,7 @@ impl Surveyor {
     /// follows a cordon. A member's Node that lacks k3s's label is in no list, so it is fetched by name.
     async fn nodes(&self, names: &BTreeSet<String>, silent: &mut SilentServers) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
-        let Some(api) = try_known!(self.kube()) else {
+        let Some(api) = try_known!(self.reader()) else {
             return Known::unknown(what, "there is no admin certificate");
         };
         let mut found = BTreeMap::new();

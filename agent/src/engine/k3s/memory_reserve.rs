@@ -14,7 +14,7 @@ impl Real {
             Some(is_on) => Choice::Set(is_on),
             None => {
                 let has_it = memory_reserve::is_on(&self.k3s.paths).into_result()? == Some(true);
-                let (record, view) = (lock(&self.ledger).record().clone(), self.view.borrow().clone());
+                let (record, view) = (lock(&self.ledger).record().clone(), self.peers.view.borrow().clone());
                 let is_settled = record.is_member() || record.adopting().is_some();
                 let founds = matches!(wanted, K3sWanted::Provisional);
                 Choice::Inherited(inherit(has_it, is_settled, founds, view.live()))

@@ -1,14 +1,12 @@
 //! The local k3s: its last observed state, its wanted release, and its services.
 
+pub(crate) mod fetch;
 mod memory_reserve;
 mod orders;
-mod passwords;
 mod permanent;
 pub(super) mod repair;
-pub(super) mod revisions;
 mod seen;
 mod sharing;
-mod stranded_pods;
 pub(super) mod supervisors;
 mod sync;
 
@@ -17,12 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{K3sSettings, Settings};
-use muster_core::decide::change::{KeysSeen, RENEW_BEFORE};
+use muster_core::decide::change::RENEW_BEFORE;
 use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{OwnRelease, choose, requested};
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::decide::{Fault, K3sFileFault, Obstacle};
-use muster_core::engine::Outcome;
 use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::balancer::listed;
@@ -44,21 +41,22 @@ use muster_k3s::facts::K3sFacts;
 use muster_k3s::passwords::PasswordHistory;
 use muster_k3s::probe::Probe;
 use muster_k3s::release::fetch::RunBinary;
+use muster_k3s::release::peers::Peers;
 use muster_k3s::release::share::Share;
-use muster_k3s::secrets::{encryption, key_file};
+use muster_k3s::secrets::encryption;
 use muster_k3s::service::foreign_service;
 use muster_k3s::service::last_run::{LastRun, Reading, log_identity};
+use muster_kube::NodeInfo;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::{Notify, watch};
 
+use self::fetch::Fetch;
 pub(super) use self::seen::member;
 use super::host::pods;
 use super::tasks;
-use super::upgrade::fetch::Fetch;
-use super::upgrade::images::Images;
 
 /// How often k3s's certificates are read.
 const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -68,17 +66,15 @@ const EXPIRING_CERTIFICATE_INTERVAL: Duration = Duration::from_secs(15);
 /// A wall clock before this moment, in 2024, was never set.
 const EARLIEST_VALID_TIME: i64 = 1_704_067_200;
 
-pub(super) struct K3s {
-    pub(super) paths: Paths,
+pub(crate) struct K3s {
+    pub(crate) paths: Paths,
     /// The passwords for the next configuration.
     pub(super) passwords: Passwords,
-    pub(super) history: PasswordHistory,
-    stored_passwords: passwords::StoredPasswords,
-    pub(super) init: Arc<dyn Init>,
-    settings: K3sSettings,
+    pub(crate) history: PasswordHistory,
+    pub(crate) init: Arc<dyn Init>,
+    pub(super) settings: K3sSettings,
     probe: Probe,
-    fetch: Fetch,
-    pub(super) images: Images,
+    pub(crate) fetch: Fetch,
     suppliers: watch::Sender<Suppliers>,
     pub(super) share: Arc<Share>,
     file_sync: tasks::Probe<sync::FileSync>,
@@ -86,7 +82,6 @@ pub(super) struct K3s {
     /// Since when that check has run, and what it reads.
     checked: Option<(Duration, Scope)>,
     runtime_repair: repair::RuntimeRepair,
-    pub(super) stranded_pods: stranded_pods::StrandedPods,
     only_reports: bool,
     shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
@@ -101,19 +96,15 @@ pub(super) struct K3s {
     /// When Muster restarted it last.
     pub(super) restarted: Option<Duration>,
     /// The running release and the staged one.
-    pub(super) running: ReleaseSeen,
+    pub(crate) running: ReleaseSeen,
     /// The settings that were changed since it was started.
     pub(super) changed: Vec<String>,
-    pub(super) keys: KeysSeen,
-    /// The time and the outcome of the last step towards a new key.
-    key_step: Option<(Duration, Outcome)>,
     /// The binary and files that k3s would start with, and when they last changed.
-    pub(super) on_disk: (Option<Started>, Duration),
+    pub(crate) on_disk: (Option<Started>, Duration),
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
     pub(super) last_good: LastGood,
-    pub(super) revisions: revisions::ClusterSettings,
     missing_mount: Option<MissingMount>,
     /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
     mounts_unrecorded: bool,
@@ -141,23 +132,19 @@ impl K3s {
         let suppliers = watch::Sender::default();
         Self {
             last_good: LastGood::load(&paths),
-            revisions: revisions::ClusterSettings::new(settings),
             paths,
             passwords,
             history: PasswordHistory::of(settings),
-            stored_passwords: Default::default(),
             init,
             settings: settings.k3s.clone(),
             probe,
             fetch: Fetch::new(Arc::clone(wake), suppliers.subscribe()),
-            images: Images::new(Arc::clone(wake), suppliers.subscribe()),
             suppliers,
             share: Arc::default(),
             file_sync: tasks::Probe::new(wake),
             file_check: tasks::Probe::new(wake),
             checked: None,
             runtime_repair: repair::RuntimeRepair::new(&settings.run_dir, wake),
-            stranded_pods: stranded_pods::StrandedPods::new(wake),
             only_reports: settings.healing.mode == muster_core::config::HealingMode::Off,
             shutdown_grace: muster_k3s::config::render::shutdown_grace(&settings.discovery.clouds),
             facts: None,
@@ -168,8 +155,6 @@ impl K3s {
             restarted: None,
             running: ReleaseSeen::default(),
             changed: Vec::new(),
-            keys: KeysSeen::default(),
-            key_step: None,
             on_disk: (None, Duration::ZERO),
             probed_binary: None,
             last_run: LastRun::load(&settings.run_dir),
@@ -184,6 +169,26 @@ impl K3s {
     /// The result of the last probe; `None` before the first one and after any change.
     pub(super) fn facts(&self) -> Option<&K3sFacts> {
         self.facts.as_ref().map(|(_, facts)| facts)
+    }
+
+    /// When the last probe finished.
+    pub(crate) fn probed_at(&self) -> Option<Duration> {
+        self.facts.as_ref().map(|(at, _)| *at)
+    }
+
+    /// This machine's Node, by the last probe.
+    pub(crate) fn node(&self) -> Known<&NodeInfo> {
+        self.facts().and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref()).unwrap_or_default()
+    }
+
+    /// Whether it is Ready, Muster runs it, and no repair is under way.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.checked.is_some_and(|(_, scope)| scope.ready)
+    }
+
+    /// The servers from which k3s and its images can be fetched.
+    pub(crate) fn suppliers(&self) -> Peers {
+        self.suppliers.subscribe()
     }
 
     /// Makes the next tick probe again, after a change.
@@ -235,14 +240,13 @@ impl K3s {
             self.on_disk = (on_disk, clock::since_boot());
         }
         (self.running, self.changed) = self.compared();
-        let settings = own::with_users_keys(&self.settings, &self.paths).0;
-        self.keys = KeysSeen {
-            count: key_file::count(&self.paths).assume_absent("no step is taken without a count"),
-            wanted: encryption::is_wanted(&settings, &self.paths),
-            obstacle: encryption::obstacle(&settings, &self.paths, &self.version()),
-            on_disk: self.on_disk.0.as_ref().and_then(Started::keys),
-            at_start: Started::read(&self.paths).as_ref().and_then(Started::keys),
-        };
+    }
+
+    /// Chooses the passwords for the next configuration.
+    pub(super) fn use_passwords(&mut self, id: Option<&str>) {
+        if let Some(passwords) = id.and_then(|id| self.history.by_id(id)) {
+            self.passwords = passwords.clone();
+        }
     }
 
     pub(super) fn save_mounts(&mut self) {
@@ -295,7 +299,7 @@ impl K3s {
             .unwrap_or_default()
     }
 
-    fn installed(&self) -> Option<&str> {
+    pub(crate) fn installed(&self) -> Option<&str> {
         self.facts()?.binary.yes()?.version.yes().map(String::as_str)
     }
 
@@ -305,7 +309,7 @@ impl K3s {
     }
 
     /// That release, if the cluster has moved to it by a command, or past the one in this machine's configuration.
-    pub(super) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
+    pub(crate) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
         // After an upgrade of Muster, its default release says nothing about this machine's image.
         let is_of_image =
             self.settings.version_named || peers.live().all(|claim| claim.restart.muster.is_none());
@@ -324,7 +328,7 @@ impl K3s {
     }
 
     /// The release for the claim: the one that runs or will run. The binary on disk may be newer.
-    pub(super) fn version(&self) -> String {
+    pub(crate) fn version(&self) -> String {
         let runs = self.running.runs.as_deref().or_else(|| self.installed()).or_else(|| self.release());
         runs.unwrap_or(&self.settings.version).to_owned()
     }
@@ -360,11 +364,11 @@ impl K3s {
     }
 
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
-    pub(super) fn warnings(&mut self, address: IpAddr) -> Vec<Why> {
+    pub(super) fn warnings(&mut self, address: IpAddr, damage: impl Iterator<Item = Why>) -> Vec<Why> {
         let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
         let mut warnings: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
         warnings.extend(unreadable::reasons(&self.paths));
-        warnings.extend(super::state_files::damage(&self.paths.state_dir));
+        warnings.extend(damage);
         warnings.extend(encryption::kept(&settings, &self.paths));
         let Some((_, facts)) = &self.facts else { return warnings };
         if let Known::Yes(role) = facts.running() {
@@ -378,7 +382,6 @@ impl K3s {
         }
         warnings.extend(seen::without_effect(facts));
         warnings.extend(self.overruled());
-        warnings.extend(self.images.why());
         warnings
     }
 

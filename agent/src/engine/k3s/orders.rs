@@ -5,16 +5,13 @@ use std::time::Duration;
 use muster_core::engine::Outcome;
 use muster_core::k3s::K3sRole;
 use muster_core::profile::LOGIND_FILE;
-use muster_core::types::{KeyStep, Known, chain};
+use muster_core::types::{Known, chain};
 use muster_k3s::config::spec::K3sSpec;
 use muster_k3s::config::{own, place, render};
 use muster_k3s::data::damage;
-use muster_k3s::loopback;
 use muster_k3s::release::fetch::{AskVersion, RunBinary};
-use muster_k3s::secrets::encryption::EncryptionApi;
 use muster_k3s::service::foreign_service;
 use muster_k3s::upgrade::kept;
-use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::InitError;
 use muster_sys::edge::{clock, fs};
 
@@ -25,9 +22,6 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(95);
 
 /// How soon a start is ordered again when the unit still does not run.
 const START_RETRY_DELAY: Duration = Duration::from_secs(2);
-
-/// How long a step towards a new key takes to show on the Nodes.
-const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl K3s {
     /// Writes k3s's configuration and unit.
@@ -151,56 +145,9 @@ impl K3s {
         Ok(done([self.init.stop(role.service(), STOP_TIMEOUT).await, self.init.start(role.service()).await]))
     }
 
-    /// Brings the images of the next release or of the cluster's, if this machine takes its images from an archive.
-    pub(crate) fn stage_images(&mut self, now: Duration) {
-        let lacks = self.images.lacks().map(str::to_owned);
-        let Some(release) = lacks.as_deref() else { return };
-        let runs = self.running.runs.as_deref().unwrap_or(release);
-        // Both would write the staged binary.
-        if self.fetch.is_busy() {
-            return;
-        }
-        let is_installed = self.installed() == Some(release);
-        if self.images.catches_up && !is_installed {
-            return;
-        }
-        let binary =
-            if is_installed { self.paths.binary.clone() } else { kept::path(&self.paths.binary, release) };
-        self.images.begin(now, self.fetch.settings_for(&self.settings, release), &self.paths, binary, runs);
-    }
-
-    pub(crate) async fn change_keys(&mut self, http: &Http, step: KeyStep) -> Outcome {
-        match &self.key_step {
-            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_RETRY_DELAY => {}
-            Some((_, Outcome::Done)) => return Outcome::Begun,
-            Some((_, failed)) => return failed.clone(),
-            None => {}
-        }
-        match self.is_changing_passwords(http).await {
-            Ok(false) => {}
-            Ok(true) => return Outcome::Refused("k3s's passwords are being changed first".to_owned()),
-            Err(cause) => {
-                return Outcome::Refused(format!(
-                    "it is unknown whether k3s's passwords are being changed: {cause:#}"
-                ));
-            }
-        }
-        let loopback = loopback(&self.settings.service_cidr);
-        let api = EncryptionApi {
-            http,
-            paths: &self.paths,
-            loopback,
-            password: &self.history.in_use(&self.paths).server,
-        };
-        let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
-        self.key_step = Some((clock::since_boot(), outcome.clone()));
-        self.forget();
-        outcome
-    }
-
     /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
     /// cluster.
-    pub(crate) fn disarm(&self) -> anyhow::Result<()> {
+    pub(in crate::engine) fn disarm(&self) -> anyhow::Result<()> {
         match self.aside.waits(clock::since_boot()) {
             Some(cause) => anyhow::bail!(cause),
             None => Ok(own::disarm(&self.paths)?),

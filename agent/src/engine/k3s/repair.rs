@@ -167,7 +167,6 @@ impl K3s {
         if is_new {
             self.file_check.stop();
         }
-        self.stranded_pods.check_if(checks && is_ready);
         let paths = &self.paths;
         self.file_check.run_if(checks, || FileCheck {
             paths: paths.clone(),

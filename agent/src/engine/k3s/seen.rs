@@ -23,13 +23,11 @@ use super::K3s;
 impl K3s {
     pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
         self.runtime_repair.collect_result();
-        let stranded_pods = self.stranded_pods.read(now);
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };
         let mut seen = seen(facts, binary);
         seen.stopped_by_hand = self.last_run.is_stopped_by_hand();
         seen.damage = self.damage(now, record);
-        seen.damage.stranded_pods = stranded_pods;
         seen.missing_mount = self.missing_mount.clone();
         seen.data_replaced = self.last_run.is_data_replaced();
         if let Some(kept) = self.permanent() {

@@ -9,14 +9,13 @@ use muster_k3s::release::Arch;
 use super::K3s;
 
 impl K3s {
-    pub(crate) fn share_files(&self, role: Role) -> Option<Box<SharedFiles>> {
+    pub(crate) fn share_files(&self, role: Role, archive: Option<&str>) -> Option<Box<SharedFiles>> {
         if role != Role::Server {
             return None;
         }
 
         let arch = Arch::here()?;
         let installed = self.installed().or(self.running.runs.as_deref()).unwrap_or_default();
-        let archive = if self.images.is_in_first_attempt() { self.images.lacks() } else { None };
 
         Some(Box::new(SharedFiles {
             files: self.share.offer_files(&self.paths, installed, arch),
@@ -31,6 +30,5 @@ impl K3s {
 
         let is_news = |release: &str| self.suppliers.borrow().has_new_offer(&before, release);
         self.fetch.retry_if(is_news);
-        self.images.retry_if(is_news);
     }
 }

@@ -12,12 +12,13 @@ use muster_core::types::{CaHash, Known, MemberSeen, Secret, server_url};
 use muster_k3s::CaBundle;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::neighbour::Hardware;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 
 use super::member;
-use crate::engine::address::floating::holder;
 
 /// How long an answer counts, and how often a configured API address is asked while a founding is possible.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
@@ -167,6 +168,11 @@ impl Supervisors {
     pub(crate) fn api(&self) -> BTreeMap<String, Known<CaHash>> {
         self.api.iter().map(|(address, (_, answer))| (address.clone(), answer.clone())).collect()
     }
+}
+
+/// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
+async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<Hardware>> {
+    Ok(tokio::task::spawn_blocking(move || NetworkCard::of(address, node)?.holder(address)).await??)
 }
 
 #[cfg(test)]

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use muster_client::access::offer::Offer;
 use muster_config::ConfigWatcher;
+use muster_config::compare::PublishedSettings;
 use muster_core::decide::{Fault, Observed, Waits, issue_receipts};
 use muster_core::engine::{Outcome, Report};
-use muster_core::gossip::{Role, WantedRole};
+use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::{Receipt, refusal};
 use muster_core::status::{
@@ -30,7 +31,6 @@ use super::monitor::Monitor;
 use super::publisher::Publisher;
 use super::status_endpoint::StatusEndpoint;
 use crate::engine::Real;
-use crate::engine::address::outside::NetworkCheck;
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -53,19 +53,22 @@ pub(crate) struct Reporter {
     status_endpoint: Option<Arc<StatusEndpoint>>,
     console: Option<Console>,
     monitor: Monitor,
-    floating_network: NetworkCheck,
+    pub(crate) decisions: Decisions,
     /// The warnings that the edge found in this tick.
     pub(crate) warnings: Vec<Why>,
     /// The ages of the notes and warnings.
     waits: Waits,
-    /// Whether the cluster has other settings than this agent has started with.
-    pub(crate) reloads: bool,
     /// The receipts of the last tick.
     pub(crate) receipts: Vec<Receipt>,
 }
 
 impl Reporter {
-    pub(crate) fn new(run_dir: &Path, started: Duration, status_endpoint: Arc<StatusEndpoint>) -> Self {
+    pub(crate) fn new(
+        run_dir: &Path,
+        started: Duration,
+        status_endpoint: Arc<StatusEndpoint>,
+        decisions: Decisions,
+    ) -> Self {
         let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
         let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
         let unit = unit_warning(found.as_deref(), packaged.is_some());
@@ -74,6 +77,7 @@ impl Reporter {
         }
         Self {
             path: status_path(run_dir),
+            decisions,
             unit,
             timeline: Timeline::new(started),
             status_endpoint: Some(status_endpoint),
@@ -86,11 +90,11 @@ impl Reporter {
     pub(crate) fn is_outdated(&self, record: &Record) -> bool {
         let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
         let free = record.is_new();
-        self.reloads || free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
+        free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 
     /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
-    fn show(&mut self, now: Duration, status: Status, report: &Report, entered: bool, decisions: &Decisions) {
+    fn show(&mut self, now: Duration, status: Status, report: &Report, entered: bool) {
         let plan = &report.plan;
         let key = shape(&status);
         let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
@@ -120,7 +124,7 @@ impl Reporter {
         }
         if due {
             write_status(&self.path, &status);
-            self.metrics.show(status, || decisions.recent());
+            self.metrics.show(status, || self.decisions.recent());
             self.last = Some((now, plan.phase, plan.why.clone(), key));
         }
         let mut states = vec![sd_notify::NotifyState::Watchdog];
@@ -206,16 +210,16 @@ impl Real {
     pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
         let now = clock::since_boot();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
-        self.decisions.after(now, &self.node.name, report);
+        self.reporter.decisions.after(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
         let record = lock(&self.ledger).record().clone();
         let mut status = self.status(now, seen, report, &record);
-        self.decisions.note_events(now, &mut status);
+        self.reporter.decisions.note_events(now, &mut status);
         let kube_client = matches!(record.data, Data::Member { .. }).then(|| self.kube_client());
         self.reporter.events.update(now, report, &status, kube_client);
         self.serve_workstations(now, &status, &record);
         self.reporter.monitor.update(now, &status, &self.settings, &self.wake);
-        self.reporter.show(now, status, report, entered, &self.decisions);
+        self.reporter.show(now, status, report, entered);
     }
 
     /// Keeps up what the commands with `--token-file` or `--kubeconfig` read.
@@ -224,7 +228,7 @@ impl Real {
             matches!(record.data, Data::Member { role: Role::Server, .. }) && !status.only_watches();
         let settings = &self.settings;
 
-        let token = self.rotation.token_in_use();
+        let token = self.drivers.supplies.token.clone();
         if let (Some(endpoint), Some(token)) = (&self.reporter.status_endpoint, &token) {
             endpoint.use_token(token.clone());
         }
@@ -237,7 +241,7 @@ impl Real {
 
         if is_server {
             let kube_client = self.kube_client();
-            let published = || self.k3s.revisions.publish();
+            let published = || self.drivers.supplies.settings.as_deref().map(PublishedSettings::of);
             self.reporter.publisher.update(
                 now,
                 status,
@@ -251,46 +255,32 @@ impl Real {
 
     /// The status of a tick, with the parts that come from neither the observation nor the plan.
     fn status(&mut self, now: Duration, seen: &Observed, report: &Report, record: &Record) -> Status {
-        let stranger = self.find_stranger(now, seen);
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
-        let may_hold_address = self.settings.balances
-            || report.plan.role != Role::Agent && self.settings.role != WantedRole::Agent;
-        let outside = reporter
-            .floating_network
-            .find_fault(now, &self.settings, self.node.address)
-            .filter(|_| may_hold_address);
         let notes = [
-            self.decisions.why(),
+            reporter.decisions.why(),
             reporter.metrics.why(),
             reporter.unit.as_ref().map(Fault::why),
             discarded_warning(&discarded),
-            self.floating.why(),
-            stranger.as_ref().map(Fault::why),
-            outside.map(Fault::why),
             reporter.monitor.fault.as_ref().map(Fault::why),
-            self.k3s.revisions.why(seen),
             crate::engine::tasks::last_panic(now),
         ];
-        let notes = notes.into_iter().flatten().chain(self.backups.warnings(seen));
         let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
-        let shows_address = report.plan.role == Role::Server || self.settings.balances;
         let (timeline, k3s) = (&self.reporter.timeline, self.k3s.version());
         let mut status = Status {
             commit: crate::COMMIT.map(str::to_owned),
             written_unix: clock::wall_seconds(),
-            floating_address: self.address_status(now, seen).filter(|_| shows_address),
             vitals: self.vitals(now),
-            backup: self.backups.status(seen, self.claim.as_ref()),
-            revision: self.k3s.revisions.keeper.last_change(),
             receipts: self.reporter.receipts.clone(),
             refusal: refusal::write_refusal(&self.node.name, &self.reporter.receipts),
-            notes: notes.chain(settings).chain(self.k3s.foreign_services()).collect(),
-            decisions: self.decisions.status(),
+            decisions: self.reporter.decisions.status(),
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)
         };
-        self.etcd_space.add_to_status(seen, &mut status.vitals);
+        let derived = std::mem::replace(&mut status.notes, notes.into_iter().flatten().collect());
+        let (drivers, context) = self.split_off_drivers();
+        drivers.show(seen, &context, &mut status);
+        status.notes.extend(derived.into_iter().chain(settings).chain(self.k3s.foreign_services()));
         status.vitals.repairs = Some(seen.k3s.damage.times_repaired).filter(|times| *times > 0);
         status.host.splice(0..0, self.reporter.warnings.iter().cloned());
         status::limit_warnings(&mut status, &mut self.reporter.waits, seen, &self.settings);

@@ -11,7 +11,7 @@ use muster_k3s::facts::ListedMember;
 use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use muster_sys::edge::{clock, fs};
 
-use crate::engine::heal::survey::Surveyor;
+use crate::engine::client::Reader;
 use crate::engine::tasks::{Output, Sensor};
 
 /// The interval between checks.
@@ -118,16 +118,16 @@ impl VitalsSeen {
     }
 }
 
-pub(crate) struct Vitals(pub(crate) Surveyor);
+pub(crate) struct Vitals(pub(crate) Reader);
 
 impl Sensor for Vitals {
     type Reading = VitalsSeen;
 
     async fn read(&mut self, output: &Output<VitalsSeen>) -> Duration {
-        let surveyor = &self.0;
-        let etcd = EtcdApi::local(&surveyor.http, &surveyor.paths);
+        let reader = &self.0;
+        let etcd = EtcdApi::local(&reader.http, &reader.paths);
         let state = async { etcd.yes()?.state().await.ok() };
-        let kube = surveyor.kube();
+        let kube = reader.kube();
         let cluster = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
             let [scheduler, controllers] = COMPONENTS
@@ -136,9 +136,9 @@ impl Sensor for Vitals {
             (system, [scheduler, controllers])
         };
         let (state, metrics, (system, beats)) =
-            tokio::join!(state, etcd_metrics(&surveyor.http, surveyor.loopback), cluster);
+            tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), cluster);
         let now = clock::since_boot();
-        let certificate = fs::known_metadata(&surveyor.paths.data_dir.join("server/tls/dynamic-cert.json"));
+        let certificate = fs::known_metadata(&reader.paths.data_dir.join("server/tls/dynamic-cert.json"));
         // No plan waits for these figures, so the loop is not woken.
         output.amend(|seen| {
             seen.state = state;

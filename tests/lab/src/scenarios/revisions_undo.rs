@@ -123,7 +123,7 @@ fn change_around_a_pause(ctx: &mut Context, server: &Host) -> Result<()> {
 
     server.shell("muster pause")?;
     let said = config(ctx, server, "paused_seconds", "unset app.yaml", true)?;
-    ensure!(said.contains("The cluster is paused"), "{said}");
+    ensure!(said.contains("The cluster was paused"), "{said}");
     server.shell(&format!("test ! -e {PLACED} && muster resume")).map(drop)
 }
 

@@ -205,7 +205,11 @@ fn survives_damage(ctx: &mut Context, server: &Host) -> Result<()> {
     const OF_THIS_BOOT: &str = "/run/muster/open-founding.json";
     /// Without these the agent knows neither its token nor its settings.
     const NEEDED: [&str; 2] = ["k3s-adopted.json", "next-token.json"];
-    let names = || muster::engine::state_files::names().filter(|name| !NEEDED.contains(name));
+    let names = || {
+        muster::engine::state_files::names(&muster::features::list())
+            .into_iter()
+            .filter(|name| !NEEDED.contains(name))
+    };
     let path = |name: &str| format!("/var/lib/muster/{name}");
     let is_damaged = |path: String| server.read(&path).as_deref() == Some(b"{");
     // A cache that is learned again is moved aside, and only logged.

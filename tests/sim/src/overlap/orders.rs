@@ -14,9 +14,13 @@ use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
 use muster_core::types::{MusterRelease, MusterStage, Pause, Phase, Upgrade};
+use muster_features::k3s_upgrade::K3sUpgrade;
+use muster_features::secrets_key::SecretsKey;
+use muster_features::token::Token;
 
 use super::procedure::Procedure;
 use crate::control::Control;
+use crate::features::view_of;
 use crate::repair_orders::DELIVERY_LIMIT;
 use crate::world::World;
 
@@ -81,13 +85,14 @@ impl Orders {
         let orders = [
             leave.map(LeaveOrder::new).map(Order::Leave),
             leave.map(LeaveOrder::new).map(Order::Remove),
-            requests
-                .upgrade
+            view_of::<K3sUpgrade>(seen)
+                .own
+                .request
                 .clone()
                 .filter(|order| Some(order) > seen.record.wanted())
                 .map(Order::UpgradeK3s),
             requests.pause.clone().map(Order::Pause),
-            requests.keys.as_ref().map(|_| Order::Rotate(Rotation::Key)),
+            view_of::<SecretsKey>(seen).own.request.as_ref().map(|_| Order::Rotate(Rotation::Key)),
             requests.recover.as_ref().map(|request| Order::Recover { after: request.after }),
         ];
         orders.into_iter().flatten().for_each(|order| self.follow(order, number));
@@ -206,9 +211,9 @@ impl World {
     }
 
     fn is_rotated(&self, rotation: Rotation, seen: &Observed) -> bool {
-        let next_token = seen.heal.token.as_ref().and_then(|token| token.next.as_ref());
+        let next_token = view_of::<Token>(seen).own.tokens.as_ref().and_then(|token| token.next.as_ref());
         match rotation {
-            Rotation::Key => seen.heal.requests.keys.is_none(),
+            Rotation::Key => view_of::<SecretsKey>(seen).own.request.is_none(),
             Rotation::Token => next_token.is_none_or(|next| next.stage == Stage::Done),
             Rotation::Passwords => self.has_new_passwords(),
         }

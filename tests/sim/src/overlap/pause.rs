@@ -52,7 +52,7 @@ impl World {
         }
         let is_held = match act {
             Act::Restart { .. } => self.own_node_ready(number).yes() == Some(&true),
-            Act::Reboot { .. } | Act::TryMuster | Act::ChangeKeys { .. } => true,
+            Act::Feature(step) => crate::features::needs_turn(step),
             Act::Heal { remedy, .. } => {
                 matches!(remedy, Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Promote { .. })
             }

@@ -3,6 +3,8 @@
 use muster_core::decide::Readings;
 use muster_core::decide::guard::GuardFacts;
 use muster_core::types::Known;
+use muster_features::passwords::Passwords;
+use muster_features::secrets_key::SecretsKey;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fact {
@@ -65,8 +67,13 @@ impl Fact {
             Self::RestartLease => heal.survey.turn = unread(),
             Self::Probes => heal.survey.reach.clear(),
             Self::Release => heal.restart.release.runs = None,
-            Self::Keys => (heal.restart.keys.on_disk, heal.restart.keys.count) = (None, None),
-            Self::StoredPasswords => heal.passwords.iter_mut().for_each(|own| own.stored = None),
+            Self::Keys => {
+                let keys = &mut seen.features.get_mut::<SecretsKey>().keys;
+                (keys.on_disk, keys.count) = (None, None);
+            }
+            Self::StoredPasswords => {
+                seen.features.get_mut::<Passwords>().ids.iter_mut().for_each(|own| own.stored = None)
+            }
         }
     }
 

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::UserDataArgs;
 use super::first_boot::MachineFile;
-use super::settings::read_users_file;
+use super::users_file::read_users_file;
 
 const K3S_DIRECTORY: &str = "/etc/rancher/k3s";
 const CONFIG: &str = "/etc/rancher/k3s/config.yaml";

@@ -15,6 +15,7 @@ mod settings;
 mod ssh_keys;
 #[cfg(test)]
 mod tests;
+mod users_file;
 
 use std::io::Write;
 use std::net::IpAddr;

@@ -8,7 +8,7 @@ use muster_config::{Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, explicit_se
 use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
-use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::fs;
 use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
@@ -16,6 +16,7 @@ use super::UserDataArgs;
 use super::cloud::Cloud;
 use super::first_boot::MachineFile;
 use super::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers};
+use super::users_file::read_users_file;
 
 /// Settings that cannot be the same on two machines.
 const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];
@@ -196,11 +197,6 @@ fn read_named_files(args: &UserDataArgs, settings: &[ExplicitSetting]) -> anyhow
         });
     }
     Ok(files)
-}
-
-pub(super) fn read_users_file(path: &Path) -> anyhow::Result<Zeroizing<String>> {
-    let content = text::read(path, text::MOST).with_context(|| format!("cannot read {}", path.display()))?;
-    content.map(Zeroizing::new).with_context(|| format!("there is no file {}", path.display()))
 }
 
 fn write_beneath(root: &Path, path: &Path, content: &str) -> anyhow::Result<()> {

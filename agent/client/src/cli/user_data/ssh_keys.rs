@@ -6,7 +6,7 @@ use anyhow::ensure;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::settings::read_users_file;
+use super::users_file::read_users_file;
 
 pub(super) const NONE_GIVEN: &str = "These machines get no SSH key from this file. Upgrades, settings and restores need one: --ssh-key ~/.ssh/id_ed25519.pub";
 

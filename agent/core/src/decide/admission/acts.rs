@@ -3,11 +3,11 @@
 
 use super::{Admitted, Operation, Refusal, admit_now};
 use crate::decide::change::operations_of_restart;
-use crate::decide::hand_over::{is_any_server_ending, is_unattended};
+use crate::decide::hand_over::{is_unattended, replacement_operation};
 use crate::decide::heal::Remedy;
-use crate::decide::local_volumes::VolumeStep;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, TokenStep};
+use crate::decide::plan::Act;
+use crate::feature::Step;
 use crate::types::NodeId;
 
 /// The only way to get the value that [`crate::engine::World::perform`] takes.
@@ -21,24 +21,19 @@ pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
 fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
     match act {
         Act::Restart { role, .. } => operations_of_restart(seen, *role),
-        Act::Reboot { .. } => vec![Operation::Reboot],
-        Act::TryMuster => vec![Operation::UpgradeMuster],
-        Act::ChangeKeys { .. } => vec![Operation::RotateKey],
-        Act::ChangeToken { step: TokenStep::AddPassword } => vec![Operation::AddPasswords],
+        Act::Feature(step) => Vec::from_iter(step.declare().admission),
         Act::StopForDrill { .. } => vec![Operation::Drill],
-        Act::LocalVolume { step: VolumeStep::Free { .. } } | Act::Prune { .. } => vec![Operation::Heal],
         Act::Heal { remedy, .. } => vec![operation_of_remedy(seen, remedy)],
         Act::RemoveNode { name, by, is_agent: true, .. } if was_its_node(seen, name, by) => {
             vec![Operation::Repair]
         }
         Act::RemoveNode { name, .. } if *name != seen.node.name => vec![Operation::Heal],
-        Act::RemoveNode { .. } | Act::Repair { .. } | Act::FreeSpace { .. } | Act::RestartStrandedPods => {
+        Act::RemoveNode { .. } | Act::Repair { .. } => {
             vec![Operation::Repair]
         }
 
         // These continue a change that is already on disk. Stopping halfway would do more harm.
-        Act::ChangeToken { .. }
-        | Act::Adopt { .. }
+        Act::Adopt { .. }
         | Act::StopInTurn { .. }
         | Act::ResetEtcd { .. }
         | Act::Retire { .. }
@@ -52,23 +47,18 @@ fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
         | Act::HoldDatabase { .. }
         | Act::FreeDatabase
         | Act::Halt
-        | Act::FinalBackup { .. }
         | Act::RaiseDatabase => Vec::new(),
 
         // These interrupt nothing that runs.
         Act::PrepareHost
-        | Act::HoldAddress { .. }
         | Act::FetchK3s
-        | Act::FetchMuster { .. }
         | Act::Check { .. }
         | Act::AskMembers { .. }
         | Act::Configure { .. }
         | Act::Start { .. }
         | Act::Enable { .. }
-        | Act::LocalVolume { step: VolumeStep::Name { .. } | VolumeStep::Tie { .. } }
         | Act::Mark
-        | Act::RecordInstance { .. }
-        | Act::Backup { .. } => Vec::new(),
+        | Act::RecordInstance { .. } => Vec::new(),
     }
 }
 
@@ -97,11 +87,6 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
     }
 }
 
-/// The row for the replacement of a server. A machine that ends does not wait for the end of a pause.
-pub(in crate::decide) fn replacement_operation(seen: &Observed) -> Operation {
-    if is_any_server_ending(seen) { Operation::HandOver } else { Operation::Heal }
-}
-
 /// The row for this machine's request to leave. Waiting for other servers gains nothing if this one is broken
 /// itself, and nothing stops a half-removed one.
 pub fn leave_operation(seen: &Observed) -> Operation {
@@ -114,5 +99,13 @@ pub fn leave_operation(seen: &Observed) -> Operation {
         Operation::LeaveAtOnce
     } else {
         Operation::Leave
+    }
+}
+
+impl Admitted<Act> {
+    /// The proof for a feature's step, which its driver needs. `None` for any other step.
+    pub fn narrow<S: Step>(&self) -> Option<Admitted<S>> {
+        let Act::Feature(step) = &self.0 else { return None };
+        step.get().cloned().map(Admitted)
     }
 }

@@ -13,8 +13,8 @@ pub mod wipe;
 
 use std::fmt;
 
+pub(in crate::decide) use acts::operation_of_remedy;
 pub use acts::{admit_act, leave_operation};
-pub(in crate::decide) use acts::{operation_of_remedy, replacement_operation};
 pub use commits::admit_commit;
 pub(crate) use running::watched_elsewhere;
 pub use running::{admit_now, admit_revision, hazard, refused_requests};
@@ -185,6 +185,10 @@ pub mod to {
 }
 
 impl<T> Admitted<T> {
+    pub fn get(&self) -> &T {
+        &self.0
+    }
+
     pub fn into_inner(self) -> T {
         self.0
     }
@@ -225,7 +229,7 @@ fn admit_change<T>(
 }
 
 /// A hazard whose facts are known.
-pub(crate) fn found(why: Option<Why>) -> Known<Why> {
+pub fn found(why: Option<Why>) -> Known<Why> {
     why.map_or(Known::Absent, Known::Yes)
 }
 

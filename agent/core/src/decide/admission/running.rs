@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 use super::{
     Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to, watched,
 };
-use crate::decide::change::due::{is_barred, just_restarted};
-use crate::decide::change::secrets::{has_own_key, is_driven};
+use crate::decide::change::rollback::has_given_up;
 use crate::decide::change::settings::may_have_changed;
-use crate::decide::change::upgrade::has_given_up;
+use crate::decide::change::turn_waits::{is_barred, just_restarted};
 use crate::decide::hand_over::pods;
-use crate::decide::heal::own::split;
 use crate::decide::heal::quorum::{self, MemberChange};
+use crate::decide::heal::split;
 use crate::decide::observed::Observed;
-use crate::decide::pause;
+use crate::decide::{features, pause};
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
-use crate::types::{Known, MusterProgress, MusterStage, Rule, Why, brief};
+use crate::types::{Known, Rule, Why, brief};
 
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     use Hazard::*;
@@ -29,7 +28,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         Watched => watched(seen.record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&seen.record.data),
         Split if is_server => found(seen.record.certificate.as_ref().and_then(|ours| split(seen, ours))),
-        KeysDiffer if is_server => has_own_key(seen),
+        KeysDiffer if is_server => features::find_hazard(seen, hazard),
         ServerWatched => found(first_watched(seen.other_servers())),
         // A machine with a worker token takes no part in a change of the token.
         AgentWatched => found(first_watched(
@@ -41,12 +40,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         Needed if is_server => quorum_needs_it(seen),
         SettingsUntried => waits(Rule::K3sSettingsChanged, settings_are_untried(seen)),
         K3sOnTrial => waits(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
-        MusterOnTrial => waits(Rule::MusterUpgrade, muster_is_on_trial(seen)),
-        KeyChanging => waits(
-            Rule::SecretsKeyChanging,
-            is_driven(seen).then(|| "continues when the key for Secrets is changed".into()),
-        ),
-        PasswordsChanging => passwords_change(seen),
+        MusterOnTrial | KeyChanging | PasswordsChanging => features::find_hazard(seen, hazard),
         Unwell if is_server => found(server_is_unwell(seen)),
         Unwell => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
         Budget => found(budget_holds(seen).or_else(|| pods::find_hold(seen))),
@@ -156,7 +150,7 @@ fn quorum_needs_it(seen: &Observed) -> Known<Why> {
 fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
     let is_untried =
-        !restart.changed.is_empty() || restart.settings.tried.is_some() || may_have_changed(seen);
+        !restart.changed.is_empty() || restart.settings.tried.is_some() || may_have_changed(seen.view());
     (is_untried && !restart.release.replaced)
         .then(|| "waits until k3s has worked with its changed settings".into())
 }
@@ -165,26 +159,9 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
     let is_tried =
         seen.heal.since.tried.is_some() && !has_given_up(seen) || seen.heal.restart.settings.tried.is_some();
-    is_tried.then(|| "waits until k3s has passed its trial here".into()).or_else(|| just_restarted(seen))
-}
-
-fn muster_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
-    let others = seen.other_servers().map(|claim| (&claim.name, claim.restart.muster.as_deref()));
-    let is_tried = |own: &MusterProgress| own.stage == MusterStage::Trial;
-    let mut all = [(&seen.node.name, seen.heal.restart.muster.as_ref())].into_iter().chain(others);
-    let (name, _) = all.find(|(_, own)| own.is_some_and(is_tried))?;
-    Some(format!("waits while {name} tries a new Muster").into())
-}
-
-/// k3s cannot save a key for Secrets while etcd has an entry for each of two passwords.
-fn passwords_change(seen: &Observed) -> Known<Why> {
-    let Some(own) = &seen.heal.passwords else { return Known::Absent };
-    let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
-    let next = "waits until k3s's passwords are changed";
-    found(
-        (stored.len() > 1)
-            .then(|| Why::new(Rule::K3sPasswordsChanging, Hazard::PasswordsChanging.describe(), next)),
-    )
+    is_tried
+        .then(|| "waits until k3s has passed its trial here".into())
+        .or_else(|| just_restarted(seen.view()))
 }
 
 /// A live server that is down for its restart, or has not passed the checks after it.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::adoption::{OldFiles, TakeOverFacts, admit_undo};
 use super::wipe::{Wipe, WipeFacts, admit_deletion};
 use super::*;
-use crate::decide::change::{KeysSeen, RebootHeld};
-use crate::decide::heal::tests::{healer, node};
-use crate::decide::heal::{LeaveRequest, NodeSeen, Remedy};
+use crate::decide::heal::tests::node;
+use crate::decide::heal::{HeldDrain, LeaveRequest, NodeSeen, Remedy};
+use crate::decide::testing::{leaving, one_of, stays};
 use crate::decide::tests::{address, decide, heal_of, hears, server, settings, view};
 use crate::decide::{Act, Observed, Report, issue_receipts};
 use crate::founding::testing::{certificate, id};
@@ -36,60 +36,12 @@ fn an_unknown_hazard_stops_what_a_present_one_stops() {
     }
 }
 
-/// One of so many healthy servers.
-fn one_of(servers: u8) -> Observed {
-    let ours = settings(&[]);
-    let (mut seen, born) = healer(&ours);
-    (2..=servers).for_each(|number| hears(&mut seen, server(number, &born, &ours), &ours));
-    seen.k3s.members = Known::Yes((1..=servers).map(crate::decide::tests::etcd_voter).collect());
-    heal_of(&mut seen).nodes = Known::Yes((1..=servers).map(node).collect());
-    seen
-}
-
-fn leaving(servers: u8) -> Observed {
-    let mut seen = one_of(servers);
-    heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
-    seen
-}
-
 fn claim_of(seen: &mut Observed, number: u8) -> &mut Claim {
     view(seen).peers.get_mut(&id(number)).unwrap().claim_mut()
 }
 
-/// What a server that was asked to leave reports in place of leaving.
-fn stays(seen: &Observed) -> Option<String> {
-    let plan = decide(seen, &settings(&[]));
-    let leaves =
-        |act: &Act| matches!(act, Act::Heal { remedy: Remedy::Leave { name, .. }, .. } if name == "node1");
-    let why = plan.why.iter().find(|why| why.is_any(&[Rule::LeaveRefused, Rule::LeavingWaits]));
-    assert_eq!(plan.acts.iter().any(leaves), why.is_none(), "{plan:?}");
-    why.map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next))
-}
-
 fn keys(text: &str) -> KeyState {
     KeyState(text.to_owned())
-}
-
-#[test]
-fn a_server_that_may_have_the_only_key_does_not_leave() {
-    let with_keys = |shown: [&str; 3]| {
-        let mut seen = leaving(3);
-        seen.now += Duration::from_secs(60);
-        let heal = heal_of(&mut seen);
-        heal.restart.keys = KeysSeen { on_disk: Some(keys(shown[0])), count: Some(1), ..KeysSeen::default() };
-        let nodes =
-            (1..).zip(shown).map(|(number, state)| NodeSeen { keys: Some(keys(state)), ..node(number) });
-        heal.nodes = Known::Yes(nodes.collect());
-        seen
-    };
-    assert_eq!(stays(&with_keys(["start-a"; 3])), None);
-    let mut differ = with_keys(["start-a", "start-b", "start-c"]);
-    assert!(stays(&differ).is_some(), "the difference is too young to be reported");
-    heal_of(&mut differ).since.keys_differ = Some(Duration::ZERO);
-    let refusal = stays(&differ).unwrap();
-    assert!(refusal.starts_with("leave-refused") && refusal.contains("muster secrets repair"), "{refusal}");
-    heal_of(&mut differ).nodes = Known::unknown("the Nodes", "no answer");
-    assert!(stays(&differ).unwrap().contains("the Nodes"));
 }
 
 #[test]
@@ -110,7 +62,7 @@ fn a_server_does_not_leave_while_another_one_restarts() {
 #[test]
 fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
     let mut seen = leaving(3);
-    let held = RebootHeld { cause: "a budget holds db-0".into(), at: seen.now, earlier: 0 };
+    let held = HeldDrain { cause: "a budget holds db-0".into(), at: seen.now, earlier: 0 };
     heal_of(&mut seen).held.insert("node1".into(), held);
     let refusal = stays(&seen).unwrap();
     assert!(
@@ -140,7 +92,7 @@ fn a_leave_that_the_table_holds_is_waiting_and_names_the_hazard() {
     let mut seen = leaving(3);
     assert_eq!(answer_leave(&seen), State::Running);
 
-    let held = RebootHeld { cause: "db-0 stays".into(), at: seen.now, earlier: 0 };
+    let held = HeldDrain { cause: "db-0 stays".into(), at: seen.now, earlier: 0 };
     heal_of(&mut seen).held.insert("node1".into(), held);
     let State::Waiting(blocker) = answer_leave(&seen) else { panic!("the order must stay in force") };
     assert_eq!((blocker.hazard, blocker.needs_person), (Some(Hazard::Budget), true));

@@ -5,8 +5,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use crate::decide::admission::{Hazard, Moment, Operation, admit, hazard};
+use crate::decide::facts::UnitSeen;
 use crate::decide::heal::HealSeen;
-use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan};
 use crate::decide::rules::Case;
 use crate::types::{Known, Rule, Why, span};
@@ -52,7 +53,7 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
 
 fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
     let seen = case.seen;
-    if super::due::restarted_within(seen, expired.min(RETRY_DELAY)) {
+    if super::turn_waits::restarted_within(seen.view(), expired.min(RETRY_DELAY)) {
         return Some(
             "a restart has not renewed it, and the next follows within an hour. Run: muster doctor".into(),
         );
@@ -80,7 +81,8 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::change::restart::tests::{happens_unless, in_its_turn};
+    use crate::decide::testing::stand_in::StandIn;
+    use crate::decide::testing::{happens_unless, in_its_turn};
     use crate::decide::tests::{heal_of, record, view};
     use crate::gossip::Role;
     use crate::ledger::Data;
@@ -96,8 +98,8 @@ mod tests {
         heal.turn = Known::unknown("the Lease", "401");
         heal.nodes = Known::unknown("the Nodes", "401");
         heal.restart.leaf_ends = Known::Yes(-60);
-        heal.restart.keys.count = Some(1);
         heal.since.keys_agreed = true;
+        StandIn::of(&mut seen).hazard = Some((Hazard::KeysDiffer, Known::unknown("the Nodes", "401")));
         seen
     }
 

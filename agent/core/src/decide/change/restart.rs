@@ -1,7 +1,7 @@
 //! Planned restarts: whether one is due on this machine, and whether it may begin now.
 //!
 //! **Is one due?** Each reason is a function in [`REASONS`]: it checks this machine and may return a [`Due`].
-//! A new reason is one more function there. Nothing else restarts a machine that serves, and nothing else
+//! A feature adds its own with `find_due`. Nothing else restarts a machine that serves, and nothing else
 //! requests the turn.
 //!
 //! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
@@ -16,45 +16,35 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::due::{
-    Due, Patience, just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within,
-    server_is_missing, third_server_is_coming,
-};
-use super::etcd_space::file_is_fragmented;
-use super::passwords::password_changed;
-use super::reboot::system_wants_reboot;
-use super::secrets::keys_change;
-use super::self_upgrade::other_muster;
+use super::due::{Due, Patience};
+use super::rollback::{goes_back, has_given_up, is_back};
 use super::settings::{may_have_changed, restores_settings, settings_are_back};
 use super::trial;
-use super::upgrade::{goes_back, has_given_up, is_back, other_release};
+use super::turn_waits::{
+    just_restarted, leaves_it_to_a_person, outside_its_slot, place, restarted_within, server_is_missing,
+    third_server_is_coming,
+};
 use crate::decide::admission::{Operation, waits, waits_to_ask};
+use crate::decide::facts::Binary;
 use crate::decide::heal::quorum::{restart_stops_api, voters};
-use crate::decide::observed::{Binary, Observed};
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, RepairCause};
 use crate::decide::ready::lacks_binary;
-use crate::decide::{adoption, damage};
+use crate::decide::{damage, features, shared_settings, take_over};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why};
 
-/// The reasons for a restart, in display order.
-const REASONS: &[fn(&Observed, Role) -> Option<Due>] = &[
-    certificates_end,
-    program_damaged,
-    settings_changed,
-    other_release,
-    keys_change,
-    password_changed,
-    file_is_fragmented,
-    other_muster,
-    system_wants_reboot,
-];
+type Reason = fn(&Observed, Role) -> Option<Due<Act>>;
+
+/// The kernel's own reasons for a restart, in display order. Those of the features follow.
+const REASONS: &[Reason] = &[certificates_end, program_damaged, settings_changed];
 
 /// The restarts that are due on this machine.
-fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due> {
-    let due = REASONS.iter().filter_map(move |reason| reason(seen, role));
+fn due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
+    let due =
+        REASONS.iter().filter_map(move |reason| reason(seen, role)).chain(features::list_due(seen, role));
     // The table's reason comes first, so that no advice leads to a restart that would do harm.
     due.map(|due| Due { hold: waits_to_ask(seen, due.operation).or(due.hold), ..due })
 }
@@ -75,7 +65,7 @@ pub(in crate::decide) fn operations_of_restart(seen: &Observed, role: Role) -> V
 pub fn is_due(seen: &Observed) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     if seen.record.adopting().is_some() {
-        return adoption::is_due(seen);
+        return take_over::is_due(seen);
     }
     due(seen, role).any(|due| due.hold.is_none())
 }
@@ -102,8 +92,8 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     if settings_are_back(seen) {
         return plan.acts.extend(restores_settings(seen, role));
     }
-    let admitted = |due: Due| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
-    let due: Vec<Due> = due(seen, role).map(admitted).collect();
+    let admitted = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
+    let due: Vec<Due<Act>> = due(seen, role).map(admitted).collect();
     let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
     let waits =
         patience.filter(|_| role == Role::Server).and_then(|patience| waits_for(seen, certificate, patience));
@@ -129,7 +119,7 @@ pub(in crate::decide) fn waits_for_turn(
 ) -> Option<Cow<'static, str>> {
     match role {
         Role::Server => waits_for(seen, certificate, Patience::All),
-        _ => outside_its_slot(seen, role),
+        _ => outside_its_slot(seen.view(), role),
     }
 }
 
@@ -165,7 +155,7 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
 }
 
 /// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
-fn program_damaged(seen: &Observed, role: Role) -> Option<Due> {
+fn program_damaged(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let detail = damage::describe(seen.k3s.damage.files.first().filter(|_| seen.is_ready(role))?);
     let cure = "Muster moves it aside, and restarts k3s";
     Some(Due {
@@ -194,7 +184,7 @@ pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
 const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
-fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
+fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
     let (operation, patience) = match (left <= RENEW_NOW, left <= RENEW_SOON) {
@@ -207,7 +197,7 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
         rule: Rule::CertificateRenewal,
         detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),
         cure: "k3s is restarted, which renews them; pods keep running",
-        hold: restarted_within(seen, Duration::from_secs(86_400)).then_some(
+        hold: restarted_within(seen.view(), Duration::from_secs(86_400)).then_some(
             "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
         ),
         patience,
@@ -216,12 +206,12 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due> {
 }
 
 /// A restart is due because k3s's startup settings have changed.
-fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
+fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let restart = &seen.heal.restart;
     // An upgrade waits for the settings, so the person's order for it counts for them, too.
     let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
-    let is_unknown = may_have_changed(seen);
+    let is_unknown = may_have_changed(seen.view());
     (is_unknown || !restart.changed.is_empty()).then(|| Due {
         operation: Operation::Restart,
         rule: Rule::K3sSettingsChanged,
@@ -231,17 +221,17 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
             format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
         },
         cure: "k3s is restarted, which applies them; pods keep running",
-        hold: if is_unknown && restarted_within(seen, Duration::from_secs(3_600)) {
+        hold: if is_unknown && restarted_within(seen.view(), Duration::from_secs(3_600)) {
             Some("Muster has restarted k3s, and does so again within an hour. Check that the disk can be written".into())
-        } else if restart.revision.ordered && !(is_unknown && stops_api) {
-            let servers = super::revision::waits_for_servers(seen, role);
-            servers.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
+        } else if seen.condition.revision.ordered && !(is_unknown && stops_api) {
+            let servers = shared_settings::waits_for_servers(seen.view(), role);
+            servers.or_else(|| just_restarted(seen.view())).or_else(|| outside_its_slot(seen.view(), role))
         } else if stops_api && !order.is_some_and(|order| order.outage) {
             let by_hand = "to apply them: systemctl restart k3s. The API is down for a few seconds then, so Muster leaves it to you";
-            server_is_missing(seen).or(Some(by_hand.into()))
+            server_is_missing(seen.view()).or(Some(by_hand.into()))
         } else {
-            let leaves = leaves_it_to_a_person(seen).filter(|_| role == Role::Server && order.is_none());
-            leaves.or_else(|| just_restarted(seen)).or_else(|| outside_its_slot(seen, role))
+            let leaves = leaves_it_to_a_person(seen.view()).filter(|_| role == Role::Server && order.is_none());
+            leaves.or_else(|| just_restarted(seen.view())).or_else(|| outside_its_slot(seen.view(), role))
         },
         patience: Patience::All,
         act: None,
@@ -249,4 +239,4 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due> {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

@@ -3,19 +3,22 @@
 
 use std::time::Duration;
 
-use super::due::{RESTART_TIMEOUT, is_barred, restarted_within};
 use super::trial_limits::{READY_WITHIN, can_pass, limit_and_cause};
+use super::turn_waits::{RESTART_TIMEOUT, is_barred, restarted_within};
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
 use crate::decide::release::halted;
 use crate::decide::rules::{Case, RuleResult};
+use crate::feature::View;
 use crate::gossip::{Role, Unwell};
 use crate::ledger::Data;
-use crate::types::{Rule, Unread, Why, brief};
+use crate::types::{Rule, Why, brief};
+
+pub use crate::decide::change::facts::SettingsSeen;
 
 /// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
-pub(super) const PROVEN_AFTER: Duration = Duration::from_secs(60);
+pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The settings with which k3s was started, unless they are known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,20 +35,6 @@ pub enum SettingsVerdict {
     Failed(String),
     /// They failed with a release that also failed without them. That release is gone, so they get a new trial.
     Retry,
-}
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct SettingsSeen {
-    /// Since when changed settings have been on trial.
-    pub tried: Option<Duration>,
-    /// Why the operator's settings did not work, for as long as k3s gets earlier ones instead.
-    pub failed: Option<String>,
-    /// Whether k3s still runs with the settings that failed.
-    pub runs_failed: bool,
-    /// A file that must be readable before k3s restarts.
-    pub unreadable: Option<Unread>,
-    /// Whether the record of the settings that k3s was started with is lost or damaged.
-    pub unrecorded: bool,
 }
 
 /// The memory of one set of settings.
@@ -76,7 +65,7 @@ impl SettingsTrial {
             return Some(SettingsVerdict::Retry);
         }
         let is_left_alone = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
-        let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen, role));
+        let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen.view(), role));
         let Some(untried) = untried.filter(|_| is_member && seen.record.served && !is_left_alone) else {
             (self.began, self.well_since) = (None, None);
             return None;
@@ -91,7 +80,7 @@ impl SettingsTrial {
             return (well_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
         };
         self.well_since = None;
-        let (limit, cause) = limit_and_cause(seen, &unwell.cause);
+        let (limit, cause) = limit_and_cause(seen.view(), &unwell.cause);
         (lasts >= limit).then_some(SettingsVerdict::Failed(cause))
     }
 }
@@ -125,14 +114,14 @@ pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
 
 /// The restart that applies the earlier settings. The others wait for this machine, so it waits for no turn.
 pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
-    (settings_are_back(seen) && !restarted_within(seen, RESTART_TIMEOUT))
+    (settings_are_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
 }
 
 /// Whether a release or a revision waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
-pub(in crate::decide) fn may_have_changed(seen: &Observed) -> bool {
-    let RestartSeen { settings, release, revision, .. } = &seen.heal.restart;
-    let is_awaited = revision.ordered || release.next.is_some();
+pub fn may_have_changed(seen: View<'_>) -> bool {
+    let RestartSeen { settings, release, .. } = seen.restart;
+    let is_awaited = seen.condition.revision.ordered || release.next.is_some();
     settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
 }
 

@@ -12,11 +12,13 @@ use std::time::Duration;
 use super::helm_jobs::{self, HelmJobs, Releases};
 use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
-use crate::decide::pod_test::{PodResult, PodsSeen};
+use crate::feature::PodResult;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Unread, Why, brief};
+
+pub use crate::decide::change::facts::Wellness;
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -45,33 +47,6 @@ pub struct Check {
     pub found: Result<BTreeMap<String, bool>, Unread>,
 }
 
-/// The verdict on this machine. The default is healthy.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wellness {
-    pub unwell: Option<Unwell>,
-    /// Whether its trial follows a turn, and not a crash or a start by hand.
-    pub in_turn: bool,
-    /// A workload that stopped recently, outside a trial.
-    pub stopped: Option<String>,
-    /// The workloads that have not run for a long time, whether or not they ever did. They hold nothing back.
-    pub broken: Vec<String>,
-    pub pods: PodsSeen,
-    /// A Helm job that an upgrade still waits for.
-    pub helm_job: Option<Unwell>,
-}
-
-impl Wellness {
-    /// Whether a pod has run here since k3s started, or the test does not apply.
-    pub fn runs_pods(&self) -> bool {
-        matches!(self.pods.result, PodResult::Passed | PodResult::Skipped)
-    }
-
-    /// Why other machines and commands wait for this one.
-    pub fn find_obstacle(&self) -> Option<&Unwell> {
-        self.unwell.as_ref().or(self.helm_job.as_ref())
-    }
-}
-
 /// The state kept between checks.
 #[derive(Debug, Default)]
 pub struct Trial {
@@ -90,7 +65,7 @@ pub struct Trial {
     down: BTreeMap<String, Duration>,
     /// Since when each workload has not run.
     idle: BTreeMap<String, Duration>,
-    pods: PodsSeen,
+    pods: PodResult,
     helm_jobs: HelmJobs,
 }
 
@@ -106,7 +81,7 @@ impl Trial {
         self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
         self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
-        self.pods.clone_from(&heal.restart.wellness.pods);
+        self.pods.clone_from(&seen.condition.pods);
         self.helm_jobs.releases = Releases {
             runs: runs.map(str::to_owned),
             ran: seen.record.ran.clone(),
@@ -165,7 +140,7 @@ impl Trial {
         }
         // If no change has caused the failure, its fix may need a restart of every machine.
         let ran_pods = working.contains(TEST_POD);
-        if let PodResult::Failed(cause) = &self.pods.result
+        if let PodResult::Failed(cause) = &self.pods
             && ran_pods
             && !self.passed
             && (self.is_changed || self.in_turn)
@@ -176,7 +151,7 @@ impl Trial {
         let good_since = *self.good_since.get_or_insert(now);
         let awaits_nothing = working.iter().all(|name| name == TEST_POD);
         let needed = if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
-        self.passed |= now.saturating_sub(good_since) >= needed && self.pods.result != PodResult::Pending;
+        self.passed |= now.saturating_sub(good_since) >= needed && self.pods != PodResult::Pending;
         if self.passed {
             self.in_turn = false;
             self.down.retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
@@ -184,7 +159,7 @@ impl Trial {
             let counts = |(name, runs): &(String, bool)| *runs || self.down.contains_key(name);
             *working = workloads.into_iter().filter(counts).map(|(name, _)| name).chain(jobs).collect();
 
-            let runs_pods = match self.pods.result {
+            let runs_pods = match self.pods {
                 PodResult::Passed => true,
                 PodResult::Failed(_) => false,
                 PodResult::Skipped | PodResult::Pending => ran_pods,
@@ -254,7 +229,7 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
 }
 
 /// The machines that are unwell, this one first, each with its name.
-pub(super) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
+pub(in crate::decide) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
     let wellness = &seen.heal.restart.wellness;
     let own = wellness.find_obstacle().map(|unwell| (&*seen.node.name, unwell));
     let others = seen.live_in_own();
@@ -426,13 +401,13 @@ mod tests {
         {
             let mut machine = Machine::started(before);
             machine.0.is_changed = is_changed;
-            machine.0.pods.result = PodResult::Pending;
+            machine.0.pods = PodResult::Pending;
             assert!(!machine.is_well(1, &[]) && !machine.is_well(40, &[]));
 
-            machine.0.pods.result = PodResult::Failed("no address".into());
+            machine.0.pods = PodResult::Failed("no address".into());
             assert_eq!(machine.is_well(50, &[]), passes, "{before:?} {is_changed}");
 
-            machine.0.pods.result = PodResult::Passed;
+            machine.0.pods = PodResult::Passed;
             machine.is_well(60, &[]);
             assert!(machine.is_well(75, &[]) && machine.1.contains(TEST_POD));
         }

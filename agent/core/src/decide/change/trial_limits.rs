@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::decide::heal::quorum::majority;
-use crate::decide::observed::Observed;
+use crate::feature::View;
 use crate::gossip::{Claim, Role};
 use crate::k3s::Trouble;
 use crate::types::brief;
@@ -14,7 +14,7 @@ pub(super) const READY_WITHIN: Duration = Duration::from_secs(300);
 const REFUSED_WITHIN: Duration = Duration::from_secs(30);
 
 /// Whether enough servers are there for this machine to become well.
-pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
+pub fn can_pass(seen: View<'_>, role: Role) -> bool {
     match role {
         Role::Server => seen.other_servers().count() + 1 >= majority(seen.record.voters.len()),
         _ => seen.other_servers().any(Claim::serves),
@@ -22,7 +22,7 @@ pub(super) fn can_pass(seen: &Observed, role: Role) -> bool {
 }
 
 /// How long a trial may last on a machine that is unwell, and the cause to report.
-pub(super) fn limit_and_cause(seen: &Observed, unwell: &str) -> (Duration, String) {
+pub fn limit_and_cause(seen: View<'_>, unwell: &str) -> (Duration, String) {
     let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
     refusal.map_or_else(|| (READY_WITHIN, brief(unwell)), |why| (REFUSED_WITHIN, brief(&why.detail)))
 }

@@ -1,10 +1,8 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::backup::BackupsSeen;
 use crate::config::Settings;
 use crate::decide::UnitSeen;
-use crate::decide::heal::tests::healer;
 use crate::decide::tests::{
     address, certified, decide, etcd_voter, heal_of, hears, pause, record, rule, server, settings, view,
 };
@@ -44,42 +42,6 @@ fn repairs(plan: &Plan) -> bool {
 
 fn moves_data(plan: &Plan) -> bool {
     plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
-}
-
-#[test]
-fn stranded_pods_are_restarted_or_else_reported() {
-    let ours = settings(&[]);
-    let restarts_and_reports = |seen: &Observed| {
-        let plan = decide(seen, &ours);
-        (
-            plan.acts.contains(&Act::RestartStrandedPods),
-            plan.why.iter().any(|why| why.rule == Rule::PodNetwork),
-        )
-    };
-    let (mut seen, _) = healer(&ours);
-    seen.k3s.damage.stranded_pods.is_restart_due = true;
-    assert_eq!(restarts_and_reports(&seen), (false, false));
-
-    seen.k3s.damage.stranded_pods.addresses.push([10, 42, 3, 2].into());
-    assert_eq!(restarts_and_reports(&seen), (true, false));
-    assert_eq!(restarts_and_reports(&without_healing(&seen)), (false, true));
-
-    let mut paused = seen.clone();
-    heal_of(&mut paused).pause = pause();
-    assert_eq!(restarts_and_reports(&paused), (false, true));
-
-    seen.k3s.damage.stranded_pods.is_restart_due = false;
-    for (restarts, reports) in [(2, true), (1, false)] {
-        seen.k3s.damage.stranded_pods.restarts = restarts;
-        assert_eq!(restarts_and_reports(&seen), (false, reports));
-    }
-    seen.k3s.damage.stranded_pods.failure = Some("containerd does not answer".to_owned());
-    assert_eq!(restarts_and_reports(&seen), (false, true));
-
-    seen.k3s.damage.stranded_pods.addresses.clear();
-    seen.k3s.damage.stranded_pods.unread =
-        Some(crate::types::Unread { what: "subnet.env".into(), cause: "an input/output error".into() });
-    assert_eq!(restarts_and_reports(&seen), (false, true));
 }
 
 #[test]
@@ -193,7 +155,8 @@ fn the_only_server_names_its_newest_backup_and_keeps_its_other_files() {
     let mut seen = with_damage(with_damage(unwell(1, &ours).0, false), true);
     let newest = "20261219T210000Z-1a2b3c";
     let own = BackupClaim { newest: newest.to_owned(), ..BackupClaim::default() };
-    seen.backups = Some(BackupsSeen { own, now_unix: made_at(newest).unwrap() + 600, ..Default::default() });
+    seen.condition.backups = Some(own);
+    heal_of(&mut seen).now_unix = made_at(newest).unwrap() + 600;
     let plan = decide(&seen, &ours);
     let advice = &plan.why[0].next;
     assert!([newest, "10 min", "recover --from latest"].iter().all(|part| advice.contains(part)), "{advice}");

@@ -2,9 +2,9 @@ use super::*;
 use crate::config::Settings;
 use crate::database::Founder;
 use crate::decide::K3sWanted;
+use crate::decide::facts::UnitSeen;
 use crate::decide::guard::{GuardFacts, Quorum, holds};
 use crate::decide::heal::NodeSeen;
-use crate::decide::observed::UnitSeen;
 use crate::decide::tests::{
     address, alone, certified, claim, decide, heal_of, hears, record, server, settings, view,
 };

@@ -10,17 +10,18 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::{restore, trust};
 use crate::config::Settings;
-use crate::decide::observed::{NodeFacts, Observed};
+use crate::decide::facts::NodeFacts;
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::view::{claims_data, claims_it_began};
 use crate::founding::{Annulment, Certificate, Register};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
+
+pub use crate::decide::facts::Objectors;
 
 /// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
 /// founder that comes back alone gives that cluster up as soon as it learns of the annulment.
@@ -43,19 +44,6 @@ struct AnnulPeer {
     may_join: bool,
     /// Whether it is an agent, which has none of the cluster's own data.
     agent: bool,
-}
-
-/// The machines that block an annulment.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Objectors {
-    /// This machine itself.
-    pub own: bool,
-    /// Names of live machines that hold data of the cluster.
-    pub live: BTreeSet<String>,
-    /// Names of silent machines that hold data, or might.
-    pub silent: BTreeSet<String>,
-    /// Names of live agents. Their pods may depend on a server that is not visible from here.
-    pub agents: BTreeSet<String>,
 }
 
 impl Objectors {

@@ -3,11 +3,11 @@ use crate::config::revisions::RevisionClaim;
 use crate::decide::hand_over::DepartureTimer;
 use crate::decide::heal::LeaveRequest;
 use crate::decide::new_settings::CheckResult;
-use crate::decide::pod_test::PodResult;
 use crate::decide::tests::{
     address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
 };
 use crate::decide::{Act, Binary, Obstacle, SourceSeen, UnitSeen, decide};
+use crate::feature::PodResult;
 use crate::founding::testing::id;
 use crate::types::Known;
 
@@ -121,7 +121,7 @@ fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
 fn a_ready_machine_has_not_arrived_before_it_has_run_a_pod() {
     let ours = settings(&[]);
     let mut seen = serving_agent(&ours);
-    heal_of(&mut seen).restart.wellness.pods.result = PodResult::Pending;
+    heal_of(&mut seen).restart.wellness.pods = PodResult::Pending;
 
     assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
 }
@@ -191,7 +191,7 @@ fn new_flags_are_rehearsed_unless_a_server_has_them() {
     let ours = settings(&[]);
     let with_digests = |digests: &str| RevisionClaim { digests: digests.into(), ..RevisionClaim::default() };
     let mut seen = new_agent(&ours, &ours);
-    heal_of(&mut seen).restart.revision.claim = Some(with_digests("bbb"));
+    seen.condition.revision.claim = Some(with_digests("bbb"));
     for peer in view(&mut seen).peers.values_mut() {
         peer.claim_mut().restart.revision = Some(Box::new(with_digests("aaa")));
     }

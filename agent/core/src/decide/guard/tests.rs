@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::decide::heal::{Held, Remedy};
+use crate::decide::testing::stand_in::StandIn;
 use crate::decide::tests::{alone, settings};
 use crate::founding::testing::{ballot, certificate, id};
 use crate::types::{CaHash, Datastore, MemberSeen, NodeReady, Why};
@@ -75,7 +76,6 @@ fn the_ledger_says_which_steps_may_be_done() {
     let (server, agent) = (Role::Server, Role::Agent);
     let rows = [
         (Act::PrepareHost, all),
-        (Act::HoldAddress { may: true }, all),
         (Act::FetchK3s, all),
         (Act::Check { address: OTHER.into() }, all),
         (Act::AskMembers { address: OTHER.into(), ca: ca.clone() }, all),
@@ -92,17 +92,15 @@ fn the_ledger_says_which_steps_may_be_done() {
         (Act::StopForDrill { costs_quorum: false }, "server"),
         (Act::StopForDrill { costs_quorum: true }, "server"),
         (Act::Mark, "server"),
-        (Act::LocalVolume { step: VolumeStep::Name { node: "node2".into(), claims: None } }, "server"),
-        (
-            Act::LocalVolume {
-                step: VolumeStep::Free {
-                    claim: "a/b".into(),
-                    volume: "c".into(),
-                    by: crate::decide::heal::GoneProof::for_test(),
-                },
-            },
-            "",
-        ),
+        (StandIn::act(None, Guard::None), all),
+        (StandIn::act(None, Guard::Managed), all),
+        (StandIn::act(None, Guard::Member), "server agent fencing resetting starting"),
+        (StandIn::act(None, Guard::Server), "server"),
+        (StandIn::act(None, Guard::ServerWithQuorum), "server"),
+        (StandIn::act(None, Guard::OnlyVoter), ""),
+        (StandIn::act(None, Guard::Healer), ""),
+        (StandIn::act(None, Guard::MayGoDown(server)), "server"),
+        (StandIn::act(None, Guard::MayGoDown(agent)), "agent"),
         (Act::PromoteLearner { member: 7 }, "joins-server"),
         (Act::PromoteLearner { member: 8 }, ""),
         (Act::ResetEtcd { number: 2, attempt: 1 }, "resetting"),
@@ -177,6 +175,10 @@ fn without_an_answer_nothing_is_done_that_asks() {
         (Act::Restart { role: Role::Server, next: false }, member(Role::Server)),
         (Act::Heal { remedy, why: why() }, member(Role::Server)),
         (removes, member(Role::Server)),
+        (StandIn::act(None, Guard::ServerWithQuorum), member(Role::Server)),
+        (StandIn::act(None, Guard::OnlyVoter), member(Role::Server)),
+        (StandIn::act(None, Guard::ServerDown), member(Role::Server)),
+        (StandIn::act(None, Guard::MayGoDown(Role::Server)), member(Role::Server)),
     ];
     for (act, data) in rows {
         assert!(!asks(&act).is_empty(), "{act:?}");
@@ -340,7 +342,7 @@ fn k3s_is_not_restarted_into_a_file_that_cannot_be_read() {
     crate::decide::tests::heal_of(&mut seen).restart.settings.unreadable = Some(fault);
     for (role, act) in [
         (Role::Agent, Act::Restart { role: Role::Agent, next: false }),
-        (Role::Agent, Act::Reboot { role: Role::Agent }),
+        (Role::Agent, StandIn::act(None, Guard::MayGoDown(Role::Agent))),
         (Role::Server, Act::StopForDrill { costs_quorum: true }),
     ] {
         assert!(holds(&act, &with(member(role)), &facts()).is_ok(), "{act:?}");

@@ -15,15 +15,16 @@ mod timer;
 
 use std::time::Duration;
 
-pub use timer::{DepartureTimer, HOOK_PERIOD};
-
-use super::admission::{admit_now, replacement_operation};
+use super::admission::admit_now;
 use super::count_wanted_servers;
 use super::observed::Observed;
 use super::rules::{Case, RuleResult};
 use crate::config::{HealingMode, Settings};
+use crate::decide::admission::Operation;
 use crate::gossip::{Claim, Departure, Role, WantedRole};
 use crate::types::{Datastore, Phase, Rule, Why, span};
+
+pub use timer::{DepartureTimer, HOOK_PERIOD};
 
 /// The time that several servers need to leave one after the other, behind a join that has just begun.
 const REMOVAL_RESERVE: Duration = Duration::from_secs(45);
@@ -194,6 +195,11 @@ fn can_promote(case: &Case<'_>) -> bool {
     case.settings.healing.mode != HealingMode::Off
         && case.seen.other_servers().all(|claim| claim.hands_over)
         && admit_now(case.seen, replacement_operation(case.seen)).is_ok()
+}
+
+/// The row for the replacement of a server. A machine that ends does not wait for the end of a pause.
+pub(in crate::decide) fn replacement_operation(seen: &Observed) -> Operation {
+    if is_any_server_ending(seen) { Operation::HandOver } else { Operation::Heal }
 }
 
 #[cfg(test)]

@@ -5,10 +5,11 @@
 use std::time::Duration;
 
 use super::{describe_patience, has_survivor, is_short_of_time, is_unattended};
+use crate::decide::features;
 use crate::decide::heal::Remedy;
-use crate::decide::local_volumes;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
+use crate::feature::Objection;
 use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
@@ -53,12 +54,14 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
     }
 
     let then = format!("it waits for up to {}", describe_patience(seen));
-    find_held_pods(seen).or_else(|| local_volumes::await_claims(seen, &then))
+    find_held_pods(seen).or_else(|| features::object_to_end(seen, &then).map(Objection::into_why))
 }
 
 fn find_held_pods(seen: &Observed) -> Option<Why> {
     let patience = describe_patience(seen);
-    if let Some(why) = local_volumes::object_to_end(seen, &format!("it waits for up to {patience}")) {
+    if let Some(Objection::HasData(why)) =
+        features::object_to_end(seen, &format!("it waits for up to {patience}"))
+    {
         return Some(why);
     }
 

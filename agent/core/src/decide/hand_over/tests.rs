@@ -2,102 +2,12 @@
 
 use super::*;
 use crate::decide::Act;
-use crate::decide::change::RebootHeld;
-use crate::decide::heal::tests::{healer, node};
-use crate::decide::heal::{HealSeen, LeaveRequest, NodeSeen, Remedy};
-use crate::decide::local_volumes::ClaimList;
-use crate::decide::tests::{claim, decide, heal_of, hears, pause, server, settings, view};
+use crate::decide::heal::tests::node;
+use crate::decide::heal::{LeaveRequest, NodeSeen, Remedy};
+use crate::decide::testing::Cluster;
+use crate::decide::tests::{decide, heal_of, pause, server, view};
 use crate::founding::testing::id;
 use crate::types::Known;
-
-struct Cluster {
-    seen: Observed,
-    settings: Settings,
-}
-
-impl Cluster {
-    fn leaving(request: LeaveRequest) -> Self {
-        let settings = settings(&[]);
-        let (mut seen, _) = healer(&settings);
-        for peer in view(&mut seen).peers.values_mut() {
-            peer.claim_mut().hands_over = true;
-        }
-        heal_of(&mut seen).requests.leave = Some(request);
-
-        Self { seen, settings }
-    }
-
-    fn powering_off() -> Self {
-        Self::leaving(LeaveRequest::unattended("powered off"))
-    }
-
-    /// Its group's hook holds it, and the notice has just become a request to leave.
-    fn under_hook() -> Self {
-        let mut cluster = Self::leaving(LeaveRequest::new("replaced by the notice"));
-        cluster.seen.discovery.group.hook_holds = true;
-        heal_of(&mut cluster.seen).requests.notice = Some("it ends".to_owned());
-        cluster.plan_after(12);
-        cluster
-    }
-
-    fn with_successor(mut self) -> Self {
-        let born = self.seen.record.certificate.clone().unwrap();
-        hears(&mut self.seen, Claim { hands_over: true, ..server(4, &born, &self.settings) }, &self.settings);
-        self.seen.k3s.members = Known::Yes((1..=4).map(crate::decide::tests::etcd_voter).collect());
-        heal_of(&mut self.seen).nodes = Known::Yes((1..=4).map(node).collect());
-        self
-    }
-
-    fn with_protected_pod(mut self) -> Self {
-        let held = RebootHeld { cause: "a budget holds db-0".into(), at: self.seen.now, earlier: 0 };
-        heal_of(&mut self.seen).held.insert("node1".into(), held);
-        self
-    }
-
-    fn find_reason(&self, rule: Rule) -> Option<String> {
-        let why = decide(&self.seen, &self.settings).why.into_iter().find(|why| why.rule == rule)?;
-        Some(format!("{}; {}", why.detail, why.next))
-    }
-
-    fn with_spare(mut self) -> Self {
-        let spare = Claim {
-            role: Role::Agent,
-            phase: Phase::Serving,
-            ready: Some(true),
-            eligible: true,
-            hands_over: true,
-            certificate: self.seen.record.certificate.clone(),
-            ..claim(4, &self.settings)
-        };
-        hears(&mut self.seen, spare, &self.settings);
-        self
-    }
-
-    fn peer(&mut self, number: u8) -> &mut Claim {
-        view(&mut self.seen).peers.get_mut(&id(number)).unwrap().claim_mut()
-    }
-
-    /// The remedies that node 1 plans so long after its departure began.
-    fn plan_after(&mut self, seconds: u64) -> Vec<Remedy> {
-        let mut heal = HealSeen::clone(&self.seen.heal);
-        let mut since = heal.since.clone();
-        // The agent reads its request again in every tick. One that follows from a notice is in no file.
-        let request =
-            heal.requests.leave.clone().filter(|one| !one.unattended || heal.requests.notice.is_none());
-        for passed in [0, seconds] {
-            self.seen.now += Duration::from_secs(passed);
-            heal.requests.leave.clone_from(&request);
-            since.update(&self.seen, &mut heal, self.settings.servers, self.settings.healing.grace);
-        }
-        if let Known::Yes(lease) = &mut heal.lease {
-            lease.until = Some(self.seen.now + Duration::from_secs(5));
-        }
-        *heal_of(&mut self.seen) = heal;
-
-        let remedy = |act| if let Act::Heal { remedy, .. } = act { Some(remedy) } else { None };
-        decide(&self.seen, &self.settings).acts.into_iter().filter_map(remedy).collect()
-    }
-}
 
 #[test]
 fn a_server_that_a_person_removes_first_promotes_a_spare() {
@@ -294,34 +204,6 @@ fn a_hook_keeps_a_server_whose_successor_has_failed() {
     let mut with_worker = Cluster::under_hook().with_spare();
     with_worker.peer(4).wants = WantedRole::Agent;
     assert!(matches!(with_worker.plan_after(240)[..], [Remedy::Leave { .. }]));
-}
-
-#[test]
-fn a_server_that_waits_for_its_successor_names_its_volume_at_once() {
-    let mut cluster = Cluster::under_hook().with_spare();
-    heal_of(&mut cluster.seen).volumes.own = Known::Yes(vec!["shop/data".into()]);
-    cluster.plan_after(1);
-
-    assert!(cluster.find_reason(Rule::LeavingWaits).unwrap().contains("until a successor"));
-    assert!(cluster.find_reason(Rule::LeaveRefused).unwrap().contains("shop/data"));
-}
-
-#[test]
-fn a_healer_that_ends_names_claims_before_its_remedies_also_while_its_kubelet_shuts_down() {
-    for is_ready in [true, false] {
-        let mut cluster = Cluster::powering_off().with_spare();
-        cluster.seen.k3s.ready = Known::Yes(is_ready);
-        let outdated =
-            ClaimList { named: [("node2".into(), vec!["shop/data".into()])].into(), ..ClaimList::default() };
-        let heal = heal_of(&mut cluster.seen);
-        heal.instances.own = Some("aws i-1".into());
-        heal.volumes.list = Some(outdated.into());
-        cluster.plan_after(20);
-
-        let acts = decide(&cluster.seen, &cluster.settings).acts;
-        let first = acts.iter().find(|act| matches!(act, Act::LocalVolume { .. } | Act::Heal { .. }));
-        assert!(matches!(first, Some(Act::LocalVolume { .. })), "{acts:?}");
-    }
 }
 
 #[test]

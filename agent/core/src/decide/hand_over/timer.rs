@@ -6,28 +6,14 @@ use super::{find_failed_successor, find_successor};
 use crate::decide::heal::Requests;
 use crate::decide::observed::Observed;
 
+pub use crate::decide::since::ages::DepartureTimer;
+
 /// How long `muster-leave.service` delays a power-off.
 const POWER_OFF_PERIOD: Duration = Duration::from_secs(220);
 /// How long a machine that cannot leave makes its group's hook wait.
 pub const HOOK_PERIOD: Duration = Duration::from_secs(60 * 60);
 /// How old a notice may be when discovery finds it.
 const NOTICE_LATENCY: Duration = Duration::from_secs(10);
-
-/// Times since boot. All are `None` while the machine stays.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct DepartureTimer {
-    pub began: Option<Duration>,
-    /// When the machine ends, whether or not it has left.
-    pub deadline: Option<Duration>,
-    /// Whether a hook keeps the machine running. It then has no deadline, and up to [`HOOK_PERIOD`].
-    pub is_held: bool,
-    /// Whether its shutdown has begun.
-    pub is_powering_off: bool,
-    /// When a possible successor was last seen.
-    pub successor_seen: Option<Duration>,
-    /// When a machine was last seen that should be a successor, and cannot.
-    pub failure_seen: Option<Duration>,
-}
 
 impl DepartureTimer {
     pub(in crate::decide) fn update(&mut self, seen: &Observed, requests: &Requests) {

@@ -1,24 +1,11 @@
 //! The healer's summary of all Nodes.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use super::NodeSeen;
 use crate::types::{Rule, Why};
+
+pub use crate::decide::heal::seen::Census;
 
 /// The share of the pod ranges in use from which Muster warns.
 const WARNING_PERCENT: u64 = 80;
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Census {
-    /// When the listing began.
-    pub taken: Duration,
-    pub names: BTreeSet<String>,
-    /// The Nodes whose kubelet is silent.
-    pub silent: Vec<NodeSeen>,
-    /// How many Nodes the pod network has room for, if Kubernetes divides it among them.
-    pub pod_ranges: Option<u64>,
-}
 
 impl Census {
     /// Kubernetes reports a Node without a range as Ready, although no pod can start there.

@@ -1,31 +1,23 @@
 //! Turns verdicts into action: one remedy at a time, each with its reason, or the reason why nothing is done.
 
-use std::time::Duration;
-
-use super::healer::{Advice, Healer};
+use super::healer::{Healer, SETTLE_PERIOD, is_stuck};
 use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
-use super::remedy::Remedy;
+use super::remedy::{Advice, Remedy};
 use super::shape::{surplus, vacancy};
 use super::succession::order_successor;
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
 use super::{NodeSeen, Order, volumes};
 use crate::config::HealingMode;
 use crate::decide::admission::{operation_of_remedy, waits};
-use crate::decide::change::reboot;
 use crate::decide::hand_over::is_unattended;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
-use crate::decide::{adoption, pause};
+use crate::decide::{features, pause, take_over};
+use crate::feature::Occasion;
 use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::types::{Known, Phase, Rule, Why};
-
-/// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
-pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
-/// How long the deletion of a server's Node may take: k3s removes the member first, within seconds, and
-/// retries forever if the Node lacks the metadata for that.
-pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
@@ -36,7 +28,7 @@ const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     // Nothing may change while there may be two clusters.
     members_differ,
     // One change at a time: these four finish a change in progress.
-    reboot::finishes,
+    |healer| features::advise_healer(healer.seen, Occasion::Finish),
     orders,
     is_removing,
     has_a_learner,
@@ -55,7 +47,7 @@ pub(in crate::decide) fn heals(case: &Case<'_>, plan: &mut Plan) {
     if is_idle || !seen.heal.is_mine(seen.now) {
         return;
     }
-    if let Some(why) = adoption::holds_members(seen) {
+    if let Some(why) = take_over::holds_members(seen) {
         return plan.why.push(why);
     }
     let (Known::Yes(members), Known::Yes(nodes)) = (&seen.k3s.members, &seen.heal.nodes) else { return };
@@ -247,11 +239,6 @@ fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
         Verdict::Gone => healer.age(one) >= SETTLE_PERIOD,
         _ => false,
     }
-}
-
-/// Whether a Node has been in deletion for so long that k3s may never remove its member.
-pub(super) fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }
 
 /// Follows up open orders: completed, overdue or in progress.

@@ -7,9 +7,9 @@ use std::time::Duration;
 use super::quorum::lists;
 use super::volumes::VOLUME_RELEASE_TIMEOUT;
 use super::{GoneProof, HealSeen, NodeSeen, Remedy};
+use crate::decide::loss;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
-use crate::decide::{local_volumes, loss};
 use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, span};
@@ -35,7 +35,7 @@ pub fn instances_to_look_up(seen: &Observed) -> BTreeSet<Instance> {
 
         let nodes = heal.listed_nodes().filter(|node| node.is_left_behind()).chain(heal.silent_nodes());
         wanted.extend(nodes.chain(heal.overdue_agents()).filter_map(|node| node.instance.clone()));
-        wanted.extend(local_volumes::list_former_instances(seen).cloned());
+        wanted.extend(seen.condition.missed_instances.iter().cloned());
 
         // A machine that polls may still count as live here when the healer announces that it is gone.
         let announced = seen.other_servers().flat_map(|claim| &claim.departed);

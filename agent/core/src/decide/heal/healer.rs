@@ -1,4 +1,4 @@
-//! The input and output of the healer's rules.
+//! The input of the healer's rules.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::NodeSeen;
 use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
-use super::remedy::Remedy;
 use super::verdict::Judged;
 use crate::config::Settings;
 use crate::decide::count_wanted_servers;
@@ -16,7 +15,14 @@ use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Departure, Peer, WantedRole};
 use crate::types::zones::Zones;
-use crate::types::{MemberSeen, NodeId, Phase, Why};
+use crate::types::{MemberSeen, NodeId, Phase};
+
+/// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
+pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
+
+/// How long the deletion of a server's Node may take: k3s removes the member first, within seconds, and
+/// retries forever if the Node lacks the metadata for that.
+pub const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The server that holds the Lease, once it knows the members and their Nodes.
 #[derive(Clone, Copy)]
@@ -28,24 +34,6 @@ pub(in crate::decide) struct Healer<'a> {
     pub(in crate::decide) members: &'a [MemberSeen],
     /// The members' verdicts.
     pub(in crate::decide) judged: &'a [Judged],
-}
-
-/// The chosen remedy, or why there is none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(in crate::decide) struct Advice {
-    /// The problems and why they are not acted on, most important first.
-    pub why: Vec<Why>,
-    pub remedy: Option<(Why, Remedy)>,
-}
-
-impl Advice {
-    pub(in crate::decide) fn wait(why: Why) -> Self {
-        Self { why: vec![why], remedy: None }
-    }
-
-    pub(in crate::decide) fn act(why: Why, remedy: Remedy) -> Self {
-        Self { why: Vec::new(), remedy: Some((why, remedy)) }
-    }
 }
 
 impl Healer<'_> {
@@ -91,8 +79,9 @@ impl Healer<'_> {
     /// Agents that may become servers, the fittest first.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
-        let is_ready =
-            |claim: &Claim| claim.is_spare() && crate::decide::change::revision::is_current(self.seen, claim);
+        let is_ready = |claim: &Claim| {
+            claim.is_spare() && crate::decide::shared_settings::is_current(self.seen.view(), claim)
+        };
         let mut spares: Vec<&Claim> =
             self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
@@ -153,4 +142,9 @@ pub fn on_their_way<'a>(
         .filter(|claim| is_to_be_a_server(claim, certificate))
         // A machine that is leaving does not count as joining.
         .filter(move |claim| !claim.is_departing() && !lists(members, &claim.name))
+}
+
+/// Whether a Node has been in deletion for so long that k3s may never remove its member.
+pub(super) fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
+    healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }

@@ -12,9 +12,11 @@
 
 mod census;
 mod choose;
+mod evidence;
 mod gone;
 pub mod guard;
 pub(super) mod healer;
+mod held_drain;
 mod hold;
 mod nodeless;
 pub mod notice;
@@ -25,29 +27,32 @@ mod quorum_lost;
 mod remedy;
 mod seen;
 mod shape;
+mod split;
 mod succession;
 mod verdict;
 mod volumes;
 
 pub use census::Census;
-pub use choose::REMOVAL_TIMEOUT;
 pub(super) use choose::heals;
 pub(super) use gone::record_instance;
 pub use gone::{instances_to_look_up, is_missed};
+pub use healer::REMOVAL_TIMEOUT;
 pub(super) use healer::{keeps_place, on_their_way};
+pub use held_drain::HeldDrain;
 pub use hold::{Hold, Off};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
 #[cfg(test)]
 pub(super) use own::tests;
-pub(super) use own::{frees, is_one_server_too_many, marks, split, voters_changed, was_promoted};
+pub(super) use own::{frees, is_one_server_too_many, marks, voters_changed, was_promoted};
 pub use proof::GoneProof;
+pub use quorum::VACANCY_DELAY;
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
-pub use remedy::Remedy;
+pub use remedy::{Advice, Remedy};
 pub use seen::{
-    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, PastReboots, Reach, ReleaseSeen,
-    Requests, RestartSeen, RestoreSeen, TokenChange, TokenSeen,
+    HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
+    RestartSeen, RestoreSeen,
 };
-pub use shape::VACANCY_DELAY;
 pub(super) use shape::is_spare_needed;
+pub(super) use split::split;
 pub use verdict::{Evidence, Judged, OwnServer, SPLIT_DELAY, Seat, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::time::Duration;
 
-use super::choose::SETTLE_PERIOD;
+use super::healer::SETTLE_PERIOD;
 use super::quorum::{lists, voters};
-use super::verdict::SPLIT_DELAY;
 use super::{NodeSeen, Order, gone, volumes};
 use crate::config::{HealingMode, Settings};
 use crate::decide::count_wanted_servers;
@@ -14,8 +12,7 @@ use crate::decide::join::give_up;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, STEADY_TICK, commits, discards, waits};
 use crate::decide::rules::{Case, RuleResult};
-use crate::founding::Certificate;
-use crate::gossip::{Ask, Role, WantedRole};
+use crate::gossip::{Role, WantedRole};
 use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
@@ -85,26 +82,6 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
     let voters: BTreeMap<String, IpAddr> =
         voters(members).filter_map(|member| Some((member.node.clone(), member.address?))).collect();
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
-}
-
-/// Detects two clusters under one certificate, from this server's own list or another server's report. During
-/// a split, nothing is removed, promoted, demoted or restarted on either side.
-pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
-    let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
-                one, and on every machine of the other run muster fold --into NODE";
-    let age = |since: &Duration| seen.age(*since);
-    if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
-    {
-        let detail = format!(
-            "{name} reports that it votes, and has been missing in this server's member list for {} s",
-            age(since).as_secs()
-        );
-        return Some(Why::new(Rule::MembersSplit, detail, next));
-    }
-    let reporter =
-        seen.live_in(certificate).find(|claim| seen.is_current(claim) && claim.asks() == Some(Ask::Split))?;
-    let detail = format!("{} reports a server that votes and is not in its member list", reporter.name);
-    Some(Why::new(Rule::MembersSplitTold, detail, next))
 }
 
 /// A Node without a kubelet whose machine is live under another name. Under Muster 0.1.0 a renamed host

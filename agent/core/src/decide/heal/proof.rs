@@ -6,7 +6,6 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{HealSeen, NodeSeen};
-use crate::decide::local_volumes::LocalClaim;
 use crate::types::{Instance, InstancesSeen, brief};
 
 /// An instance of this age is known to all parts of a cloud's API.
@@ -19,7 +18,7 @@ const SETTLED_UNLISTED_PERIOD: Duration = Duration::from_secs(15);
 pub struct GoneProof(String);
 
 impl GoneProof {
-    pub(in crate::decide) fn of_instance(instances: &InstancesSeen, instance: &Instance) -> Option<Self> {
+    pub fn of_instance(instances: &InstancesSeen, instance: &Instance) -> Option<Self> {
         instances.is_terminated(instance).then(|| Self::name(instance))
     }
 
@@ -56,11 +55,8 @@ impl GoneProof {
 
     /// For the machine of a local volume. Silence deletes no Node with a volume in use, so a deletion counts as a
     /// declaration.
-    pub(in crate::decide) fn of_claim(instances: &InstancesSeen, claim: &LocalClaim) -> Option<Self> {
-        match claim.find_former_instance() {
-            Some(former) if !former.is_without_cloud() => Self::of_instance(instances, former),
-            _ => (!claim.is_in_cluster()).then(|| Self("its Node was deleted".to_owned())),
-        }
+    pub fn of_deleted_node() -> Self {
+        Self("its Node was deleted".to_owned())
     }
 
     #[cfg(test)]

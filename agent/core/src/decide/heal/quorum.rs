@@ -4,6 +4,7 @@
 //! change.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::types::{Datastore, MemberSeen};
 
@@ -113,6 +114,14 @@ pub fn may_go(members: &[MemberSeen], name: &str) -> bool {
 pub fn restart_stops_api(servers: usize) -> bool {
     servers < 3
 }
+
+pub fn is_only_voter(members: &[MemberSeen], name: &str) -> bool {
+    voters(members).map(|member| member.node.as_str()).eq([name])
+}
+
+/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a
+/// moment apart.
+pub const VACANCY_DELAY: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {

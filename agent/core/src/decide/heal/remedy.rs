@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::types::Instance;
+use crate::types::{Instance, Why};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
@@ -98,5 +98,23 @@ impl Remedy {
             Remedy::Readmit { name } => (name, "readmit"),
             Remedy::Label { name, .. } => (name, "label-node"),
         }
+    }
+}
+
+/// The chosen remedy, or why there is none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Advice {
+    /// The problems and why they are not acted on, most important first.
+    pub why: Vec<Why>,
+    pub remedy: Option<(Why, Remedy)>,
+}
+
+impl Advice {
+    pub fn wait(why: Why) -> Self {
+        Self { why: vec![why], remedy: None }
+    }
+
+    pub fn act(why: Why, remedy: Remedy) -> Self {
+        Self { why: Vec::new(), remedy: Some((why, remedy)) }
     }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::config::Stage;
 use crate::decide::Fault;
 use crate::decide::adoption::AdoptionSeen;
 use crate::decide::pause::PauseSeen;
@@ -16,9 +15,11 @@ use crate::gossip::{Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
 use crate::types::receipt::{OrderId, OrderKind};
-use crate::types::{
-    Instance, InstancesSeen, KeyState, Known, MusterProgress, NodeId, NodeReady, Pause, Unread, Upgrade, Why,
-};
+use crate::types::{Instance, InstancesSeen, KeyState, Known, NodeId, NodeReady, Pause, Why};
+
+pub use crate::decide::change::facts::{ReleaseSeen, RestartSeen};
+
+pub use crate::decide::heal::evidence::Reach;
 
 /// The holder of a Lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,18 +28,6 @@ pub struct Holder {
     pub id: String,
     /// The time since boot until which this node may act as the holder; `None` if it is not the holder.
     pub until: Option<Duration>,
-}
-
-/// The result of probing a server's address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Reach {
-    /// Its supervisor, or its etcd, answers.
-    Answers,
-    /// The machine refuses the connection.
-    Refuses,
-    /// No answer at all.
-    Silent,
 }
 
 /// The healer's order to a machine, given as a label on its Node.
@@ -186,22 +175,9 @@ impl LeaveRequest {
     }
 }
 
-/// The release of k3s on this machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ReleaseSeen {
-    /// The running release, if known.
-    pub runs: Option<String>,
-    /// The release that is staged for the next start.
-    pub next: Option<String>,
-    /// Whether k3s's binary has been replaced since k3s started.
-    pub replaced: bool,
-}
-
 /// Everything that healing reads: the cluster as a server surveys it, and the parts about this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealSeen {
-    /// k3s's passwords, if the token has more than one set.
-    pub passwords: Option<crate::decide::change::passwords::PasswordsSeen>,
     /// The healer's Lease.
     pub lease: Known<Holder>,
     /// The Lease of the one server that may restart now.
@@ -213,7 +189,7 @@ pub struct HealSeen {
     /// All Nodes, if the configuration asks for labels. The healer lists them once a minute.
     pub labelled: Option<Vec<Labelled>>,
     /// The healer's last list of all Nodes.
-    pub census: Option<std::sync::Arc<super::Census>>,
+    pub census: Option<std::sync::Arc<Census>>,
     /// The Nodes whose kubelet has missed a renewal of its Lease. Only a healer in a cloud looks for them.
     pub overdue: BTreeSet<String>,
     /// The departed machines that this server announces.
@@ -229,20 +205,18 @@ pub struct HealSeen {
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
     /// Machines whose pods held their last drain, for a reboot or for leaving, by name.
-    pub held: BTreeMap<String, crate::decide::change::RebootHeld>,
+    pub held: BTreeMap<String, super::HeldDrain>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
     pub judged: Option<Vec<super::Judged>>,
-    /// None on a machine with a worker token.
-    pub token: Option<TokenSeen>,
     pub pause: Option<PauseSeen>,
+    /// The wall clock, in seconds since 1970. It only ends a pause, and words ages.
+    pub now_unix: i64,
     pub own: OwnSeen,
     pub restart: RestartSeen,
     pub requests: Requests,
     pub restore: RestoreSeen,
     pub adoption: AdoptionSeen,
-    pub volumes: crate::decide::local_volumes::VolumesSeen,
-    pub prunable: Option<crate::decide::redundant::Prunable>,
 }
 
 /// This machine's Node and its etcd data.
@@ -265,94 +239,10 @@ pub struct OwnSeen {
     pub tombstone: Known<()>,
 }
 
-/// The facts that can make a planned restart due on this machine.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RestartSeen {
-    /// Seconds until the first of k3s's certificates expires.
-    pub leaf_ends: Known<i64>,
-    /// When this agent last restarted k3s.
-    pub restarted: Option<Duration>,
-    /// Whether this server leads etcd.
-    pub leads: bool,
-    /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
-    pub etcd: Option<u32>,
-    pub space: crate::decide::change::etcd_space::SpaceSeen,
-    pub release: ReleaseSeen,
-    /// The settings that have changed since k3s started.
-    pub changed: Vec<String>,
-    pub hazards: Vec<crate::k3s::StartHazard>,
-    /// When k3s's binary or files last changed; none if that was long ago.
-    pub ready_since: Option<Duration>,
-    /// Whether `muster reboot` asks for a reboot, or the system does and the configuration leaves that to Muster.
-    pub reboot: bool,
-    /// Whether it reboots even if pods cannot move.
-    pub forced: bool,
-    /// The program that forbids a reboot at the moment, such as a package manager.
-    pub inhibitor: Option<String>,
-    /// Read only while the system needs a reboot.
-    pub past_reboots: Option<PastReboots>,
-    /// How many servers the cluster should have.
-    pub servers: usize,
-    pub wellness: crate::decide::change::Wellness,
-    pub settings: crate::decide::change::SettingsSeen,
-    pub revision: crate::decide::change::revision::RevisionSeen,
-    /// Why this host must not start the staged release.
-    pub unfit: Option<String>,
-    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
-    /// them.
-    pub images: Option<String>,
-    /// Whether the first attempt to fetch a missing archive has not ended yet.
-    pub fetches_images: bool,
-    pub keys: crate::decide::change::KeysSeen,
-    pub muster: Option<MusterProgress>,
-}
-
-/// The reboots that Muster has begun on this machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PastReboots {
-    /// Their times, in seconds since 1970.
-    pub times: Known<Vec<i64>>,
-    pub now_unix: i64,
-}
-
-impl PastReboots {
-    /// The times within a day of now. A clock that was set back must not hold reboots for longer.
-    pub fn within_a_day(&self) -> Result<Vec<i64>, Unread> {
-        let times = self.times.clone().into_result()?.unwrap_or_default();
-        Ok(times.into_iter().filter(|at| self.now_unix.abs_diff(*at) < 86_400).collect())
-    }
-}
-
-/// This machine's tokens. They are named by their public ids.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct TokenSeen {
-    /// The token under which this agent started.
-    pub began: String,
-    /// The new token on its disk.
-    pub next: Option<TokenChange>,
-    /// A token that a server has just sent, and whether it succeeds the one on the disk.
-    pub received: Option<(TokenChange, bool)>,
-    /// False while a request runs, and for a moment after it.
-    pub may_ask: bool,
-    /// Whether a restart is scheduled.
-    pub restarts: bool,
-}
-
-/// A [`crate::config::NextToken`] without its secret.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TokenChange {
-    pub id: String,
-    pub stage: Stage,
-    pub members: BTreeSet<NodeId>,
-    pub leaked: bool,
-}
-
 /// Requests to this machine from an operator or a cloud.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Requests {
-    pub upgrade: Option<Upgrade>,
     pub pause: Option<Pause>,
-    pub keys: Option<crate::decide::change::KeysRequest>,
     /// From `muster leave`, or from a notice that is followed.
     pub leave: Option<LeaveRequest>,
     /// A cloud's termination notice for this machine; `None` if the configuration ignores notices.
@@ -377,8 +267,6 @@ pub struct RestoreSeen {
     pub sealed: bool,
     /// The backups of which this machine has found no intact copy.
     pub damaged: BTreeSet<String>,
-    /// After a restore: the release that the backup needed, if this machine's image had another one.
-    pub release: Option<String>,
 }
 
 impl HealSeen {
@@ -400,11 +288,6 @@ impl HealSeen {
         self.listed_nodes().find(|node| node.name == name)
     }
 
-    /// Whether this machine must stay drained. Pods may return once a request to leave is withdrawn.
-    pub fn needs_own_drain(&self) -> bool {
-        self.requests.leave.is_some() || self.restart.reboot
-    }
-
     /// How long a Node has been in deletion.
     pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
         let since = self.since.going.get(&node.uid).filter(|_| node.deleting);
@@ -424,6 +307,17 @@ impl HealSeen {
             until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
         unbroken && until(lease).is_some_and(|until| now < until)
     }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Census {
+    /// When the listing began.
+    pub taken: Duration,
+    pub names: BTreeSet<String>,
+    /// The Nodes whose kubelet is silent.
+    pub silent: Vec<NodeSeen>,
+    /// How many Nodes the pod network has room for, if Kubernetes divides it among them.
+    pub pod_ranges: Option<u64>,
 }
 
 #[cfg(test)]

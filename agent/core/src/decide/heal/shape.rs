@@ -4,20 +4,18 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::healer::{Advice, Healer, keeps_place};
+use super::healer::{Healer, keeps_place};
 use super::quorum::MemberChange;
-use super::remedy::Remedy;
+use super::remedy::{Advice, Remedy};
 use super::verdict::Verdict;
 use crate::config::HealingMode;
-use crate::decide::count_wanted_servers;
+use crate::decide::heal::quorum::VACANCY_DELAY;
 use crate::decide::rules::Case;
+use crate::decide::{count_wanted_servers, features};
+use crate::feature::Occasion;
 use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::labels::missing;
 use crate::types::{Rule, Why};
-
-/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a
-/// moment apart.
-pub const VACANCY_DELAY: Duration = Duration::from_secs(2);
 
 /// How long the number of servers must have been too high before a live one is demoted.
 pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
@@ -64,7 +62,9 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
-        let Advice { why, remedy } = crate::decide::change::reboot::begins(healer);
+        let unhealthy = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
+        let occasion = Occasion::Begin { unhealthy_server: unhealthy.map(|server| &*server.name) };
+        let Advice { why, remedy } = features::advise_healer(healer.seen, occasion).unwrap_or_default();
         return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
     }
     let detail = format!("{voters} of {} servers", healer.wanted_servers());

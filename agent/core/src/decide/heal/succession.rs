@@ -1,9 +1,8 @@
 //! The healer's side of a hand-over: it orders a successor for each departing server.
 
-use super::choose::is_stuck;
-use super::healer::{Advice, Healer};
+use super::healer::{Healer, is_stuck};
 use super::quorum::{lists, voters};
-use super::remedy::Remedy;
+use super::remedy::{Advice, Remedy};
 use super::verdict::Verdict;
 use super::{NodeSeen, Order};
 use crate::gossip::{Ask, Departure};

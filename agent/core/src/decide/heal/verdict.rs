@@ -3,10 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
 use std::time::Duration;
-
-use serde::Serialize;
 
 use super::quorum::lists;
 use super::{GoneProof, HealSeen, NodeSeen, Reach};
@@ -14,31 +11,10 @@ use crate::gossip::{Ask, Claim, NoVote, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
+pub use crate::decide::heal::evidence::{Evidence, Judged, Seat, Verdict};
+
 /// How long a server must have voted elsewhere before this counts as a split and not as an old list.
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
-
-/// The conclusion about a server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Verdict {
-    /// It serves.
-    Healthy,
-    /// The witnesses disagree.
-    Suspect,
-    /// Gossip, the probe and Kubernetes agree: it does not serve.
-    Dead,
-    /// Its machine is permanently gone: terminated, or another machine has taken its place.
-    Gone,
-    /// A live server that is not, or no longer, a member.
-    Returned,
-    /// A live machine of this cluster that claims to vote but is not in this node's member list. Either one
-    /// list is old, or there are two clusters.
-    Stranger,
-    /// The server is live, and another live machine has its name.
-    Impostor,
-    /// Too little is known.
-    Unknown,
-}
 
 impl Verdict {
     /// The display name.
@@ -60,34 +36,6 @@ impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.word())
     }
-}
-
-/// The place of a server in its cluster's etcd.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seat {
-    /// Its member votes.
-    Voter,
-    /// Its member does not vote yet.
-    Learner,
-    /// It has no member.
-    None,
-}
-
-/// The witnesses' evidence on one server.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Evidence {
-    /// Whether its machine is live in gossip; `None` if it was never seen.
-    pub gossip: Option<bool>,
-    /// The probe's result, if it was probed.
-    pub reach: Option<Reach>,
-    /// Its Node's Ready condition; absent when there is no such Node.
-    pub node: Known<NodeReady>,
-    /// Its place in etcd; none where an external database keeps the cluster.
-    pub etcd: Option<Seat>,
-    /// The source that reported its machine as terminated.
-    pub terminated: Option<String>,
-    /// The live machine that replaced it, or its own claim that it is no longer a server.
-    pub replaced: Option<String>,
 }
 
 impl Evidence {
@@ -126,16 +74,6 @@ impl Evidence {
         lines.extend(self.replaced.iter().map(|by| format!("replaced: {by}")));
         lines
     }
-}
-
-/// A server with its verdict.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Judged {
-    pub name: String,
-    /// Its address, as far as known.
-    pub address: Option<IpAddr>,
-    pub verdict: Verdict,
-    pub evidence: Evidence,
 }
 
 /// This node, which needs no evidence about itself.

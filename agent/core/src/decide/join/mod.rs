@@ -15,14 +15,15 @@ use super::plan::{
 };
 use super::ready::waits_to_run;
 use super::rules::Case;
-use super::{adoption, database, late_disk, member, progress};
-use roles::Choice;
-
+use super::{database, features, late_disk, member, progress, shared_settings};
 use crate::config::Settings;
+use crate::decide::take_over;
+use crate::feature::Passage;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Datastore, Known, Phase, Rule, Unread, Why};
+use roles::Choice;
 
 pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certificate) -> Plan {
     if let Some(plan) = database::parked(seen) {
@@ -121,16 +122,16 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
-    if let Some(plan) = old_image::fetch_muster(seen) {
+    if let Some(plan) = features::hold(seen, Passage::TakeRole) {
         return plan;
     }
-    if let Some(why) = adoption::holds_members(seen).or_else(|| super::change::revision::lacks(seen)) {
+    if let Some(why) = take_over::holds_members(seen).or_else(|| shared_settings::lacks(seen.view())) {
         return waits(Phase::Joining, why, WAITING_TICK);
     }
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
         return plan;
     }
-    if let Some(plan) = old_image::wait_for_images(seen) {
+    if let Some(plan) = features::hold(seen, Passage::StartK3s) {
         return plan;
     }
     match roles::choose(seen, settings, certificate) {

@@ -1,36 +1,14 @@
-//! Keeps the first day's image and configuration usable: a new machine catches up before it joins, and servers
-//! warn when it could not find them.
+//! Warns when a new machine with the first day's configuration could not find the servers.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use crate::config::{Seed, Settings};
-use crate::decide::change::{revision, upgrade_newcomer};
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Plan, WAITING_TICK, waits};
-use crate::types::{Phase, Rule, Why};
+use crate::types::{Rule, Why};
 
-/// After this time since Muster's start, a machine joins with what it has, and catches up as a member.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
 /// Longer than a reboot or a replacement takes.
 const SEED_SILENCE: Duration = Duration::from_secs(3_600);
-
-pub(super) fn fetch_muster(seen: &Observed) -> Option<Plan> {
-    let must_upgrade = revision::lacks(seen).is_some();
-    if !must_upgrade && seen.age(seen.watch.started) >= CATCH_UP_TIMEOUT {
-        return None;
-    }
-    upgrade_newcomer(seen, must_upgrade)
-}
-
-pub(super) fn wait_for_images(seen: &Observed) -> Option<Plan> {
-    if !seen.heal.restart.fetches_images || seen.age(seen.watch.started) >= CATCH_UP_TIMEOUT {
-        return None;
-    }
-
-    let detail = "this machine fetches the archive with the images of the cluster's k3s";
-    Some(waits(Phase::Preparing, Why::new(Rule::FetchingK3s, detail, "continues by itself"), WAITING_TICK))
-}
 
 /// Members remember each other, so only the next new machine would notice that every listed address is dead.
 pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
@@ -69,49 +47,9 @@ fn is_in_use(seen: &Observed, settings: &Settings, address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::Act;
     use crate::decide::heal::tests::healer;
-    use crate::decide::tests::{address, certified, decide, heal_of, hears, server, settings};
+    use crate::decide::tests::{address, heal_of, hears, server, settings};
     use crate::founding::testing::id;
-    use crate::types::{MusterRelease, MusterStage};
-
-    #[test]
-    fn a_newcomer_takes_the_servers_muster_first_and_joins_without_it_after_a_failure() {
-        let ours = settings(&[]);
-        let (mut seen, born) = certified(&ours);
-        let cluster = born.cluster_id.clone();
-        let release =
-            MusterRelease { number: 1, version: "99.0.0".into(), cluster, sums: Default::default() };
-        let mut upgrade_step = |theirs, own: Option<MusterStage>| {
-            let mut server = server(2, &born, &ours);
-            server.restart.muster = Some(Box::new(release.clone().at(theirs, "")));
-            hears(&mut seen, server, &ours);
-            heal_of(&mut seen).restart.muster = own.map(|stage| release.clone().at(stage, ""));
-
-            let mut acts = decide(&seen, &ours).acts.into_iter();
-            acts.find(|act| matches!(act, Act::FetchMuster { .. } | Act::TryMuster))
-        };
-
-        assert_eq!(upgrade_step(MusterStage::Trial, None), None, "no server has proved it");
-        assert!(matches!(upgrade_step(MusterStage::Done, None), Some(Act::FetchMuster { .. })));
-        assert_eq!(upgrade_step(MusterStage::Done, Some(MusterStage::Ready)), Some(Act::TryMuster));
-        for own in [MusterStage::Fetching, MusterStage::Trial, MusterStage::Failed, MusterStage::Skipped] {
-            assert_eq!(upgrade_step(MusterStage::Done, Some(own)), None, "{own:?}");
-        }
-    }
-
-    #[test]
-    fn a_restored_cluster_requests_the_release_of_its_backup_and_no_downgrade() {
-        let (mut seen, born) = healer(&settings(&[]));
-        heal_of(&mut seen).restore.release = Some("v1.37.1+k3s1".into());
-        let mut request_while_running = |release: &str| {
-            heal_of(&mut seen).restart.release.runs = Some(release.into());
-            crate::decide::change::learns(&seen, &born).map(|request| request.release)
-        };
-
-        assert_eq!(request_while_running("v1.37.1+k3s1").as_deref(), Some("v1.37.1+k3s1"));
-        assert_eq!(request_while_running("v1.37.2+k3s1"), None);
-    }
 
     #[test]
     fn a_server_warns_an_hour_after_the_last_seed_has_gone() {

@@ -15,7 +15,7 @@ fn list_backups(seen: &Observed) -> impl Iterator<Item = (DataVersion, &str)> {
             || line().any(|backup| backup.cluster == *cluster)
     };
 
-    let own = seen.backups.as_ref().map(|backups| &backups.own);
+    let own = seen.condition.backups.as_ref();
     let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
         let data = held.data.as_ref().filter(|data| is_of_line(&data.cluster))?;
         let is_given_up = store?.is_given_up(&held.newest, &data.cluster, data.version);

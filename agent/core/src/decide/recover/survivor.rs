@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{LISTEN_PERIOD, ResetSeen};
-use crate::decide::observed::{Observed, UnitSeen};
+use crate::decide::facts::UnitSeen;
+use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, STEADY_TICK, WAITING_TICK, acts, commits, configure, waits};
 use crate::decide::rules::RuleResult;
 use crate::founding::Certificate;

@@ -1,62 +1,21 @@
-//! When each fact about the cluster and its members began.
+//! Keeps the ages of the facts about the cluster up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{follow, lasts};
-use crate::decide::change::{
-    RebootOrder, expired, is_tried, keys_are_behind, rewrites_secrets, with_other_keys,
-};
-use crate::decide::hand_over::{DepartureTimer, has_survivor};
+use crate::decide::change::{expired, is_tried};
+use crate::decide::hand_over::has_survivor;
 use crate::decide::heal::quorum::{lists, voters};
 use crate::decide::heal::{
     HealSeen, LeaveRequest, Order, OwnServer, Verdict, judge, keeps_place, notice, on_their_way, strangers,
 };
 use crate::decide::observed::Observed;
+use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
 use crate::types::recovery::number;
-use crate::types::{Datastore, Known, NodeId};
-
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Since {
-    /// Each server's verdict, by name.
-    pub verdicts: BTreeMap<String, (Verdict, Duration)>,
-    /// Machines that are joining as servers, by name.
-    pub on_way: BTreeMap<String, Duration>,
-    pub silent: BTreeMap<NodeId, Duration>,
-    /// Live servers that claim to vote and are missing in this server's member list.
-    pub strangers: BTreeMap<String, Duration>,
-    /// Nodes that are being deleted, by uid.
-    pub going: BTreeMap<String, Duration>,
-    /// Nodes whose pods and volumes are being freed, by uid.
-    pub freed: BTreeMap<String, Duration>,
-    /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
-    pub abandoned: BTreeMap<String, Duration>,
-    /// There are too many or too few servers.
-    pub uneven: Option<Duration>,
-    /// This machine should leave, and cannot read its own Node.
-    pub unheard: Option<Duration>,
-    /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
-    pub nodeless: Option<Duration>,
-    /// k3s is not ready with a release that is new on this machine.
-    pub tried: Option<Duration>,
-    /// Another server has newer keys for Secrets.
-    pub keys_behind: Option<Duration>,
-    /// Another server has unrelated keys.
-    pub keys_differ: Option<Duration>,
-    /// Whether no server had unrelated keys when the Nodes were last read.
-    pub keys_agreed: bool,
-    /// k3s runs with an expired certificate, and is not Ready.
-    pub expired: Option<Duration>,
-    /// k3s rewrites all Secrets here.
-    pub rewriting: Option<Duration>,
-    pub reboot: RebootOrder,
-    pub departure: DepartureTimer,
-    notice: Option<Duration>,
-    too_many: bool,
-    at: Duration,
-}
+use crate::types::{Datastore, Known};
 
 /// The server's mark comes with the label, so only a removal leaves the mark alone.
 fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
@@ -73,16 +32,11 @@ impl Since {
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
         follow(&mut self.silent, now, silent);
         lasts(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
-        lasts(&mut self.keys_behind, now, keys_are_behind(seen, heal));
-        lasts(&mut self.keys_differ, now, with_other_keys(seen, heal).is_some());
-        lasts(&mut self.rewriting, now, rewrites_secrets(seen, heal));
-        self.reboot = self.reboot.next(heal, now);
         lasts(&mut self.tried, now, is_tried(seen, &heal.restart));
         lasts(&mut self.expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
             follow(&mut self.going, now, going);
-            self.keys_agreed = self.keys_differ.is_none();
             let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
             follow(&mut self.freed, now, freed);
         }

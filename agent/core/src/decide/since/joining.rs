@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::lasts;
-use crate::decide::observed::{K3sSeen, UnitSeen, Watch};
+use crate::decide::facts::{K3sSeen, UnitSeen, Watch};
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};

@@ -1,5 +1,6 @@
 //! How long each fact has held. This is kept in memory only, so an agent that restarts waits again.
 
+pub(super) mod ages;
 mod cluster;
 mod departures;
 mod joining;
@@ -9,7 +10,7 @@ mod terminated;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub use cluster::Since;
+pub use ages::Since;
 pub use departures::Departures;
 pub use joining::Watcher;
 pub use terminated::TerminatedPollers;
@@ -23,6 +24,7 @@ fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl 
     *known = aged.collect();
 }
 
-fn lasts(since: &mut Option<Duration>, now: Duration, holds: bool) {
+/// Records since when a fact has held.
+pub fn lasts(since: &mut Option<Duration>, now: Duration, holds: bool) {
     *since = holds.then_some(since.unwrap_or(now));
 }

@@ -4,7 +4,7 @@ use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
 use super::lasts;
-use crate::decide::observed::{Binary, K3sSeen, UnitSeen, Watch};
+use crate::decide::facts::{Binary, K3sSeen, UnitSeen, Watch};
 use crate::gossip::PeerView;
 use crate::k3s::damage::DamageSeen;
 use crate::ledger::{Data, Record};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::decide::change::too_few_servers;
+use crate::decide::change::turn_waits::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};

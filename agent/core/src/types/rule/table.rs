@@ -956,6 +956,10 @@ rules! {
             "this server could not write its identity on its Node"
             | "tries again"
             | "";
+        AddOnUnchanged "add-on-unchanged" Either:
+            "the API has refused a change of CoreDNS or Traefik"
+            | "retries"
+            | "allow it, or set `healing.spread-add-ons` to `off`";
         RemedyFailed "remedy-failed" Muster:
             "a repair failed, or is no longer safe"
             | "looks again"

@@ -181,6 +181,7 @@ fn report(phase: Phase, rule: &'static str, done: &[(Act, Outcome)]) -> Report {
         acts: Vec::new(),
         asks: None,
         starts_well: false,
+        tends_cluster: false,
         discarded_by: None,
         eligible: false,
         role: Role::Server,

@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
-use muster_core::decide::address::election::Hardware;
 use netlink_packet_core::{
     Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
     NetlinkMessage, NetlinkPayload, NetlinkSerializable,
@@ -21,6 +20,7 @@ use nix::sys::socket::{LinkAddr, bind, setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::neighbour;
+use super::neighbour::Hardware;
 use crate::edge::clock;
 use crate::edge::net::netif;
 

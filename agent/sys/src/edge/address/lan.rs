@@ -4,12 +4,11 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 
-use muster_core::decide::address::election::Hardware;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::unix::AsyncFd;
 
 use super::floating::NetworkCard;
-use super::neighbour::{self, Mark};
+use super::neighbour::{self, Hardware, Mark};
 
 /// A flood of frames must not keep the caller from its heartbeat.
 const MAX_FRAMES_PER_READ: usize = 1_024;

@@ -3,7 +3,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use muster_core::decide::address::election::Hardware;
+/// The address of a network card.
+pub type Hardware = [u8; 6];
 
 /// Six bytes that a question carries in a field which kernels ignore.
 pub type Mark = [u8; 6];

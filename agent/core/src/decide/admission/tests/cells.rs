@@ -1,19 +1,19 @@
 //! Flips each cell of the table between "allow", "wait" and "refuse", and checks that a machine or a command then
 //! behaves differently. A cell that nothing reads would promise a protection that does not exist.
+//!
+//! A stand-in plays the features. Their own tests check which rows they name, and which hazards they cause.
 
 use std::cell::Cell;
 
 use super::*;
-use crate::decide::TokenStep;
-use crate::decide::change::passwords::PasswordsSeen;
-use crate::decide::change::revision;
 use crate::decide::heal::{Holder, SPLIT_DELAY};
 use crate::decide::recover::RecoverRequest;
+use crate::decide::testing::stand_in::StandIn;
 use crate::decide::tests::{etcd_voter, pause, record};
-use crate::gossip::KeysClaim;
+use crate::feature::Guard;
 use crate::k3s::damage::DamagedFile;
 use crate::order::check::removal::SilentNode;
-use crate::types::{KeyStep, MusterRelease, MusterStage, NodeReady};
+use crate::types::NodeReady;
 
 thread_local! {
     /// The cells that differ from the table in this test.
@@ -50,14 +50,7 @@ fn prepare(operation: Operation) -> Observed {
         Operation::Restart => heal.restart.changed = vec!["tls-san".to_owned()],
         Operation::RenewSoon => heal.restart.leaf_ends = Known::Yes(3 * DAY),
         Operation::RenewNow => heal.restart.leaf_ends = Known::Yes(DAY),
-        Operation::UpgradeK3s => {
-            heal.restart.release.runs = Some("v1.36.3+k3s1".to_owned());
-            heal.restart.release.next = Some("v1.37.1+k3s1".to_owned());
-        }
-        Operation::LoadKey => {
-            heal.restart.keys.on_disk = Some(keys("start-a"));
-            heal.since.keys_behind = Some(Duration::ZERO);
-        }
+        Operation::UpgradeK3s | Operation::LoadKey => StandIn::of(&mut seen).due = Some(operation),
         Operation::Leave => heal.requests.leave = Some(LeaveRequest::new("workshop")),
         Operation::LeaveUnattended | Operation::HandOver => {
             heal.requests.notice = Some("spot".to_owned());
@@ -106,11 +99,8 @@ fn add_hazard(seen: &mut Observed, hazard: Hazard) {
                 Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
         }
         Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Duration::ZERO)].into(),
-        Hazard::KeysDiffer => {
-            let heal = heal_of(seen);
-            heal.restart.keys =
-                KeysSeen { on_disk: Some(keys("start-a")), count: Some(1), ..KeysSeen::default() };
-            heal.since.keys_differ = Some(Duration::ZERO);
+        Hazard::KeysDiffer | Hazard::MusterOnTrial | Hazard::KeyChanging | Hazard::PasswordsChanging => {
+            StandIn::of(seen).hazard = Some((hazard, Known::Yes(Why::new(Rule::RemedyFailed, "", ""))));
         }
         Hazard::ServerWatched => claim_of(seen, 5).adoption = Some(Box::new(watched)),
         Hazard::AgentWatched => {
@@ -135,23 +125,13 @@ fn add_hazard(seen: &mut Observed, hazard: Hazard) {
             seen.members = seen.k3s.members.clone();
         }
         Hazard::SettingsUntried | Hazard::K3sOnTrial => heal_of(seen).restart.settings.tried = Some(now),
-        Hazard::MusterOnTrial => {
-            let release =
-                MusterRelease { number: 1, version: "9.0.0".into(), cluster, sums: Default::default() };
-            claim_of(seen, 5).restart.muster = Some(Box::new(release.at(MusterStage::Trial, "")));
-        }
-        Hazard::KeyChanging => claim_of(seen, 5).restart.keys = Some(KeysClaim { loaded: None }),
-        Hazard::PasswordsChanging => {
-            let stored = Some(["old".to_owned(), "new".to_owned()].into());
-            heal_of(seen).passwords = Some(PasswordsSeen { stored, ..PasswordsSeen::default() });
-        }
         Hazard::Unwell => {
             claim_of(seen, 5).restart.unwell = Some(Unwell { cause: "no DNS".into(), lasts: false })
         }
         Hazard::Budget => {
             let heal = heal_of(seen);
             heal.requests.leave.get_or_insert(LeaveRequest::new("workshop"));
-            heal.held.insert("node1".into(), RebootHeld { cause: "db-0 stays".into(), at: now, earlier: 0 });
+            heal.held.insert("node1".into(), HeldDrain { cause: "db-0 stays".into(), at: now, earlier: 0 });
         }
         Hazard::Unmanaged | Hazard::WouldFound | Hazard::MayRun | Hazard::NotServing => {}
     }
@@ -173,16 +153,15 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         Restart | RenewSoon | RenewNow | UpgradeK3s | LoadKey => {
             performs(Act::Restart { role, next: operation == UpgradeK3s })
         }
-        Reboot => performs(Act::Reboot { role }),
-        UpgradeMuster => performs(Act::TryMuster),
-        RotateKey => performs(Act::ChangeKeys { step: KeyStep::Prepare }),
-        AddPasswords => performs(Act::ChangeToken { step: TokenStep::AddPassword }),
+        Reboot | UpgradeMuster | RotateKey | AddPasswords => {
+            performs(StandIn::act(Some(operation), Guard::Managed))
+        }
         Drill => performs(Act::StopForDrill { costs_quorum: false }),
         Heal => heals(Remedy::Promote { name: "node6".into() }),
         HandOver => heals(Remedy::Appoint { name: "node6".into() }),
         Repair => heals(Remedy::Settle { name: "node6".into() }),
         Leave | LeaveAtOnce | LeaveUnattended => heals(Remedy::Leave { name: "node1".into(), stuck: false }),
-        ChangeSettings => revision::rollout::admit_change(&seen, false).is_ok(),
+        ChangeSettings => admit_revision(&seen, false).is_ok(),
         RotateToken => !refused_requests(&seen).contains_key(operation.name()),
         Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),
         Recover => next_ledger().recovery.is_some(),

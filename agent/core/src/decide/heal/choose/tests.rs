@@ -1,5 +1,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use super::*;
 use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};

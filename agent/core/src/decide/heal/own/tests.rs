@@ -1,12 +1,15 @@
 //! Tests of a machine's repairs to itself, and that only the Lease holder acts on other machines.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::*;
 use crate::decide::Plan;
 use crate::decide::UnitSeen;
 use crate::decide::change;
-use crate::decide::heal::{self, HealSeen, Held, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
+use crate::decide::heal::{self, HealSeen, Holder, LeaveRequest, NodeSeen, Reach, Remedy};
+use crate::decide::testing::stopped_server;
+pub(in crate::decide) use crate::decide::testing::{healer, node};
 use crate::decide::tests::{
     address, certified, claim, decide, heal_of, hears, record, rule, server, settings, view,
 };
@@ -88,56 +91,6 @@ fn certificates_are_renewed_one_server_at_a_time() {
     assert!(restarts(&seen));
 }
 
-/// Node 1 as a server that served with 2 and 3, and is not running now.
-fn member(ours: &Settings) -> (Observed, Arc<Certificate>) {
-    let (mut seen, born) = certified(ours);
-    hears(&mut seen, server(3, &born, ours), ours);
-    record(&mut seen).data = Data::Member { role: Role::Server, cluster: born.cluster_id.clone() };
-    record(&mut seen).served = true;
-    record(&mut seen).voters = (1..=3).map(|n| (format!("node{n}"), address(n))).collect();
-    seen.k3s.server_data = Known::Yes(());
-    seen.k3s.disk_ca = Known::Yes(born.ca_hash.clone());
-    (seen, born)
-}
-
-/// The same node, serving and holding the Lease.
-pub(in crate::decide) fn healer(ours: &Settings) -> (Observed, Arc<Certificate>) {
-    let (mut seen, born) = member(ours);
-    seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
-    for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
-        *fact = Known::Yes(true);
-    }
-    seen.k3s.members = Known::Yes((1..=3).map(|n| listed(n, n)).collect());
-    *heal_of(&mut seen) = HealSeen {
-        lease: Known::Yes(Holder {
-            id: id(1).as_str().into(),
-            until: Some(seen.now + std::time::Duration::from_secs(5)),
-        }),
-        nodes: Known::Yes((1..=3).map(node).collect()),
-        reach: [2, 3].map(|n| (address(n), Reach::Answers)).into(),
-        own: heal::OwnSeen { marked: Known::Yes(id(1)), ..Default::default() },
-        ..HealSeen::default()
-    };
-    (seen, born)
-}
-
-pub(in crate::decide) fn node(n: u8) -> NodeSeen {
-    NodeSeen {
-        instance: None,
-        keys: None,
-        name: format!("node{n}"),
-        uid: "u".into(),
-        ready: Known::Yes(NodeReady::Ready),
-        identity: Some(id(n).as_str().into()),
-        order: None,
-        cordoned: false,
-        server: true,
-        deleting: false,
-        addresses: vec![address(n)],
-        held: Held::default(),
-    }
-}
-
 fn discards(plan: &Plan) -> bool {
     plan.commit.as_ref().is_some_and(|next| matches!(next.data, Data::Discarding { .. }))
 }
@@ -171,7 +124,7 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
 #[test]
 fn a_server_that_has_left_says_so_while_it_moves_its_data_aside() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     record(&mut seen).data = Data::Discarding { reason: "this server has left".into() };
     let asks = |seen: &Observed| {
         crate::engine::build_claim(seen, &ours, &decide(seen, &ours), &seen.record, Default::default()).asks()
@@ -184,7 +137,7 @@ fn a_server_that_has_left_says_so_while_it_moves_its_data_aside() {
 #[test]
 fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     let since = seen.now - heal::SPLIT_DELAY;
     heal_of(&mut seen).since.strangers = [("node9".to_owned(), since)].into();
     for peer in view(&mut seen).peers.values_mut() {
@@ -198,7 +151,7 @@ fn a_server_that_sees_two_clusters_says_so_beside_a_lost_quorum() {
 #[test]
 fn an_agent_names_the_lost_quorum_that_the_servers_tell_it_of() {
     let ours = settings(&[]);
-    let (mut seen, born) = member(&ours);
+    let (mut seen, born) = stopped_server(&ours);
     record(&mut seen).data = Data::Member { role: Role::Agent, cluster: born.cluster_id.clone() };
     record(&mut seen).voters.clear();
     seen.k3s.agent_data = Known::Yes(());
@@ -306,7 +259,7 @@ fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etc
 #[test]
 fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
     let ours = settings(&[]);
-    let (mut seen, certificate) = member(&ours);
+    let (mut seen, certificate) = stopped_server(&ours);
     std::sync::Arc::make_mut(&mut seen.record).data =
         Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
     seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
@@ -330,7 +283,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
 #[test]
 fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     heal_of(&mut seen).own.tombstone = Known::Yes(());
     // No server was asked yet.
     let plan = decide(&seen, &ours);
@@ -365,7 +318,7 @@ fn a_removed_member_joins_anew_only_on_the_word_of_a_server_that_serves() {
 #[test]
 fn a_member_that_does_not_vote_asks_whether_it_is_one() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     (seen.k3s.server_unit, seen.k3s.voter) = (Known::Yes(UnitSeen::Starting), Known::Yes(false));
     let asks =
         |seen: &Observed| decide(seen, &ours).acts.iter().any(|act| matches!(act, Act::AskMembers { .. }));
@@ -402,7 +355,7 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one() {
 #[test]
 fn a_machine_whose_address_changed_joins_anew() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
     // A copied disk looks the same, so the old address is probed first.
@@ -427,7 +380,7 @@ fn a_machine_whose_address_changed_joins_anew() {
 #[test]
 fn a_server_without_its_log_or_its_address_needs_no_word_of_k3s() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     assert!(!discards(&decide(&seen, &ours)));
     // k3s has created new certificates on an empty disk, so some data exists.
     heal_of(&mut seen).own.wal = Known::Absent;
@@ -665,7 +618,7 @@ fn a_machine_that_left_stays_out_until_that_is_taken_back() {
 #[test]
 fn a_lost_quorum_names_who_is_missing() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.voter = Known::Yes(false);
     assert_ne!(rule(&decide(&seen, &ours)), "quorum-lost", "the others live");
@@ -696,7 +649,7 @@ fn a_lost_quorum_names_who_is_missing() {
 #[test]
 fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
     let ours = settings(&[]);
-    let (mut seen, _) = member(&ours);
+    let (mut seen, _) = stopped_server(&ours);
     record(&mut seen).voters.retain(|name, _| name == "node1");
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.voter = Known::Yes(false);
@@ -718,7 +671,7 @@ fn a_recovery_counts_the_same_voters_as_the_report_of_a_lost_quorum() {
     use crate::decide::recover::{lost::NotLost, outlook};
     let at = std::time::Duration::from_secs;
     let ours = settings(&[]);
-    let (mut seen, born) = member(&ours);
+    let (mut seen, born) = stopped_server(&ours);
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.voter = Known::Yes(false);
     (seen.watch.stalled_since, seen.now) = (Some(at(1_000)), at(1_060));

@@ -1,0 +1,176 @@
+//! The kernel's answers to the questions of features.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::admission::{Refusal, to};
+use super::hand_over::{self, pods};
+use super::observed::Observed;
+use super::{admission, change, group, loss};
+use crate::backup::Roster;
+use crate::config::Settings;
+use crate::decide::admission::{Admitted, Operation};
+use crate::decide::heal::{HeldDrain, Order};
+use crate::feature::{Feature, Kernel, View};
+use crate::founding::HashedParameters;
+use crate::gossip::{Claim, Role, Unwell};
+use crate::types::{Datastore, Hazard, Known, MemberSeen, NodeId, Why};
+
+impl Observed {
+    /// The part that every feature sees.
+    pub fn view(&self) -> View<'_> {
+        View {
+            own: &(),
+            now: self.now,
+            node: &self.node,
+            record: &self.record,
+            peers: &self.peers,
+            k3s: &self.k3s,
+            restart: &self.heal.restart,
+            condition: &self.condition,
+            nodes: &self.heal.nodes,
+            requests: &self.heal.requests,
+            discovery: &self.discovery,
+            instances: &self.heal.instances,
+            kernel: self,
+        }
+    }
+
+    /// The part that one feature sees. `None` if it is not in the list.
+    pub fn view_of<F: Feature>(&self) -> Option<View<'_, F>> {
+        Some(self.view().with(self.features.get()?))
+    }
+}
+
+impl Kernel for Observed {
+    fn serves(&self) -> bool {
+        Observed::serves(self)
+    }
+
+    fn is_ready(&self, role: Role) -> bool {
+        Observed::is_ready(self, role)
+    }
+
+    fn runs(&self, role: Role) -> bool {
+        Observed::runs(self, role)
+    }
+
+    fn is_stopped(&self, role: Role) -> bool {
+        Observed::is_stopped(self, role)
+    }
+
+    fn is_healer(&self) -> bool {
+        self.heal.is_mine(self.now)
+    }
+
+    fn running_for(&self) -> Duration {
+        self.age(self.watch.started)
+    }
+
+    fn serving_for(&self) -> Duration {
+        self.age(self.watch.serving_since)
+    }
+
+    fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
+        Observed::zone(self, settings)
+    }
+
+    fn order(&self) -> Known<Order> {
+        match self.heal.own.node {
+            Known::Yes(()) => self.heal.own.order.map_or(Known::Absent, Known::Yes),
+            _ => Known::unknown("this machine's Node", "it was not found"),
+        }
+    }
+
+    fn describe_firewall(&self) -> Option<Why> {
+        self.host.firewall.as_ref().map(|firewall| firewall.why())
+    }
+
+    fn parameters(&self) -> &HashedParameters {
+        &self.shared
+    }
+
+    fn datastore(&self) -> Datastore {
+        Observed::datastore(self)
+    }
+
+    fn members(&self) -> &[MemberSeen] {
+        self.own_members()
+    }
+
+    fn is_voter(&self, id: &NodeId) -> Option<bool> {
+        Observed::is_voter(self, id)
+    }
+
+    fn is_current(&self, claim: &Claim) -> bool {
+        Observed::is_current(self, claim)
+    }
+
+    fn silent_for(&self, claim: &Claim) -> Duration {
+        self.age(self.silent_since(claim))
+    }
+
+    fn find_target(&self) -> Option<&Claim> {
+        self.target(self.record.certificate.as_ref()?)
+    }
+
+    fn list_unwell(&self) -> Vec<(&str, &Unwell)> {
+        change::unwell(self).collect()
+    }
+
+    fn build_roster(&self, settings: &Settings) -> Option<Roster> {
+        loss::build_roster(self, settings)
+    }
+
+    fn is_drained(&self, name: &str) -> bool {
+        self.heal.drained.as_deref() == Some(name)
+    }
+
+    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {
+        self.heal.held.get(name)
+    }
+
+    fn is_paused(&self) -> bool {
+        Observed::is_paused(self)
+    }
+
+    fn hazard(&self, hazard: Hazard) -> Known<Why> {
+        admission::hazard(self, hazard)
+    }
+
+    fn waits(&self, operation: Operation) -> Option<Cow<'static, str>> {
+        admission::waits(self, operation)
+    }
+
+    fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>> {
+        admission::waits_to_ask(self, operation)
+    }
+
+    fn admit_revision(&self, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Refusal> {
+        admission::admit_revision(self, overrides_pause)
+    }
+
+    fn departing_for(&self) -> Duration {
+        self.age(self.heal.since.departure.began)
+    }
+
+    fn is_unattended(&self) -> bool {
+        hand_over::is_unattended(self)
+    }
+
+    fn is_short_of_time(&self) -> bool {
+        hand_over::is_short_of_time(self)
+    }
+
+    fn can_wait_for_pods(&self) -> bool {
+        pods::can_wait(self)
+    }
+
+    fn has_staying_server(&self) -> bool {
+        hand_over::list_staying_servers(self).next().is_some()
+    }
+
+    fn objects_to_end(&self) -> bool {
+        group::find_objection(self).is_some()
+    }
+}

@@ -1,0 +1,80 @@
+//! The release and the settings that k3s runs with, and how well it works with them.
+
+use std::time::Duration;
+
+use crate::feature::PodResult;
+use crate::gossip::Unwell;
+use crate::types::{Known, Unread};
+
+/// The release of k3s on this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ReleaseSeen {
+    /// The running release, if known.
+    pub runs: Option<String>,
+    /// The release that is staged for the next start.
+    pub next: Option<String>,
+    /// Whether k3s's binary has been replaced since k3s started.
+    pub replaced: bool,
+}
+
+/// The facts that can make a planned restart due on this machine.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestartSeen {
+    /// Seconds until the first of k3s's certificates expires.
+    pub leaf_ends: Known<i64>,
+    /// When this agent last restarted k3s.
+    pub restarted: Option<Duration>,
+    /// Whether this server leads etcd.
+    pub leads: bool,
+    pub release: ReleaseSeen,
+    /// The settings that have changed since k3s started.
+    pub changed: Vec<String>,
+    pub hazards: Vec<crate::k3s::StartHazard>,
+    /// When k3s's binary or files last changed; none if that was long ago.
+    pub ready_since: Option<Duration>,
+    /// How many servers the cluster should have.
+    pub servers: usize,
+    pub wellness: Wellness,
+    pub settings: SettingsSeen,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SettingsSeen {
+    /// Since when changed settings have been on trial.
+    pub tried: Option<Duration>,
+    /// Why the operator's settings did not work, for as long as k3s gets earlier ones instead.
+    pub failed: Option<String>,
+    /// Whether k3s still runs with the settings that failed.
+    pub runs_failed: bool,
+    /// A file that must be readable before k3s restarts.
+    pub unreadable: Option<Unread>,
+    /// Whether the record of the settings that k3s was started with is lost or damaged.
+    pub unrecorded: bool,
+}
+
+/// The verdict on this machine. The default is healthy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Wellness {
+    pub unwell: Option<Unwell>,
+    /// Whether its trial follows a turn, and not a crash or a start by hand.
+    pub in_turn: bool,
+    /// A workload that stopped recently, outside a trial.
+    pub stopped: Option<String>,
+    /// The workloads that have not run for a long time, whether or not they ever did. They hold nothing back.
+    pub broken: Vec<String>,
+    pub pods: PodResult,
+    /// A Helm job that an upgrade still waits for.
+    pub helm_job: Option<Unwell>,
+}
+
+impl Wellness {
+    /// Whether a pod has run here since k3s started, or the test does not apply.
+    pub fn runs_pods(&self) -> bool {
+        matches!(self.pods, PodResult::Passed | PodResult::Skipped)
+    }
+
+    /// Why other machines and commands wait for this one.
+    pub fn find_obstacle(&self) -> Option<&Unwell> {
+        self.unwell.as_ref().or(self.helm_job.as_ref())
+    }
+}

@@ -1,0 +1,87 @@
+//! A machine that does not work with a new release of k3s goes back, whoever has installed that release. The ledger
+//! keeps the last one that passed its trial.
+
+use super::trial_limits::{can_pass, limit_and_cause};
+use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
+use crate::config::revisions::Progress;
+use crate::decide::heal::RestartSeen;
+use crate::decide::observed::Observed;
+use crate::decide::plan::{Act, Plan, commits};
+use crate::decide::release::{halted, requested};
+use crate::decide::rules::{Case, RuleResult};
+use crate::gossip::Role;
+use crate::ledger::{Data, Record};
+use crate::types::{Phase, Rule, Upgrade, Why};
+
+/// Whether a release is on trial here: k3s has never been both ready and healthy with it. No release can pass
+/// while most of the servers are off. Changed settings are suspected first, so its time begins after their trial.
+pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
+    let record = &seen.record;
+    let Data::Member { role, .. } = record.data else { return false };
+    let other = restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let has_new_settings = restart.settings.tried.is_some() || restart.settings.runs_failed;
+    record.served
+        && !has_new_settings
+        && other
+        && (!seen.is_ready(role) || restart.wellness.unwell.is_some())
+        && can_pass(seen.view(), role)
+}
+
+/// Whether the running release has failed its trial here.
+pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
+    let runs = seen.heal.restart.release.runs.as_ref();
+    halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
+}
+
+/// Whether a release or changed settings are on trial here. They then go back if the server does not serve, and
+/// its data stays. Otherwise the next server would try them.
+pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
+    let restart = &seen.heal.restart;
+    let revision = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
+    seen.heal.since.tried.is_some() && !has_given_up(seen)
+        || restart.settings.tried.is_some()
+        || revision == Some(Progress::Trying)
+}
+
+/// Rolls a machine back if a new release does not pass its trial.
+pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult> {
+    let Case { seen, certificate, .. } = *case;
+    let (release, from) = seen.heal.restart.release.runs.as_ref().zip(seen.record.ran.as_ref())?;
+    let lasts = seen.age(seen.heal.since.tried?);
+    if has_given_up(seen) {
+        return None;
+    }
+    let unwell =
+        seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
+    let (limit, cause) = limit_and_cause(seen.view(), unwell);
+    let (is_early, limit) = (lasts < limit, limit.as_secs());
+    if is_early {
+        let detail =
+            format!("k3s has {limit} s to work with {release}, of which {} have passed", lasts.as_secs());
+        let next = format!("only if it does not work by then, this machine goes back to {from}");
+        return RuleResult::note(Why::new(Rule::K3sUpgrade, detail, next));
+    }
+    let number = requested(&seen.record, &seen.peers).map_or(0, |wanted| wanted.number);
+    let cluster = certificate.cluster_id.clone();
+    let halted = Some(Upgrade { cause: cause.clone(), ..Upgrade::new(number, release, cluster) });
+    let next = Record { halted, ..Record::clone(&seen.record) };
+    let detail = format!("{release} did not work within {limit} s: {cause}");
+    let why = Why::new(Rule::K3sUpgradeHalted, detail, format!("{from} is put back where etcd allows it"));
+    RuleResult::plan(commits(Phase::Degraded, why, next))
+}
+
+/// Restarts a k3s that does not pass its trial, once another binary is in place.
+pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan) {
+    if is_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT) {
+        plan.acts.push(Act::Restart { role, next: true });
+    }
+}
+
+/// Whether k3s does not work with its release, and another one is staged.
+pub(in crate::decide) fn is_back(seen: &Observed) -> bool {
+    let release = &seen.heal.restart.release;
+    seen.heal.since.tried.is_some() && (release.replaced || release.next.is_some())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,92 @@
+use std::time::Duration;
+
+use super::*;
+use crate::decide::change::trial_limits::READY_WITHIN;
+use crate::decide::testing::upgrade::*;
+use crate::decide::testing::{decide, heal_of, record, rule, settings, view};
+use crate::gossip::Unwell;
+use crate::types::Known;
+
+#[test]
+fn a_server_that_does_not_get_ready_gives_the_release_up() {
+    let ours = settings(&[]);
+    let mut seen = all_ready(&ours);
+    record(&mut seen).ran = Some(OLD.into());
+    heal_of(&mut seen).restart.release = release(NEW, None);
+    let ran = decide(&seen, &ours).commit.and_then(|record| record.ran);
+    assert_eq!(ran.as_deref(), Some(NEW), "ready: it is the one to go back to from now on");
+    assert!(!is_tried(&seen, &seen.heal.restart));
+    for fact in [&mut seen.k3s.voter, &mut seen.k3s.api, &mut seen.k3s.ready] {
+        *fact = Known::Yes(false);
+    }
+    assert!(is_tried(&seen, &seen.heal.restart));
+    let failed = |seen: &Observed| {
+        let record = decide(seen, &ours).commit;
+        record.and_then(|record| record.halted).map(|halted| halted.release)
+    };
+    let began = seen.now;
+    heal_of(&mut seen).since.tried = Some(began);
+    assert!(is_on_trial(&seen), "its data would be moved aside before it goes back");
+    let mut refused = seen.clone();
+    refused
+        .k3s
+        .trouble
+        .push(crate::k3s::Trouble::Logged(crate::types::Rule::K3sComponentArgument, "unknown flag".into()));
+    refused.now = began + Duration::from_secs(30);
+    assert!(decide(&refused, &ours).commit.unwrap().halted.unwrap().cause.contains("unknown flag"));
+    seen.now = began + Duration::from_secs(299);
+    assert_eq!(failed(&seen), None);
+    seen.now = began + Duration::from_secs(300);
+    assert_eq!(failed(&seen).as_deref(), Some(NEW));
+    assert_eq!(rule(&decide(&seen, &ours)), "k3s-upgrade-halted");
+    let mut alone = seen.clone();
+    view(&mut alone).peers.clear();
+    assert!(!is_tried(&alone, &alone.heal.restart), "without the others no release gets ready");
+    record(&mut seen).halted = Some(wanted(&seen, 0, false));
+    assert!(!restarts(&seen, &ours), "the old binary is not in place yet");
+    heal_of(&mut seen).restart.release.replaced = true;
+    assert!(restarts(&seen, &ours));
+}
+
+#[test]
+fn a_server_that_is_ready_and_not_well_goes_back_without_a_turn() {
+    let ours = settings(&[]);
+    let mut seen = all_ready(&ours);
+    record(&mut seen).ran = Some(OLD.into());
+    heal_of(&mut seen).restart.release = release(NEW, None);
+    heal_of(&mut seen).restart.wellness.unwell = Some(no_dns());
+    assert!(is_tried(&seen, &seen.heal.restart));
+    assert!(decide(&seen, &ours).commit.is_none_or(|record| record.ran.as_deref() == Some(OLD)));
+
+    heal_of(&mut seen).since.tried = Some(seen.now);
+    seen.now += READY_WITHIN;
+    let plan = decide(&seen, &ours);
+    assert!(plan.why[0].detail.contains("coredns"), "{:?}", plan.why);
+    *record(&mut seen) = *plan.commit.unwrap();
+    heal_of(&mut seen).restart.release = release(NEW, Some(OLD));
+    assert!(restarts(&seen, &ours));
+}
+
+#[test]
+fn a_server_that_is_not_well_is_reported_on_the_others() {
+    let ours = settings(&[]);
+    let mut seen = all_ready(&ours);
+    let reports = |seen: &Observed| decide(seen, &ours).why.iter().any(|why| why.rule == Rule::MachineUnwell);
+    other(&mut seen).restart.unwell = Some(Unwell { lasts: false, ..no_dns() });
+    assert!(!reports(&seen));
+    other(&mut seen).restart.unwell = Some(no_dns());
+    assert!(reports(&seen));
+}
+
+#[test]
+fn a_release_is_not_blamed_while_changed_settings_may_be_the_cause() {
+    let mut seen = all_ready(&settings(&[]));
+    (record(&mut seen).served, record(&mut seen).ran) = (true, Some(OLD.into()));
+    let mut restart = RestartSeen { release: release(NEW, None), ..RestartSeen::default() };
+    restart.wellness.unwell = Some(no_dns());
+    assert!(is_tried(&seen, &restart));
+    restart.settings.tried = Some(seen.now);
+    assert!(!is_tried(&seen, &restart));
+    (restart.settings.tried, restart.settings.runs_failed) = (None, true);
+    assert!(!is_tried(&seen, &restart));
+}

@@ -1,0 +1,121 @@
+//! The waits that several reasons for a restart share.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use crate::decide::heal::quorum::{lists, restart_stops_api};
+use crate::decide::observed::Observed;
+use crate::feature::View;
+use crate::gossip::Role;
+use crate::types::{Datastore, NodeId, Upgrade};
+
+/// Why k3s would not start again with the current files.
+pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>> {
+    let hazard = seen.heal.restart.hazards.first().map(|hazard| hazard.rule());
+    let hazard =
+        hazard.map(|rule| format!("waits until {rule} is settled: k3s would not start again").into());
+    let unreadable = seen.heal.restart.settings.unreadable.as_ref();
+    let unreadable = unreadable.map(|file| format!("waits until {} can be read", file.what).into());
+    unreadable.or(hazard).or_else(|| halted(seen))
+}
+
+/// The staged release, if it failed on some server.
+fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
+    let next = seen.heal.restart.release.next.as_ref()?;
+    let number = seen.record.wanted_number();
+    let stops = |halted: &Upgrade| halted.release == *next && halted.number >= number;
+    let by = &seen.other_servers().find(|claim| claim.restart.halted.as_ref().is_some_and(stops))?.name;
+    Some(
+        format!("waits: {by} did not work with {next}. When that is settled: muster upgrade k3s {next}")
+            .into(),
+    )
+}
+
+/// Why this server should not be restarted by hand now: the cluster temporarily has fewer than three voters.
+pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
+    let Some(members) = seen.k3s.members.yes() else {
+        return Some("waits until etcd lists its members".into());
+    };
+    let is_there = |name: &str| {
+        name == seen.node.name || seen.other_servers().any(|claim| claim.name == name && claim.serves())
+    };
+    if let Some(away) = members.iter().find(|member| member.learner || !is_there(&member.node)) {
+        return Some(format!("waits until {} votes and is ready", away.node).into());
+    }
+    let wanted = seen.restart.servers;
+    (members.len() == 2 && wanted > 2).then(|| {
+        format!(
+            "waits for a third server: the cluster has 2 of {wanted}, and the API would be down meanwhile"
+        )
+        .into()
+    })
+}
+
+/// How long a restart waits for a third server.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// With fewer than three voters, a restart stops the API. That is needless while a spare can still be promoted.
+pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
+    let members = seen.own_members();
+    let lacks_one = members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
+    if !lacks_one || seen.age(seen.heal.since.uneven) >= PROMOTION_TIMEOUT {
+        return None;
+    }
+    seen.live_in_own()
+        .any(|claim| claim.eligible && !lists(members, &claim.name))
+        .then(|| "waits up to 10 minutes for a third server, because the API would be down meanwhile".into())
+}
+
+/// How long a restart may take to become visible.
+pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time that an operator gets to finish editing a file, or to restart the servers by hand.
+const OPERATOR_GRACE: Duration = Duration::from_secs(300);
+
+/// Two servers would be down if an operator started a restart at the same moment.
+pub fn leaves_it_to_a_person(seen: View<'_>) -> Option<Cow<'static, str>> {
+    let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.ready_since?))?;
+    let text = format!(
+        "k3s is restarted for it in {} s, one machine at a time, unless you restart it first",
+        left.as_secs()
+    );
+    (!left.is_zero()).then(|| text.into())
+}
+
+/// A restart is not repeated before it has become visible.
+pub fn just_restarted(seen: View<'_>) -> Option<Cow<'static, str>> {
+    restarted_within(seen, RESTART_TIMEOUT).then(|| "k3s has just been restarted".into())
+}
+
+pub fn restarted_within(seen: View<'_>, time: Duration) -> bool {
+    seen.restart.restarted.is_some_and(|at| seen.age(at) < time)
+}
+
+/// The length of an agent's restart slot, in seconds.
+const SLOT_SECONDS: i64 = 30;
+
+/// The maximum number of slots. Agents restart in about this many batches.
+const MAX_SLOTS: usize = 10;
+
+/// A stable number for this machine.
+pub(super) fn place(id: &NodeId) -> i64 {
+    id.as_str().bytes().fold(0, |sum, byte| (sum * 31 + i64::from(byte)) % 1_000_003)
+}
+
+/// Agents need no turn, because nothing depends on them. Each has a recurring time slot, so they do not all
+/// restart at once. In a small group an agent knows all others, so the wait is short.
+pub fn outside_its_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
+    let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
+    let moments = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
+    let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / SLOT_SECONDS;
+    let waits = role == Role::Agent && (now + place(&seen.node.id)) % moments != 0;
+    waits.then(|| {
+        format!("agents restart one after the other: this one within {} s", moments * SLOT_SECONDS).into()
+    })
+}
+
+/// The advice for a machine that Muster does not reboot in a cluster of this size.
+pub fn too_few_servers(role: Role, servers: usize) -> Option<&'static str> {
+    (role == Role::Server && restart_stops_api(servers))
+        .then_some("reboot it yourself: with fewer than three servers, the API is down meanwhile")
+}

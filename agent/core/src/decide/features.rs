@@ -1,0 +1,88 @@
+//! Asks the features, and takes their answers into the kernel's plan.
+
+use super::observed::Observed;
+use super::plan::{Act, Plan, WAITING_TICK, waits};
+use crate::config::Settings;
+use crate::decide::heal::Advice;
+use crate::feature::{Due, FeatureStep, Guard, Objection, Occasion, Passage, Situation, Work};
+use crate::gossip::Role;
+use crate::ledger::Record;
+use crate::types::{Hazard, Known, Phase, Why};
+
+/// Adds the work of any phase to the plan, and returns its steps.
+pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec<FeatureStep> {
+    let mut steps = Vec::new();
+    for feature in seen.features.iter() {
+        let situation = Situation {
+            phase: plan.phase,
+            role: plan.role,
+            remains_server: plan.commit.as_deref().unwrap_or(&seen.record).is_member_server(),
+            tends_cluster: plan.tends_cluster,
+            discarded_by: plan.discarded_by,
+            reasons: &plan.why,
+        };
+        let work = feature.plan(seen.view(), settings, situation);
+        steps.extend(take_work(seen, work, plan));
+    }
+    steps
+}
+
+/// The steps next to a k3s that another tool runs.
+pub(super) fn plan_unmanaged(seen: &Observed, settings: &Settings, of_kernel: &Plan) -> Vec<FeatureStep> {
+    let mut steps = plan(seen, settings, &mut of_kernel.clone());
+    steps.retain(|step| step.declare().guard == Guard::None);
+    steps
+}
+
+pub(super) fn plan_while_serving(seen: &Observed, role: Role, plan: &mut Plan) {
+    for feature in seen.features.iter() {
+        let steps = take_work(seen, feature.plan_while_serving(seen.view(), role), plan);
+        plan.acts.extend(steps.into_iter().map(Act::Feature));
+    }
+}
+
+fn take_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<FeatureStep> {
+    plan.why.extend(work.why);
+    if work.is_urgent {
+        plan.wake = plan.wake.min(WAITING_TICK);
+    }
+    // A parked machine writes nothing.
+    if let Some(saved) = work.saves
+        && plan.phase != Phase::Parked
+    {
+        saved.write_to(plan.commit.get_or_insert_with(|| Box::new(Record::clone(&seen.record))));
+    }
+    work.steps
+}
+
+pub(super) fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
+    let due = seen.features.iter().filter_map(move |feature| feature.find_due(seen.view(), role));
+    due.map(|due| due.map_act(Act::Feature))
+}
+
+/// A hazard is absent only if every feature rules it out.
+pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
+    let mut answers = seen.features.iter().map(|feature| feature.find_hazard(seen.view(), hazard));
+    answers.find(|answer| !answer.is_absent()).unwrap_or(Known::Absent)
+}
+
+/// The plan of a machine that a feature holds here.
+pub(super) fn hold(seen: &Observed, passage: Passage) -> Option<Plan> {
+    let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), passage))?;
+    let mut plan = waits(hold.phase, hold.why, hold.wake);
+    plan.why.extend(hold.note);
+    plan.acts.extend(hold.step.map(Act::Feature));
+    Some(plan)
+}
+
+pub(super) fn object_to_end(seen: &Observed, then: &str) -> Option<Objection> {
+    seen.features.iter().find_map(|feature| feature.object_to_end(seen.view(), then))
+}
+
+pub(super) fn have_stored_cluster(seen: &Observed) -> bool {
+    seen.features.iter().any(|feature| feature.has_stored_cluster(seen.view()))
+}
+
+pub(super) fn advise_healer(seen: &Observed, occasion: Occasion<'_>) -> Option<Advice> {
+    seen.features.iter().find_map(|feature| feature.advise_healer(seen.view(), occasion))
+}

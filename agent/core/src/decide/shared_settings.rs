@@ -1,0 +1,77 @@
+//! Compares the revisions of the cluster's settings that machines have. One that is behind neither joins nor is
+//! promoted.
+
+use std::borrow::Cow;
+
+use crate::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
+use crate::feature::View;
+use crate::gossip::{Claim, Role};
+use crate::types::{Rule, Why};
+
+pub fn own(seen: View<'_>) -> Option<&RevisionClaim> {
+    seen.condition.revision.claim.as_ref()
+}
+
+pub fn of(claim: &Claim) -> Option<&RevisionClaim> {
+    claim.restart.revision.as_deref()
+}
+
+pub fn stamp(claim: &Claim) -> Option<&Stamp> {
+    of(claim)?.stamp.as_ref()
+}
+
+/// The live machines that run k3s for this cluster, without this one.
+pub fn members(seen: View<'_>) -> impl Iterator<Item = &Claim> {
+    seen.live_in_own().filter(|claim| matches!(claim.role, Role::Server | Role::Agent))
+}
+
+/// Why this machine does not use the cluster's settings yet. A new machine does not join until it does.
+pub fn lacks(seen: View<'_>) -> Option<Why> {
+    let own = own(seen)?;
+    if let Some(refused) = own.refuses.as_ref().filter(|refused| Some(*refused) > own.stamp.as_ref()) {
+        let detail = format!("this machine cannot use revision {}: {}", refused.number, own.cause);
+        let next = "correct that here, or set the key for this machine in /etc/muster/override.toml";
+        return Some(Why::new(Rule::SettingsRefused, detail, next));
+    }
+    let ahead = seen.other_servers().find(|claim| stamp(claim) > own.stamp.as_ref());
+    let detail = match ahead {
+        Some(server) => format!("this machine fetches the cluster's settings from {}", server.name),
+        None if own.progress == Progress::Receiving => "this machine applies the cluster's settings".into(),
+        None => return None,
+    };
+    let next = "continues by itself. If it lasts, open the gossip port of the servers for TCP";
+    Some(Why::new(Rule::SettingsChanging, detail, next))
+}
+
+/// Whether a spare has the settings that it needs as a server.
+pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
+    let begun = |stamp: Option<&Stamp>| {
+        stamp.map_or(0, |stamp| stamp.number.saturating_sub((stamp.stage == Stage::Proposed).into()))
+    };
+    own(seen).is_none_or(|own| begun(stamp(spare)) >= begun(own.stamp.as_ref()))
+        && of(spare).is_none_or(|its| its.progress != Progress::Receiving)
+}
+
+/// Whether both machines run with the same revision, or with none.
+pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
+    let runs_with_it =
+        |its: Option<&RevisionClaim>| its.is_none_or(|its| its.progress != Progress::Receiving);
+
+    own(seen).and_then(|own| own.stamp.as_ref()) == stamp(other)
+        && runs_with_it(own(seen))
+        && runs_with_it(of(other))
+}
+
+/// A server restarts after the one before it has passed its trial: k3s is ready for a moment before its kubelet
+/// refuses an argument. Agents restart after all servers.
+pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
+    let rolling = own(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
+    let is_behind = |its: &RevisionClaim| match its.progress {
+        _ if its.stamp.as_ref() != Some(rolling) => true,
+        Progress::Applied => false,
+        Progress::Waiting => role != Role::Server,
+        _ => true,
+    };
+    let server = seen.other_servers().find(|claim| of(claim).is_some_and(is_behind))?;
+    Some(format!("waits until {} is well with revision {}", server.name, rolling.number).into())
+}

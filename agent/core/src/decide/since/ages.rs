@@ -1,0 +1,56 @@
+//! When each fact about the cluster and its members began.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::decide::heal::Verdict;
+use crate::types::NodeId;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Since {
+    /// Each server's verdict, by name.
+    pub verdicts: BTreeMap<String, (Verdict, Duration)>,
+    /// Machines that are joining as servers, by name.
+    pub on_way: BTreeMap<String, Duration>,
+    pub silent: BTreeMap<NodeId, Duration>,
+    /// Live servers that claim to vote and are missing in this server's member list.
+    pub strangers: BTreeMap<String, Duration>,
+    /// Nodes that are being deleted, by uid.
+    pub going: BTreeMap<String, Duration>,
+    /// Nodes whose pods and volumes are being freed, by uid.
+    pub freed: BTreeMap<String, Duration>,
+    /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
+    pub abandoned: BTreeMap<String, Duration>,
+    /// There are too many or too few servers.
+    pub uneven: Option<Duration>,
+    /// This machine should leave, and cannot read its own Node.
+    pub unheard: Option<Duration>,
+    /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
+    pub nodeless: Option<Duration>,
+    /// k3s is not ready with a release that is new on this machine.
+    pub tried: Option<Duration>,
+    /// Whether no server had unrelated keys when the Nodes were last read.
+    pub keys_agreed: bool,
+    /// k3s runs with an expired certificate, and is not Ready.
+    pub expired: Option<Duration>,
+    pub departure: DepartureTimer,
+    pub(super) notice: Option<Duration>,
+    pub(super) too_many: bool,
+    pub(super) at: Duration,
+}
+
+/// Times since boot. All are `None` while the machine stays.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DepartureTimer {
+    pub began: Option<Duration>,
+    /// When the machine ends, whether or not it has left.
+    pub deadline: Option<Duration>,
+    /// Whether a hook keeps the machine running. It then has no deadline, and up to [`HOOK_PERIOD`].
+    pub is_held: bool,
+    /// Whether its shutdown has begun.
+    pub is_powering_off: bool,
+    /// When a possible successor was last seen.
+    pub successor_seen: Option<Duration>,
+    /// When a machine was last seen that should be a successor, and cannot.
+    pub failure_seen: Option<Duration>,
+}

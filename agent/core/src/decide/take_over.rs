@@ -1,0 +1,45 @@
+//! What the take-over of another tool's k3s waits for, and what waits for it.
+
+use std::borrow::Cow;
+
+use crate::decide::admission::{self, Operation};
+use crate::decide::observed::Observed;
+use crate::gossip::Role;
+use crate::types::AdoptionStep::{Switching, Watching};
+use crate::types::{Known, Rule, Switch, Why};
+
+/// Whether this machine asks for its turn to restart, or is using it.
+pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
+    let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
+    let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
+    let is_proved = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
+    adoption.step == Switching(Switch::Service) || is_ordered && is_proved()
+}
+
+/// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
+pub(in crate::decide) fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
+    if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
+        return Some(next);
+    }
+    if let Known::Unknown(unread) = &seen.heal.adoption.obstacle {
+        return Some(format!("waits, because it {unread}").into());
+    }
+    if role == Role::Agent && seen.other_servers().next().is_none() {
+        return Some("waits until a server answers".into());
+    }
+    seen.other_servers().find_map(|claim| {
+        let (name, theirs) = (&claim.name, claim.adoption.as_ref()?);
+        if theirs.obstacle.is_some() {
+            return Some(format!("waits, because {name} cannot be taken over: run muster why there").into());
+        }
+        let is_ahead = theirs.switching || role == Role::Agent && theirs.watched;
+        is_ahead.then(|| format!("waits until {name} is taken over").into())
+    })
+}
+
+/// Why no member is added or removed: a live server is not taken over yet.
+pub(in crate::decide) fn holds_members(seen: &Observed) -> Option<Why> {
+    let detail = admission::hazard(seen, admission::Hazard::ServerWatched).yes()?.detail.clone();
+    let next = "run muster why on that server";
+    Some(Why::new(Rule::AdoptionWatching, format!("{detail}, so no machine is added or replaced"), next))
+}

@@ -1,0 +1,90 @@
+//! All that the kernel asks a feature.
+
+use std::fmt::Debug;
+
+use super::influence::{Condition, Hold, Objection, Occasion, Passage};
+use super::step::Step;
+use super::view::View;
+use super::work::{Situation, Work};
+use crate::config::Settings;
+use crate::decide::change::due::Due;
+use crate::decide::heal::Advice;
+use crate::footprint::Write;
+use crate::gossip::{Claim, Role};
+use crate::status::Status;
+use crate::types::receipt::Receipt;
+use crate::types::{Hazard, Known, Why};
+
+/// A feature's facts at one tick, with its decisions. The default value means that nothing was read.
+///
+/// Every function is pure. A feature implements only those that it needs.
+pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
+    /// The name of its folder.
+    const NAME: &'static str;
+    /// Its rows in `docs/footprint.md`. Its steps point at them.
+    const WRITES: &'static [Write] = &[];
+    type Step: Step;
+
+    /// Carries its memory over from the previous tick. A restart of Muster loses that memory.
+    fn recall(&mut self, _earlier: &Self, _seen: View<'_>) {}
+
+    // Its own work.
+
+    /// The work in any phase. These steps come before the kernel's.
+    fn plan(_seen: View<'_, Self>, _settings: &Settings, _situation: Situation<'_>) -> Work<Self::Step> {
+        Work::default()
+    }
+
+    /// The work on a member that is Ready. These steps come after the kernel's remedies.
+    fn plan_while_serving(_seen: View<'_, Self>, _role: Role) -> Work<Self::Step> {
+        Work::default()
+    }
+
+    // Its messages.
+
+    /// Fills in its part of this machine's claim.
+    fn claim(_seen: View<'_, Self>, _claim: &mut Claim) {}
+
+    /// Adds its figures and warnings to the status.
+    fn show(_seen: View<'_, Self>, _status: &mut Status) {}
+
+    /// Answers the orders that it carries out, given the reasons and warnings of this tick.
+    fn issue_receipts(_seen: View<'_, Self>, _reasons: &[&Why]) -> Vec<Receipt> {
+        Vec::new()
+    }
+
+    // Its influence on the kernel.
+
+    /// Reports what it knows about this machine's condition.
+    fn report_condition(&self, _condition: &mut Condition) {}
+
+    /// Asks for the turn in which one machine at a time restarts.
+    fn find_due(_seen: View<'_, Self>, _role: Role) -> Option<Due<Self::Step>> {
+        None
+    }
+
+    /// Whether it causes this hazard of the table in `admission`.
+    fn find_hazard(_seen: View<'_, Self>, _hazard: Hazard) -> Known<Why> {
+        Known::Absent
+    }
+
+    /// Makes this machine wait on its way into the cluster, or out of it.
+    fn hold(_seen: View<'_, Self>, _passage: Passage) -> Option<Hold<Self::Step>> {
+        None
+    }
+
+    /// Why this machine must not tell its group that it may go. `then` says what it does meanwhile.
+    fn object_to_end(_seen: View<'_, Self>, _then: &str) -> Option<Objection> {
+        None
+    }
+
+    /// Whether every write of the cluster is safe elsewhere, so that even its last server may go.
+    fn has_stored_cluster(_seen: View<'_, Self>) -> bool {
+        false
+    }
+
+    /// Asks the healer for a remedy. The healer admits and guards it like its own.
+    fn advise_healer(_seen: View<'_, Self>, _occasion: Occasion<'_>) -> Option<Advice> {
+        None
+    }
+}

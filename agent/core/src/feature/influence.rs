@@ -1,0 +1,105 @@
+//! The values by which a feature influences the kernel.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::revisions::RevisionClaim;
+use crate::gossip::BackupClaim;
+use crate::types::{Instance, Phase, Why};
+
+/// After this time since Muster's start, a machine joins with what it has, and catches up as a member.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// This machine's condition, as far as only features know it. The default is that of a machine without features.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Condition {
+    pub pods: PodResult,
+    pub is_etcd_full: bool,
+    /// Whether its pods must stay away after a drain.
+    pub needs_drain: bool,
+    pub revision: RevisionSeen,
+    /// The ID of k3s's newest server password, if there is more than one.
+    pub newest_password: Option<String>,
+    /// The backups on its disk. `None` if it keeps none.
+    pub backups: Option<BackupClaim>,
+    /// The instances whose fate the cloud must be asked for.
+    pub missed_instances: Vec<Instance>,
+}
+
+/// Whether a pod has run here since k3s started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum PodResult {
+    /// The test is off, or does not apply.
+    #[default]
+    Skipped,
+    Pending,
+    Passed,
+    /// With Kubernetes's own words.
+    Failed(String),
+}
+
+/// The revision of the cluster's settings that this machine has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RevisionSeen {
+    pub claim: Option<RevisionClaim>,
+    /// Whether the settings in force have yet to be applied here. An operator has then agreed to the restart.
+    pub ordered: bool,
+    /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
+    pub runs_failed: bool,
+}
+
+/// A point on the way into the cluster, or out of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Passage {
+    /// A new machine is about to take its role.
+    TakeRole,
+    /// A new machine has its k3s, and is about to start it.
+    StartK3s,
+    /// A leaving agent is drained, and about to stop k3s.
+    StopAgent,
+    /// A leaving server serves, and is about to give up its vote.
+    GiveUpVote,
+    /// A leaving server would start its k3s if that is down, because it needs the API to leave.
+    StartToLeave,
+}
+
+/// A wait at a [`Passage`], with the step that leads out of it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hold<S> {
+    pub phase: Phase,
+    pub why: Why,
+    pub note: Option<Why>,
+    pub step: Option<S>,
+    pub wake: Duration,
+}
+
+impl<S> Hold<S> {
+    pub fn new(phase: Phase, why: Why, step: Option<S>, wake: Duration) -> Self {
+        Self { phase, why, note: None, step, wake }
+    }
+}
+
+/// Why a machine does not agree to its end.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Objection {
+    HasData(Why),
+    MayHaveData(Why),
+}
+
+impl Objection {
+    pub fn into_why(self) -> Why {
+        let (Self::HasData(why) | Self::MayHaveData(why)) = self;
+        why
+    }
+}
+
+/// When the healer asks for advice.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occasion<'a> {
+    /// It finishes what was begun.
+    Finish,
+    /// The cluster has all its servers, so something new may begin.
+    Begin { unhealthy_server: Option<&'a str> },
+}

@@ -1,0 +1,21 @@
+//! The contract between the kernel and its features. The features are in `muster-features`, which this crate cannot
+//! import.
+
+mod contract;
+mod influence;
+mod list;
+mod step;
+mod view;
+mod work;
+
+pub use contract::Feature;
+pub use influence::{
+    CATCH_UP_TIMEOUT, Condition, Hold, Objection, Occasion, Passage, PodResult, RevisionSeen,
+};
+pub use list::Features;
+pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};
+pub use view::{Kernel, View};
+pub use work::{Saved, Situation, Work};
+
+pub use crate::decide::change::due::{Due, Patience};
+pub use crate::decide::plan::{FAST_TICK, WAITING_TICK};

@@ -1,0 +1,151 @@
+//! A feature's step, and all that the runner must know about it.
+
+use std::any::Any;
+use std::fmt::{self, Debug};
+use std::sync::Arc;
+
+use serde::{Serialize, Serializer};
+
+use crate::decide::admission::Operation;
+use crate::footprint::Write;
+use crate::gossip::Role;
+use crate::ledger::Lineage;
+use crate::types::Rule;
+
+/// A change that a feature makes. It may be repeated without harm, and holds no secret.
+pub trait Step: Debug + Clone + PartialEq + Send + Sync + 'static {
+    fn declare(&self) -> Declaration;
+}
+
+/// It has no default, so a step does not compile until every question is answered.
+#[derive(Debug, Clone)]
+pub struct Declaration {
+    /// Its row in the table of `admission`. `None` if it interrupts nothing, or continues a change that is on disk.
+    pub admission: Option<Operation>,
+    pub guard: Guard,
+    /// `None` if it is routine, and can be taken back.
+    pub log: Option<LogEntry>,
+    /// The rule under which its failure is reported.
+    pub failure: Rule,
+    pub retry: Retry,
+    /// Its writes to the Kubernetes API. Without any, its driver gets no client that can write.
+    pub writes: &'static [Write],
+}
+
+/// The condition that is checked again just before a step. Each but the first includes `Managed`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Guard {
+    /// It runs even if the ledger cannot be written, or k3s belongs to another tool.
+    None,
+    /// Muster runs this machine's k3s.
+    Managed,
+    Member,
+    /// The cluster has had no recovery since it had this lineage.
+    MemberOf(Lineage),
+    Server,
+    ServerWithQuorum,
+    OnlyVoter,
+    /// This server holds the healer's Lease.
+    Healer,
+    ServerDown,
+    /// k3s would start again, and the cluster can do without this machine meanwhile.
+    MayGoDown(Role),
+}
+
+/// When a step is tried again after a failure, if it is still planned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Retry {
+    NextTick,
+    /// After a pause that doubles with each failure, up to a minute.
+    BackOff,
+}
+
+/// A line in the decision log. It is written before the step, and again with the outcome.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogEntry {
+    pub subject: String,
+    pub name: &'static str,
+    pub detail: String,
+    pub event: Option<Event>,
+}
+
+/// An Event on this machine's Node, once the step is done.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    pub reason: &'static str,
+    pub message: String,
+}
+
+impl LogEntry {
+    pub fn new(subject: impl Into<String>, name: &'static str, detail: impl Into<String>) -> Self {
+        Self { subject: subject.into(), name, detail: detail.into(), event: None }
+    }
+
+    pub fn with_event(self, reason: &'static str, message: impl Into<String>) -> Self {
+        Self { event: Some(Event { reason, message: message.into() }), ..self }
+    }
+}
+
+trait AnyStep: Any + Debug + Send + Sync {
+    fn declare(&self) -> Declaration;
+    fn equals(&self, other: &dyn Any) -> bool;
+}
+
+impl<S: Step> AnyStep for S {
+    fn declare(&self) -> Declaration {
+        Step::declare(self)
+    }
+
+    fn equals(&self, other: &dyn Any) -> bool {
+        other.downcast_ref() == Some(self)
+    }
+}
+
+/// A step of any feature, in a plan.
+#[derive(Clone)]
+pub struct FeatureStep {
+    pub feature: &'static str,
+    /// Whether it stands in for a step of the kernel, in a turn or a hold. The kernel's earlier steps must then
+    /// succeed: a machine does not reboot without k3s's configuration.
+    pub needs_kernel: bool,
+    step: Arc<dyn AnyStep>,
+}
+
+impl FeatureStep {
+    pub fn new(feature: &'static str, step: impl Step) -> Self {
+        Self { feature, needs_kernel: false, step: Arc::new(step) }
+    }
+
+    pub(super) fn after_kernel(self) -> Self {
+        Self { needs_kernel: true, ..self }
+    }
+
+    pub fn declare(&self) -> Declaration {
+        self.step.declare()
+    }
+
+    /// `None` if it belongs to another feature.
+    pub fn get<S: Step>(&self) -> Option<&S> {
+        (&*self.step as &dyn Any).downcast_ref()
+    }
+}
+
+impl PartialEq for FeatureStep {
+    fn eq(&self, other: &Self) -> bool {
+        self.step.equals(&*other.step)
+    }
+}
+
+impl Eq for FeatureStep {}
+
+impl Debug for FeatureStep {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{}: {:?}", self.feature, self.step)
+    }
+}
+
+impl Serialize for FeatureStep {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([(self.feature, format!("{:?}", self.step))])
+    }
+}

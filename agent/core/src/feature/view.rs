@@ -1,0 +1,160 @@
+//! All that a feature can see.
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use super::influence::Condition;
+use crate::backup::Roster;
+use crate::config::Settings;
+use crate::decide::admission::{Admitted, Operation, Refusal, to};
+use crate::decide::facts::{DiscoverySeen, K3sSeen, NodeFacts};
+use crate::decide::heal::{HeldDrain, NodeSeen, Order, Requests, RestartSeen};
+use crate::founding::HashedParameters;
+use crate::gossip::{Claim, PeerView, Role, Unwell};
+use crate::ledger::Record;
+use crate::types::{Datastore, Hazard, InstancesSeen, Known, MemberSeen, NodeId, Why};
+
+/// This machine, the cluster, and the facts of one feature.
+#[derive(Clone)]
+pub struct View<'a, F = ()> {
+    pub own: &'a F,
+    /// Time since boot.
+    pub now: Duration,
+    pub node: &'a NodeFacts,
+    pub record: &'a Record,
+    pub peers: &'a PeerView,
+    pub k3s: &'a K3sSeen,
+    /// The release and the settings that k3s runs with, and how well.
+    pub restart: &'a RestartSeen,
+    pub condition: &'a Condition,
+    /// The Nodes of servers, and those that Muster has cordoned or marked as destroyed.
+    pub nodes: &'a Known<Vec<NodeSeen>>,
+    pub requests: &'a Requests,
+    pub discovery: &'a DiscoverySeen,
+    pub instances: &'a InstancesSeen,
+    pub kernel: &'a dyn Kernel,
+}
+
+impl<F: Clone> Copy for View<'_, F> {}
+
+/// The questions that the kernel answers for itself, too. A feature asks them, and has no rule of its own for them.
+pub trait Kernel {
+    // This machine.
+    fn serves(&self) -> bool;
+    fn is_ready(&self, role: Role) -> bool;
+    fn runs(&self, role: Role) -> bool;
+    fn is_stopped(&self, role: Role) -> bool;
+    fn is_healer(&self) -> bool;
+    /// How long this Muster has run.
+    fn running_for(&self) -> Duration;
+    fn serving_for(&self) -> Duration;
+    fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str;
+    /// The healer's order on its Node. Unknown without a Node.
+    fn order(&self) -> Known<Order>;
+    /// Its firewall, if that is not known to let k3s through.
+    fn describe_firewall(&self) -> Option<Why>;
+    /// The parameters that all machines must share.
+    fn parameters(&self) -> &HashedParameters;
+
+    // The cluster.
+    fn datastore(&self) -> Datastore;
+    fn members(&self) -> &[MemberSeen];
+    fn is_voter(&self, id: &NodeId) -> Option<bool>;
+    /// Whether a peer knows the same recovery as this machine.
+    fn is_current(&self, claim: &Claim) -> bool;
+    fn silent_for(&self, claim: &Claim) -> Duration;
+    /// A server that can admit a newcomer.
+    fn find_target(&self) -> Option<&Claim>;
+    /// The machines that are unwell, this one first.
+    fn list_unwell(&self) -> Vec<(&str, &Unwell)>;
+    /// The servers that a restore must prove to be gone.
+    fn build_roster(&self, settings: &Settings) -> Option<Roster>;
+    fn is_drained(&self, name: &str) -> bool;
+    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
+
+    // The table of `admission`.
+    fn is_paused(&self) -> bool;
+    fn hazard(&self, hazard: Hazard) -> Known<Why>;
+    /// What an operation waits for. `None` if it is admitted.
+    fn waits(&self, operation: Operation) -> Option<Cow<'static, str>>;
+    /// What it waits for before it asks for its turn.
+    fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>>;
+    fn admit_revision(&self, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Refusal>;
+
+    // This machine's departure.
+    fn departing_for(&self) -> Duration;
+    /// Whether it ends without a person's order, after a cloud's notice or at a power-off.
+    fn is_unattended(&self) -> bool;
+    fn is_short_of_time(&self) -> bool;
+    fn can_wait_for_pods(&self) -> bool;
+    fn has_staying_server(&self) -> bool;
+    /// Whether it will not agree to its end, so that its group may keep it.
+    fn objects_to_end(&self) -> bool;
+}
+
+impl<'a, F> View<'a, F> {
+    /// The same view with other facts.
+    pub fn with<G>(self, own: &'a G) -> View<'a, G> {
+        let Self { now, node, record, peers, k3s, restart, condition, .. } = self;
+        let Self { nodes, requests, discovery, instances, kernel, .. } = self;
+        View {
+            own,
+            now,
+            node,
+            record,
+            peers,
+            k3s,
+            restart,
+            condition,
+            nodes,
+            requests,
+            discovery,
+            instances,
+            kernel,
+        }
+    }
+
+    /// The view for a rule that the kernel shares with features.
+    pub fn shared(self) -> View<'a> {
+        self.with(&())
+    }
+
+    /// How long ago something began; zero if it has not.
+    pub fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
+        since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))
+    }
+
+    /// Every peer's latest claim, and whether the peer is live.
+    pub fn claims(&self) -> impl Iterator<Item = (&'a Claim, bool)> + use<'a, F> {
+        self.peers.peers.values().map(|peer| (&*peer.claim, peer.live))
+    }
+
+    pub fn heard(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+        self.claims().map(|(claim, _)| claim)
+    }
+
+    pub fn live(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+        self.peers.live()
+    }
+
+    /// The live machines of this machine's own cluster; none without a certificate.
+    pub fn live_in_own(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+        let peers = self.peers;
+        self.record.certificate.iter().flat_map(|certificate| peers.live_in(&certificate.cluster_id))
+    }
+
+    /// The other live servers of this machine's cluster.
+    pub fn other_servers(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+        let kernel = self.kernel;
+        self.live_in_own().filter(move |claim| claim.role == Role::Server && kernel.is_current(claim))
+    }
+
+    /// The Nodes; none while they cannot be read.
+    pub fn listed_nodes(&self) -> impl Iterator<Item = &'a NodeSeen> + use<'a, F> {
+        self.nodes.yes().into_iter().flatten()
+    }
+
+    pub fn find_node(&self, name: &str) -> Option<&'a NodeSeen> {
+        self.listed_nodes().find(|node| node.name == name)
+    }
+}

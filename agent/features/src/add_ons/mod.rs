@@ -1,0 +1,236 @@
+//! Gives CoreDNS and Traefik two pods each, on different machines. k3s runs one.
+//!
+//! The server with the healer's Lease takes one step at a time. Anything that a user has configured wins.
+//! **Muster's disruption budget exists only while an evicted pod could start elsewhere**, so it never holds the
+//! last machines.
+
+mod step;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_core::config::{Settings, Spreading};
+use muster_core::decide::admission::Operation;
+use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::footprint::Write;
+
+pub use step::{AddOn, AddOnStep, MARK};
+
+pub const REPLICAS: u64 = 2;
+/// A cluster that Muster first sees at this age or younger counts as new, for all its life.
+pub const NEW_CLUSTER_AGE: Duration = Duration::from_secs(1_800);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AddOns {
+    /// `None` until the cluster has been read again after a step.
+    pub cluster: Option<ClusterSeen>,
+    pub spreader: Spreader,
+}
+
+impl Feature for AddOns {
+    const NAME: &str = "add_ons";
+    const WRITES: &[Write] = step::WRITES;
+    type Step = AddOnStep;
+
+    /// A budget must go whatever the healer's own plan is.
+    fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {
+        let Some(cluster) = &seen.own.cluster else { return Work::default() };
+        let Some(mandate) = find_mandate(seen, settings) else { return Work::default() };
+        Work::of(seen.own.spreader.list_steps(&mandate, cluster))
+    }
+}
+
+/// The circumstances that the steps depend on. After a change, the driver reads the cluster again.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Mandate {
+    pub setting: Spreading,
+    pub was_adopted: bool,
+    /// Whether pods may be started and stopped. Budgets follow the cluster in a pause, too.
+    pub may_change_pods: bool,
+    pub is_draining: bool,
+    pub ready_peers: usize,
+}
+
+/// `None` unless this server holds the healer's Lease.
+pub fn find_mandate(seen: View<'_, AddOns>, settings: &Settings) -> Option<Mandate> {
+    let is_in_charge = seen.kernel.serves() && seen.kernel.is_healer() && seen.record.adopting().is_none();
+
+    is_in_charge.then(|| Mandate {
+        setting: settings.healing.spreading,
+        was_adopted: seen.record.adoption.is_some(),
+        may_change_pods: seen.kernel.waits(Operation::Heal).is_none(),
+        is_draining: seen.listed_nodes().any(|node| node.cordoned && node.is_ready()),
+        ready_peers: seen.live_in_own().filter(|claim| claim.ready == Some(true)).count(),
+    })
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterSeen {
+    /// Whether it is younger than [`NEW_CLUSTER_AGE`].
+    pub is_young: bool,
+    pub is_marked_as_new: bool,
+    /// Only those that k3s itself has deployed.
+    pub add_ons: Vec<AddOnSeen>,
+}
+
+/// The author of an add-on's configuration: a mark on CoreDNS's Deployment, or Traefik's values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Author {
+    K3s,
+    Muster,
+    /// Muster 0.5.0, whose values take the place that k3s reserves for the user's.
+    OlderMuster,
+    /// A user's values have come on top of Muster's.
+    Both,
+    User,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AddOnSeen {
+    pub add_on: AddOn,
+    pub author: Author,
+    pub replicas: u64,
+    pub is_autoscaled: bool,
+    /// Whether its pods have the delay before their stop that Muster gives to CoreDNS.
+    pub has_stop_delay: bool,
+    /// Whether Kubernetes is replacing its pods.
+    pub is_rolling_out: bool,
+    pub has_budget: bool,
+    /// Kubernetes evicts no pod that has two budgets.
+    pub has_users_budget: bool,
+    /// The pods that have not ended, and are not stopping.
+    pub pods: Vec<AddOnPod>,
+    /// The Nodes that would take one of its pods.
+    pub machines: Vec<String>,
+    /// Whether the cluster has more Nodes than were read.
+    pub has_more_machines: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AddOnPod {
+    pub name: String,
+    pub node: String,
+    pub is_ready: bool,
+    pub is_unschedulable: bool,
+}
+
+impl AddOnSeen {
+    fn is_configured_by_muster(&self) -> bool {
+        matches!(self.author, Author::Muster | Author::OlderMuster)
+    }
+
+    fn is_doubled_by_muster(&self) -> bool {
+        self.is_configured_by_muster() && self.replicas == REPLICAS && !self.is_autoscaled
+    }
+
+    fn has_k3s_defaults(&self) -> bool {
+        self.author == Author::K3s && self.replicas == 1 && !self.is_autoscaled
+    }
+
+    fn has_room_for(&self, pods: usize) -> bool {
+        self.machines.len() >= pods || self.has_more_machines
+    }
+
+    fn needs_budget(&self) -> bool {
+        let can_replace_pod = self.has_room_for(1) && !self.pods.iter().any(|pod| pod.is_unschedulable);
+        self.is_doubled_by_muster() && can_replace_pod && !self.has_users_budget
+    }
+
+    fn choose_undoing_step(&self) -> Option<AddOnStep> {
+        if !self.is_configured_by_muster() {
+            None
+        } else if self.has_stop_delay {
+            Some(AddOnStep::RemoveStopDelay)
+        } else if self.is_rolling_out && self.has_room_for(2) {
+            None
+        } else {
+            Some(AddOnStep::Release { add_on: self.add_on, scales_down: self.is_doubled_by_muster() })
+        }
+    }
+
+    fn find_ready_pair(&self) -> Option<[&AddOnPod; 2]> {
+        let [first, second] = &self.pods[..] else { return None };
+        (first.is_ready && second.is_ready).then_some([first, second])
+    }
+}
+
+/// Remembers the evictions, so that a scheduler that decides otherwise does not cause an endless series.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Spreader {
+    /// The machines that the add-on could use at its last eviction.
+    moved_among: BTreeMap<AddOn, Vec<String>>,
+}
+
+impl Spreader {
+    /// At most one step for each add-on, so that a step that fails does not hold up the other add-on.
+    pub fn list_steps(&self, mandate: &Mandate, cluster: &ClusterSeen) -> Vec<AddOnStep> {
+        let is_new = cluster.is_marked_as_new || cluster.is_young && !mandate.was_adopted;
+        if is_new && !cluster.is_marked_as_new && !cluster.add_ons.is_empty() {
+            return vec![AddOnStep::MarkAsNew];
+        }
+
+        let is_wanted = mandate.setting == Spreading::On || mandate.setting == Spreading::Auto && is_new;
+        cluster.add_ons.iter().filter_map(|seen| self.choose_step(mandate, is_wanted, seen)).collect()
+    }
+
+    fn choose_step(&self, mandate: &Mandate, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {
+        let add_on = seen.add_on;
+        match (is_wanted && seen.needs_budget(), seen.has_budget) {
+            (true, false) => return Some(AddOnStep::AddBudget(add_on)),
+            (false, true) => return Some(AddOnStep::RemoveBudget(add_on)),
+            // Also in a pause: a user's values may not work with two pods, as with ACME.
+            _ if seen.author == Author::Both => {
+                return Some(AddOnStep::Release { add_on, scales_down: false });
+            }
+            _ if !mandate.may_change_pods => return None,
+            _ => {}
+        }
+
+        if !is_wanted {
+            return seen.choose_undoing_step();
+        }
+        if seen.author == Author::OlderMuster {
+            return Some(AddOnStep::MoveValues);
+        }
+        if seen.has_k3s_defaults() {
+            return seen.has_room_for(2).then_some(AddOnStep::Double(add_on));
+        }
+        if mandate.is_draining || !seen.is_doubled_by_muster() {
+            return None;
+        }
+        self.separate_pods(seen)
+    }
+
+    fn separate_pods(&self, seen: &AddOnSeen) -> Option<AddOnStep> {
+        let [first, second] = seen.find_ready_pair()?;
+        if first.node != second.node {
+            return None;
+        }
+
+        let has_other_machine =
+            seen.has_more_machines || seen.machines.iter().any(|name| *name != first.node);
+        let has_tried = self.moved_among.get(&seen.add_on) == Some(&seen.machines);
+        (has_other_machine && !has_tried)
+            .then(|| AddOnStep::Move { add_on: seen.add_on, pod: second.name.clone() })
+    }
+
+    /// Forgets the evictions that have worked.
+    pub fn record_reading(&mut self, cluster: &ClusterSeen) {
+        for seen in &cluster.add_ons {
+            if seen.find_ready_pair().is_some_and(|[first, second]| first.node != second.node) {
+                self.moved_among.remove(&seen.add_on);
+            }
+        }
+    }
+
+    pub fn record_success(&mut self, step: &AddOnStep, cluster: &ClusterSeen) {
+        if let AddOnStep::Move { add_on, .. } = step
+            && let Some(seen) = cluster.add_ons.iter().find(|seen| seen.add_on == *add_on)
+        {
+            self.moved_among.insert(*add_on, seen.machines.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,123 @@
+//! The changes of an add-on.
+
+use muster_core::decide::admission::Operation;
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::footprint::Field::{Annotation, Spec};
+use muster_core::footprint::Verb::{Create, Delete};
+use muster_core::footprint::{Purpose, Write, patch, whole};
+use muster_core::types::Rule;
+
+/// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
+pub const MARK: &str = "muster.internal/spread-add-ons";
+
+pub(super) const WRITES: &[Write] = &[NEW_CLUSTER, SECOND_POD, OLD_VALUES];
+
+const NEW_CLUSTER: Write = Write {
+    requests: &[patch("namespaces", "kube-system", &[Annotation(MARK)])],
+    purpose: Purpose {
+        why: "It marks a cluster whose add-ons get two pods by default",
+        stopped_by: "",
+        undone: "Remove the annotation",
+    },
+};
+
+const SECOND_POD: Write = Write {
+    requests: &[
+        patch("deployments", "kube-system/coredns", &[Annotation(MARK), Spec("replicas"), Spec("template")]),
+        whole(&[Create, Delete], "secrets", "kube-system/muster-traefik-values"),
+        patch("helmcharts", "kube-system/traefik", &[Spec("valuesSecrets")]),
+        whole(&[Create, Delete], "poddisruptionbudgets", "kube-system/muster-*"),
+        whole(&[Create], "pods/eviction", "kube-system/*"),
+    ],
+    purpose: Purpose {
+        why: "CoreDNS and Traefik get two pods on different machines, and a pause before they stop",
+        stopped_by: "`healing.spread-add-ons = \"off\"`",
+        undone: "By that setting, or by values of your own for Traefik",
+    },
+};
+
+const OLD_VALUES: Write = Write {
+    requests: &[whole(&[Delete], "helmchartconfigs", "kube-system/traefik")],
+    purpose: Purpose {
+        why: "Muster 0.5.0 kept its values in the place for yours",
+        stopped_by: "Any change that you have made to it",
+        undone: "The values move to the Secret above",
+    },
+};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AddOn {
+    CoreDns,
+    Traefik,
+}
+
+impl AddOn {
+    /// The name of its manifest in k3s, and of its Deployment.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::CoreDns => "coredns",
+            Self::Traefik => "traefik",
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AddOnStep {
+    MarkAsNew,
+    Double(AddOn),
+    /// Moves the values for Traefik out of the user's place. Its pods stay.
+    MoveValues,
+    /// It replaces the pods of CoreDNS, so it comes while there are still two.
+    RemoveStopDelay,
+    /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number since.
+    Release {
+        add_on: AddOn,
+        scales_down: bool,
+    },
+    AddBudget(AddOn),
+    RemoveBudget(AddOn),
+    /// Evicts one of two pods on the same machine. The scheduler puts its successor on another one.
+    Move {
+        add_on: AddOn,
+        pod: String,
+    },
+}
+
+impl AddOnStep {
+    fn describe(&self) -> Option<LogEntry> {
+        let (add_on, detail) = match self {
+            Self::MarkAsNew => return None,
+            Self::Double(add_on) => (*add_on, "give it a second pod"),
+            Self::MoveValues => (AddOn::Traefik, "move Muster's values out of the place for yours"),
+            Self::RemoveStopDelay => (AddOn::CoreDns, "remove the pause before its pods stop"),
+            Self::Release { add_on, .. } => (*add_on, "remove Muster's configuration"),
+            Self::AddBudget(add_on) => (*add_on, "add Muster's disruption budget"),
+            Self::RemoveBudget(add_on) => (*add_on, "remove Muster's disruption budget"),
+            Self::Move { add_on, .. } => (*add_on, "evict one of its two pods on the same machine"),
+        };
+        Some(LogEntry::new(add_on.name(), "change-add-on", detail))
+    }
+}
+
+impl Step for AddOnStep {
+    fn declare(&self) -> Declaration {
+        let admission = match self {
+            Self::Double(_)
+            | Self::MoveValues
+            | Self::RemoveStopDelay
+            | Self::Move { .. }
+            | Self::Release { scales_down: true, .. } => Some(Operation::Heal),
+            Self::MarkAsNew | Self::AddBudget(_) | Self::RemoveBudget(_) | Self::Release { .. } => None,
+        };
+        let writes: &[Write] =
+            if *self == Self::MarkAsNew { &[NEW_CLUSTER] } else { &[SECOND_POD, OLD_VALUES] };
+        Declaration {
+            admission,
+            guard: Guard::Healer,
+            log: self.describe(),
+            failure: Rule::AddOnUnchanged,
+            retry: Retry::BackOff,
+            writes,
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! This machine's part in the floating address, and the state of its web ports.
+
+use super::election::Hardware;
+use super::step::Duty;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Address {
+    /// The floating address, and a balancer's own; none where there is neither.
+    pub floating: Option<AddressSeen>,
+    pub traffic: TrafficSeen,
+    /// The duties that the init system was not given yet.
+    pub open_duties: Vec<Duty>,
+}
+
+/// This machine's part in holding the floating address.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct AddressSeen {
+    /// Whether it takes part in the election of the holder.
+    pub works: bool,
+    /// The network card on which it does.
+    pub card: Option<Hardware>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct TrafficSeen {
+    /// Whether port 80 or 443 of this server accepts connections. `None` on an agent, and just after a change.
+    pub is_web_open: Option<bool>,
+    /// Whether a load balancer checks this machine's web ports.
+    pub is_balanced: bool,
+    /// Whether this machine is about to restart k3s, to reboot, or to give up its membership.
+    pub is_stopping: bool,
+}

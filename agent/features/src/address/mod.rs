@@ -1,0 +1,116 @@
+//! Decides which machines take part in the [election] of the floating address's holder, and what each one offers.
+
+pub mod election;
+mod facts;
+mod step;
+pub mod traffic;
+
+use election::Fitness;
+pub use facts::{Address, AddressSeen, TrafficSeen};
+use muster_core::config::Settings;
+use muster_core::decide::UnitSeen;
+use muster_core::decide::heal::Off;
+use muster_core::feature::{Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Data;
+use muster_core::types::{Known, Phase, Rule, Why};
+pub use step::{AddressStep, Duty};
+
+impl Feature for Address {
+    const NAME: &str = "address";
+    type Step = AddressStep;
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
+        let duties =
+            seen.own.open_duties.iter().copied().filter(|duty| needs_fallback(seen, settings, *duty));
+        Work::of(next_step(seen, settings).into_iter().chain(duties.map(AddressStep::ArrangeFallback)))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.traffic = traffic::claim_traffic(seen);
+    }
+
+    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<AddressStep>> {
+        if passage != Passage::StopAgent || !traffic::waits_for_balancer(seen) {
+            return None;
+        }
+
+        let detail = format!("this agent leaves: {}", seen.requests.leave.as_ref()?.reason);
+        let why = Why::new(Rule::Leaving, detail, "its load balancer gets a few seconds to drop it");
+        Some(Hold::new(Phase::Degraded, why, None, WAITING_TICK))
+    }
+}
+
+/// Starts or ends this machine's part in the election when needed.
+fn next_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
+    let address = seen.own.floating?;
+    let may = takes_part(seen, address, settings);
+    (may != address.works).then_some(AddressStep::Hold { may })
+}
+
+fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> bool {
+    match duty {
+        // On a balancer, the address is of no use without Muster.
+        Duty::KeepAddress => seen.record.is_member_server() && settings.floating_address.is_some(),
+        Duty::AnswerChecks => seen.own.traffic.is_balanced,
+    }
+}
+
+fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
+    settings.balances && seen.record.data == Data::None
+}
+
+fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
+    let is_leaving = seen.requests.leave.is_some();
+    if is_balancer(seen, settings) {
+        return !is_leaving && seen.discovery.ending.is_none() && seen.record.certificate.is_some();
+    }
+
+    // A server is no member during a restore or a recovery, but its pods keep serving.
+    let may_serve_site =
+        seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
+    seen.record.is_member_server() || address.works && may_serve_site && !is_leaving
+}
+
+/// What this machine offers. `None` if it only watches. A balancer's task adds whether it reaches an API.
+pub fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Option<Fitness> {
+    if seen.other_servers().any(|server| is_older_heir(seen, server)) {
+        return None;
+    }
+
+    let earlier = |claim: &&Claim| claim.address < seen.node.address;
+    let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
+    if is_balancer(seen, settings) {
+        let position = seen.live().filter(|claim| claim.balances).filter(earlier).count() as u32;
+        return Some(Fitness { stays: true, position, ..closed });
+    }
+    if seen.requests.drill.is_some_and(|hold| hold.off == Off::Address) {
+        return Some(closed);
+    }
+
+    let unit = &seen.k3s.server_unit;
+    Some(Fitness {
+        balances: false,
+        is_web_open: seen.own.traffic.is_web_open,
+        stays: traffic::stays(seen),
+        runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
+        has_api: seen.kernel.serves(),
+        position: seen.live().filter(|claim| claim.traffic.card.is_some()).filter(earlier).count() as u32,
+    })
+}
+
+/// Whether this server of version 0.5.0 gets the address. It knows no election, and would report any other holder
+/// as a stranger.
+fn is_older_heir(seen: View<'_, Address>, server: &Claim) -> bool {
+    let competes = server.traffic.takes_address && server.traffic.card.is_none() && server.takes_requests();
+
+    competes && (server.traffic.is_web_open || seen.own.traffic.is_web_open != Some(true))
+}
+
+/// Whether no other machine could take the address if this one's Muster failed.
+pub fn is_alone(seen: View<'_, Address>) -> bool {
+    !seen.live().any(|claim| claim.role == Role::Server || claim.balances || claim.traffic.card.is_some())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,84 @@
+//! Moves an application's traffic away from a machine before that machine stops.
+//!
+//! **A machine sends traffic away only while another server can take it.** Pods keep serving without k3s, without
+//! a quorum and on the last machine, so their traffic stays in these cases.
+
+use std::time::Duration;
+
+use muster_core::decide::UnitSeen;
+use muster_core::feature::View;
+use muster_core::gossip::{Claim, Role, TrafficClaim};
+use muster_core::types::Known;
+
+use super::facts::Address;
+
+/// How long a load balancer needs to drop a machine: two checks, 5 s apart.
+pub const BALANCER_DRAIN_TIME: Duration = Duration::from_secs(12);
+
+/// This machine's answer to the load balancers of its web ports, provided that the port is open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum WebTraffic {
+    #[default]
+    Refused,
+    Accepted,
+    /// No other server could take it, so it stays even if this machine stops.
+    Needed,
+}
+
+pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
+    // In a restore no machine is a member, but their pods keep serving.
+    let role = seen.record.role();
+    if role.is_none() && seen.requests.leave.is_some() {
+        return WebTraffic::Refused;
+    }
+
+    let can_relieve =
+        |server: &Claim| server.takes_requests() && !server.is_departing() && keeps_site_up(seen, server);
+    if !seen.other_servers().any(can_relieve) {
+        return WebTraffic::Needed;
+    }
+
+    // Without kube-proxy, this machine keeps sending connections to pods that have ended.
+    let Some(role) = role else { return WebTraffic::Refused };
+    let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
+    let lacks_proxy = !matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
+    if lacks_proxy || !stays(seen) { WebTraffic::Refused } else { WebTraffic::Accepted }
+}
+
+/// Whether a leaving agent still gives its load balancer the time to drop it.
+pub(super) fn waits_for_balancer(seen: View<'_, Address>) -> bool {
+    let is_early = seen.kernel.departing_for() < BALANCER_DRAIN_TIME;
+
+    seen.own.traffic.is_balanced && is_early && !seen.kernel.is_short_of_time()
+}
+
+/// Whether this machine is neither about to stop nor on its way out.
+pub(super) fn stays(seen: View<'_, Address>) -> bool {
+    !seen.own.traffic.is_stopping && !is_going(seen)
+}
+
+pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
+    let card = seen.own.floating.and_then(|address| address.card);
+
+    TrafficClaim {
+        is_web_open: seen.own.traffic.is_web_open == Some(true),
+        takes_address: card.is_some() && seen.kernel.serves() && stays(seen),
+        card,
+    }
+}
+
+/// A Node that is not Ready is the first sign of a shutdown: the kubelet ends the pods before Muster hears of it.
+fn is_going(seen: View<'_, Address>) -> bool {
+    let requests = seen.requests;
+
+    requests.leave.is_some() || requests.notice.is_some() || seen.k3s.ready == Known::Yes(false)
+}
+
+/// Whether a site loses nothing when its traffic moves from this machine to that server.
+fn keeps_site_up(seen: View<'_, Address>, server: &Claim) -> bool {
+    server.traffic.is_web_open
+        || (seen.own.traffic.is_web_open != Some(true) && !seen.own.traffic.is_balanced)
+}
+
+#[cfg(test)]
+mod tests;

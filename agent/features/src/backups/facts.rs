@@ -1,0 +1,89 @@
+//! This machine's backups, as the rules see them.
+
+use std::time::Duration;
+
+use muster_core::backup::{DAY, StoreCheck};
+use muster_core::gossip::BackupClaim;
+use muster_core::types::Rule;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Backups {
+    /// None if backups are off, and on a machine with a worker token.
+    pub here: Option<BackupsSeen>,
+}
+
+/// The local backups, and the results of the last steps.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupsSeen {
+    /// The wall clock, in seconds since 1970. The names of backups use it.
+    pub now_unix: i64,
+    /// When the agent started.
+    pub started_unix: i64,
+    /// Whether a step runs in the background.
+    pub busy: bool,
+    /// The newest backup on this disk, and the last one that passed a test here.
+    pub own: BackupClaim,
+    /// Whether the directory has changed since it was pruned.
+    pub changed: bool,
+    /// The newest backup that was made here, until it is uploaded to the store.
+    pub unstored: Option<String>,
+    /// When the last attempt to make or copy a backup ended, and how many have failed in a row.
+    pub attempted: Option<(Duration, u32)>,
+    /// When the last upload failed, and its backup.
+    pub upload_failed: Option<(Duration, String)>,
+    /// The last check of the store, and when it ended.
+    pub store_check: Option<(Duration, StoreCheck)>,
+    /// The last revision of the cluster's settings that is done, and since when this agent knows that.
+    pub last_change: Option<(u64, Duration)>,
+    /// When this agent last tried to test a backup.
+    pub tested_unix: Option<i64>,
+    /// Whether that test has failed, even if the machine was too busy for it.
+    pub has_test_failed: bool,
+    /// When the last step began.
+    pub began: Duration,
+    /// The causes of the last attempts that failed. The fields above have their times.
+    pub causes: BackupCauses,
+    /// None without a store.
+    pub final_backup: Option<FinalBackupSeen>,
+}
+
+/// The progress of the last server's final backup. A restart of Muster repeats it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FinalBackupSeen {
+    pub is_busy: bool,
+    /// Whether the store has a snapshot from after the machine began to end.
+    pub has_snapshot: bool,
+    /// Whether the store has the database from after k3s stopped.
+    pub has_database: bool,
+    pub failure: Option<FailedAttempt>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FailedAttempt {
+    pub at: Duration,
+    pub cause: String,
+}
+
+/// Why the last attempts failed to make or copy, to upload, and to test a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BackupCauses {
+    /// With the rule of k3s's journal that explains it, if no retry cures it.
+    pub not_made: Option<(String, Option<Rule>)>,
+    pub not_uploaded: Option<String>,
+    pub not_restored: Option<String>,
+}
+
+impl BackupsSeen {
+    /// The pause after repeated failures. Another server steps in sooner.
+    pub const RETRY_DELAY: Duration = Duration::from_secs(300);
+
+    /// Records the end of a test. A busy machine excuses one failure, but not the next: a bad backup looks the same.
+    pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
+        // After a longer time, another machine has passed the test of that week.
+        let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
+        let is_excused = was_starved && !(self.has_test_failed && is_retry);
+
+        (self.tested_unix, self.has_test_failed) = (Some(now_unix), failure.is_some());
+        self.causes.not_restored = failure.filter(|_| !is_excused);
+    }
+}

@@ -1,0 +1,140 @@
+//! If no server stays, each one that ends stores a snapshot at once, because it may never get to leave. The last one
+//! stores a final backup.
+//!
+//! The invariant: once the last machine may go, the store has every acknowledged write. So k3s stops before the final
+//! copy is made. The server remains a member with its data, because the machine may be switched on again.
+
+use std::time::Duration;
+
+use muster_core::decide::heal::quorum::is_only_voter;
+use muster_core::feature::{FAST_TICK, Hold, View, WAITING_TICK};
+use muster_core::gossip::Role;
+use muster_core::types::{Datastore, Phase, Rule, Why};
+
+use super::facts::{Backups, FinalBackupSeen};
+use super::step::{BackupStep, FinalStep};
+
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+
+/// How far the end of a server has come. A later stage needs a backup of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stage {
+    Ending,
+    /// Its time is almost over, and it has not become the last server.
+    Stuck,
+    /// It has become the last server, and its k3s runs.
+    Last,
+    /// It is the last server, and its k3s is down.
+    Stopped,
+}
+
+impl Stage {
+    pub fn of(seen: View<'_, Backups>) -> Option<Self> {
+        read_ending(seen)?;
+
+        Some(if has_stopped(seen) {
+            Self::Stopped
+        } else if is_due(seen) {
+            Self::Last
+        } else if seen.kernel.is_short_of_time() {
+            Self::Stuck
+        } else {
+            Self::Ending
+        })
+    }
+
+    /// Whether the backup of an earlier stage still counts. A server that was stuck has no time for another one.
+    pub fn continues(self, earlier: Self) -> bool {
+        self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
+    }
+}
+
+/// Whether the store has every write, so that this machine may go.
+pub fn is_stored(seen: View<'_, Backups>) -> bool {
+    has_stopped(seen) && read_progress(seen).is_some_and(|progress| progress.has_database)
+}
+
+/// Whether this is the last server, its machine ends, and its k3s is down.
+pub(super) fn has_stopped(seen: View<'_, Backups>) -> bool {
+    is_due(seen) && seen.kernel.is_stopped(Role::Server)
+}
+
+/// Whether this is the last server of a cluster with a store, and its machine ends.
+pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
+    read_progress(seen).is_some()
+}
+
+/// The progress on a server that ends, in a cluster with a store.
+fn read_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
+    let progress = seen.own.here.as_ref()?.final_backup.as_ref()?;
+    let is_ending = seen.kernel.is_unattended() && seen.record.is_member_server();
+
+    // Old data must not become the newest backup of a cluster that has continued elsewhere. Machines that only wait
+    // to restore it need this backup.
+    let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
+    let is_outdated = clusters.any(|other| other.era > seen.record.era);
+    (is_ending && !is_outdated && seen.kernel.datastore() == Datastore::Etcd).then_some(progress)
+}
+
+/// The progress on the last server, unless that will not agree to go. It would then be stopped and alive, and no
+/// machine could take its place.
+fn read_progress(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
+    let is_last = seen.record.voters.keys().eq([&seen.node.name]);
+    read_ending(seen).filter(|_| is_last && !seen.kernel.objects_to_end())
+}
+
+/// The snapshot of a server that ends while no other one stays. It runs in the background, next to any plan.
+pub(super) fn store_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
+    let progress = read_ending(seen)?;
+    let is_needed = seen.kernel.serves() && !progress.has_snapshot && !seen.kernel.has_staying_server();
+
+    (is_needed && may_begin(seen, progress)).then_some(FinalStep::StoreSnapshot)
+}
+
+fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
+    !progress.is_busy && progress.failure.as_ref().is_none_or(|failure| seen.age(failure.at) >= RETRY_DELAY)
+}
+
+/// The steps while k3s serves.
+pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
+    let progress = read_progress(seen)?;
+    if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
+        return None;
+    }
+
+    plan_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
+}
+
+/// The steps once k3s is down. It stays down until the machine boots again, or its notice is withdrawn.
+pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
+    let progress = read_progress(seen)?;
+    if !has_stopped(seen) || seen.kernel.find_target().is_some() {
+        return None;
+    }
+    if !progress.has_database {
+        return plan_step(seen, progress, Some(FinalStep::StoreDatabase));
+    }
+
+    let detail = "this is the last server; k3s is stopped, and the store has its final backup";
+    let next = "the machine may end. If it starts again, the cluster continues here";
+    Some(Hold::new(Phase::Degraded, Why::new(Rule::FinalBackupStored, detail, next), None, WAITING_TICK))
+}
+
+fn plan_step(
+    seen: View<'_, Backups>,
+    progress: &FinalBackupSeen,
+    step: Option<FinalStep>,
+) -> Option<Hold<BackupStep>> {
+    let next = match &progress.failure {
+        Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
+        None => "it stops k3s, and puts a final backup into the store".to_owned(),
+    };
+    let why =
+        Why::new(Rule::FinalBackup, "this is the last server, and its machine is being terminated", next);
+
+    let step = if may_begin(seen, progress) { step.map(BackupStep::Final) } else { None };
+    Some(Hold::new(Phase::Degraded, why, step, FAST_TICK))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,56 @@
+//! Makes backups, and keeps them on several machines and in a store. Restoring one is the kernel's work.
+
+mod facts;
+pub mod final_backup;
+mod schedule;
+mod step;
+mod warnings;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Condition, Feature, Hold, Passage, Situation, View, Work};
+use muster_core::gossip::{Claim, Role};
+use muster_core::status::Status;
+
+pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
+pub use step::{BackupStep, FinalStep, RoutineStep};
+
+impl Feature for Backups {
+    const NAME: &str = "backups";
+    type Step = BackupStep;
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<BackupStep> {
+        let snapshot = if situation.remains_server { final_backup::store_snapshot(seen) } else { None };
+        let routine = schedule::next_step(seen, settings, situation);
+        Work::of(snapshot.map(BackupStep::Final).into_iter().chain(routine.map(BackupStep::Routine)))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.backup = seen.own.here.as_ref().map(|here| here.own.clone());
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.notes.extend(warnings::list_warnings(seen));
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.backups = self.here.as_ref().map(|here| here.own.clone());
+    }
+
+    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<BackupStep>> {
+        match passage {
+            Passage::GiveUpVote => final_backup::begin(seen),
+            Passage::StartToLeave => final_backup::finish(seen),
+            _ => None,
+        }
+    }
+
+    fn has_stored_cluster(seen: View<'_, Self>) -> bool {
+        final_backup::is_stored(seen)
+    }
+}
+
+/// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.
+pub fn writes_heartbeat(seen: View<'_, Backups>) -> bool {
+    // No machine may restore an older backup while the final one is on its way.
+    seen.record.role() == Some(Role::Server) && seen.k3s.serves() || final_backup::has_stopped(seen)
+}

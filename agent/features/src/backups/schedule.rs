@@ -1,0 +1,213 @@
+//! When this machine makes, copies, tests, uploads or prunes backups. It does one of these at a time.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_core::backup::{DAY, HOUR, made_at};
+use muster_core::config::Settings;
+use muster_core::feature::{Situation, View};
+use muster_core::gossip::{BackupClaim, Role};
+use muster_core::types::{Datastore, NodeId, Phase};
+
+use super::facts::{Backups, BackupsSeen};
+use super::step::RoutineStep;
+
+/// How long a server without a store must have served before its first backup. A new cluster has nothing to lose.
+const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
+/// How long a backup is left to the command that has changed the settings.
+const CHANGE_BACKUP_DELAY: Duration = Duration::from_secs(30);
+/// How long the next server waits for the one before it.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
+const RETRY_DELAY: Duration = BackupsSeen::RETRY_DELAY;
+/// The pause after the first failure to make or copy a backup.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(90);
+/// The pause after a backup was made or copied. With a wrong clock, the next one may be due at once.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new agent waits before it prunes, so that it has heard which backup was tested.
+const FIRST_PRUNE_DELAY: Duration = Duration::from_secs(10);
+/// How far a clock may be ahead. A backup with a later time does not count.
+const MAX_CLOCK_LEAD: i64 = 600;
+
+/// A machine that keeps backups. It may be this one.
+struct Holder<'a> {
+    id: &'a NodeId,
+    address: IpAddr,
+    /// Its failure domain.
+    zone: &'a str,
+    server: bool,
+    /// Whether it is currently serving as a server.
+    serves: bool,
+    has: &'a BackupClaim,
+}
+
+struct Case<'a> {
+    seen: View<'a, Backups>,
+    settings: &'a Settings,
+    here: &'a BackupsSeen,
+    /// The cluster's live machines that keep backups, and this one.
+    all: Vec<Holder<'a>>,
+}
+
+/// The first step that is due counts.
+const STEPS: &[fn(&Case<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
+
+pub(super) fn next_step(
+    seen: View<'_, Backups>,
+    settings: &Settings,
+    situation: Situation<'_>,
+) -> Option<RoutineStep> {
+    if super::final_backup::is_due(seen) {
+        return None;
+    }
+    let here = seen.own.here.as_ref().filter(|here| !here.busy)?;
+    seen.record.certificate.as_ref()?;
+    let others = seen.live_in_own().filter_map(|claim| {
+        Some(Holder {
+            has: claim.backup.as_ref()?,
+            id: &claim.owner,
+            address: claim.address,
+            zone: &claim.zone,
+            server: claim.role == Role::Server,
+            serves: claim.serves() && claim.phase == Phase::Serving,
+        })
+    });
+    let own = Holder {
+        has: &here.own,
+        id: &seen.node.id,
+        address: seen.node.address,
+        zone: seen.kernel.zone(settings),
+        server: situation.role == Role::Server,
+        serves: seen.kernel.serves() && situation.phase == Phase::Serving,
+    };
+    let case = Case { seen, settings, here, all: others.chain([own]).collect() };
+    STEPS.iter().find_map(|step| step(&case))
+}
+
+fn prune(case: &Case<'_>) -> Option<RoutineStep> {
+    let has_listened = case.seen.kernel.running_for() >= FIRST_PRUNE_DELAY;
+    (case.here.changed && has_listened).then(|| RoutineStep::Prune { keep: proven(&case.all) })
+}
+
+fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
+    let Case { seen, settings, here, all } = case;
+    let pause = |failures| match failures {
+        0 => MIN_INTERVAL,
+        1 => FIRST_RETRY_DELAY,
+        _ => RETRY_DELAY,
+    };
+    if here.attempted.is_some_and(|(at, failures)| seen.age(at) < pause(failures)) {
+        return None;
+    }
+    if find_overdue(case).is_some_and(|overdue| has_turn(&seen.node.id, all, overdue)) {
+        return Some(RoutineStep::Make);
+    }
+    let id = fetches(&seen.node.id, all, settings.backups.copies, here.now_unix)?;
+    Some(RoutineStep::Copy { id: id.to_owned(), from: others_with(case, id) })
+}
+
+fn test(case: &Case<'_>) -> Option<RoutineStep> {
+    let Case { seen, here, all, .. } = case;
+    // With an external database, a backup holds only files.
+    if seen.kernel.datastore() == Datastore::Database
+        || here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY)
+        || !drills(&seen.node.id, all, here.started_unix, here.now_unix)
+    {
+        return None;
+    }
+    let id = newest(all, here.now_unix)?;
+    Some(RoutineStep::Test { id: id.to_owned(), from: others_with(case, id) })
+}
+
+fn upload(case: &Case<'_>) -> Option<RoutineStep> {
+    let id = case.here.unstored.as_ref()?;
+    // A newer backup does not wait for the pause of an earlier one.
+    let failed = case.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
+    let worked_at = case.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
+    let paused = failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
+    (!paused).then(|| RoutineStep::Upload { id: id.clone(), keep: proven(&case.all) })
+}
+
+/// The addresses of the other machines that have a backup.
+fn others_with(case: &Case<'_>, id: &str) -> Vec<IpAddr> {
+    let others = case.all.iter().filter(|one| *one.id != case.seen.node.id && one.has.newest == id);
+    others.map(|one| one.address).collect()
+}
+
+/// The last backup that passed a test on any machine. It is kept until another one passes.
+fn proven(all: &[Holder<'_>]) -> Option<String> {
+    let passed = all.iter().filter_map(|one| one.has.drilled.zip(one.has.proven.as_ref()));
+    passed.max().map(|(_, id)| id.clone())
+}
+
+/// The newest backup across all machines. Ignores backups that a wrong clock dated into the future.
+fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
+    let names = all.iter().map(|one| one.has.newest.as_str());
+    let made = names.filter_map(|name| Some((made_at(name)?, name)));
+    made.filter(|(at, _)| *at <= now_unix + MAX_CLOCK_LEAD).max().map(|(_, name)| name)
+}
+
+/// For how long a backup has been due, if it is.
+fn find_overdue(case: &Case<'_>) -> Option<Duration> {
+    let Case { seen, settings, here, all } = case;
+    // Only a stored backup proves a store, so the first one does not wait.
+    let first_delay = if settings.backups.store.is_some() { Duration::ZERO } else { FIRST_BACKUP_DELAY };
+    let settled_for = seen.kernel.serving_for().checked_sub(first_delay);
+    let scheduled = match newest(all, here.now_unix).and_then(made_at) {
+        None => settled_for,
+        Some(made) => {
+            let age = Duration::from_secs(here.now_unix.saturating_sub(made).try_into().unwrap_or_default());
+            settled_for.and(age.checked_sub(settings.backups.every))
+        }
+    };
+
+    let backed_up = all.iter().filter_map(|one| one.has.settings).max();
+    let unsaved = here.last_change.filter(|(number, _)| Some(*number) > backed_up);
+    let after_change = unsaved.and_then(|(_, since)| seen.age(since).checked_sub(CHANGE_BACKUP_DELAY));
+    scheduled.max(after_change).max(settled_for.filter(|_| has_gone_back(case)))
+}
+
+/// Whether the cluster has gone back to a backup, and has made none since.
+fn has_gone_back(case: &Case<'_>) -> bool {
+    let rewind = case.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
+    let backed_up = case.all.iter().filter_map(|one| Some(one.has.data.as_ref()?.version.recovery)).max();
+
+    rewind.zip(backed_up).is_some_and(|(rewind, backed_up)| backed_up < rewind.number)
+}
+
+/// Whether this machine makes a backup that is overdue. `all` includes this machine. The servers take turns: if
+/// one makes no backup, the next one does.
+fn has_turn(me: &NodeId, all: &[Holder<'_>], overdue: Duration) -> bool {
+    let mut serving: Vec<&NodeId> = all.iter().filter(|one| one.serves).map(|one| one.id).collect();
+    serving.sort();
+    let place = serving.iter().position(|id| *id == me);
+    place.is_some_and(|place| overdue >= TAKEOVER_DELAY.saturating_mul(place as u32))
+}
+
+/// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it
+/// cannot, the next one does. `since` is the time when this machine began to check.
+fn drills(me: &NodeId, all: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bool {
+    if newest(all, now_unix).is_none() {
+        return false;
+    }
+    let mut order: Vec<&Holder<'_>> = all.iter().collect();
+    order.sort_by_key(|one| (one.server, one.id));
+    let Some(place) = order.iter().position(|one| one.id == me) else { return false };
+    let last =
+        all.iter().filter_map(|one| one.has.drilled).filter(|at| *at <= now_unix + MAX_CLOCK_LEAD).max();
+    let due = last.map_or(since_unix + HOUR, |last| last + 7 * DAY);
+    now_unix >= due + 6 * HOUR * place as i64
+}
+
+/// The backup that this machine fetches. Agents come first, and machines in zones that have no copy yet.
+fn fetches<'a>(me: &NodeId, all: &[Holder<'a>], copies: usize, now_unix: i64) -> Option<&'a str> {
+    let newest = newest(all, now_unix)?;
+    let (holders, mut others): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.has.newest == newest);
+    let missing = (copies + 1).saturating_sub(holders.len());
+    let zones: BTreeSet<&str> = holders.iter().map(|one| one.zone).collect();
+    others.sort_by_key(|one| (zones.contains(one.zone), one.server, one.id));
+    others.iter().take(missing).any(|one| one.id == me).then_some(newest)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,75 @@
+//! The steps on backups.
+
+use std::net::IpAddr;
+
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::types::Rule;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupStep {
+    Routine(RoutineStep),
+    /// A step of a server that ends.
+    Final(FinalStep),
+}
+
+/// One piece of work on backups. It runs in the background, and never fails a plan.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RoutineStep {
+    /// Delete the expired backups on this disk, except `keep`.
+    Prune {
+        keep: Option<String>,
+    },
+    Make,
+    /// Copy a backup from one of these machines.
+    Copy {
+        id: String,
+        from: Vec<IpAddr>,
+    },
+    /// Restore a backup in a sandbox, preferably a copy from one of these machines.
+    Test {
+        id: String,
+        from: Vec<IpAddr>,
+    },
+    /// Put a backup into the store, and delete the expired ones there, except `keep`.
+    Upload {
+        id: String,
+        keep: Option<String>,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FinalStep {
+    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
+    /// works.
+    StoreSnapshot,
+    StopK3s,
+    /// Store the database that k3s has left on the disk.
+    StoreDatabase,
+}
+
+impl Step for BackupStep {
+    fn declare(&self) -> Declaration {
+        let guard = match self {
+            // Pruning deletes only expired backups, and never the newest.
+            Self::Routine(_) => Guard::None,
+            Self::Final(FinalStep::StoreSnapshot) => Guard::Server,
+            Self::Final(FinalStep::StopK3s) => Guard::OnlyVoter,
+            Self::Final(FinalStep::StoreDatabase) => Guard::ServerDown,
+        };
+        let log = (*self == Self::Final(FinalStep::StopK3s)).then(|| {
+            LogEntry::new(
+                "k3s server",
+                "stop-last-server",
+                "stop k3s, so that the final backup has every write",
+            )
+        });
+        Declaration {
+            admission: None,
+            guard,
+            log,
+            failure: Rule::BackupFailed,
+            retry: Retry::NextTick,
+            writes: &[],
+        }
+    }
+}

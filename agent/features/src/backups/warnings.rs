@@ -1,0 +1,43 @@
+//! The warnings about backups.
+
+use std::time::Duration;
+
+use muster_core::decide::not_stored;
+use muster_core::feature::View;
+use muster_core::k3s::trouble::logged;
+use muster_core::types::{Rule, Why};
+
+use super::facts::{Backups, BackupsSeen};
+
+/// How late the retry of a backup may begin.
+const RETRY_MARGIN: Duration = Duration::from_secs(30);
+
+/// One warning for each kind of backup step that has failed and is still needed here.
+pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {
+    let Some(here) = &seen.own.here else { return Vec::new() };
+    let BackupsSeen { causes, attempted, .. } = here;
+    let asked = if here.busy { here.began } else { seen.now };
+    // A single failure is normal while the token changes.
+    let is_retried = attempted.is_some_and(|(at, failures)| {
+        failures > 1 && asked.saturating_sub(at) < BackupsSeen::RETRY_DELAY + RETRY_MARGIN
+    });
+    let not_made = causes.not_made.as_ref().filter(|_| is_retried).map(|(cause, rule)| {
+        let next = rule.map_or("tried again within 5 minutes".into(), |rule| logged(rule, "").next);
+        Why::new(Rule::BackupFailed, cause.clone(), next)
+    });
+    // A check that could not write has its own warning, with better advice.
+    let is_reported = here.store_check.as_ref().is_some_and(|(_, check)| !check.can_write());
+    let not_uploaded = causes.not_uploaded.as_ref().filter(|_| here.unstored.is_some() && !is_reported);
+    let not_uploaded =
+        not_uploaded.map(|cause| not_stored(cause, "tried again every 5 minutes; see docs/backups.md"));
+    let others = seen.peers.peers.values().filter_map(|peer| peer.claim.backup.as_ref());
+    let passed = others.chain([&here.own]).filter_map(|backups| backups.drilled).max();
+    let not_restored = causes.not_restored.as_ref().filter(|_| passed <= here.tested_unix).map(|cause| {
+        let next = "make another one and test it: muster backup now, then muster backup drill latest";
+        Why::new(Rule::DrillFailed, cause.clone(), next)
+    });
+    [not_made, not_uploaded, not_restored].into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests;

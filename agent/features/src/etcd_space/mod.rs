@@ -1,0 +1,278 @@
+//! Keeps etcd below its quota. Compaction drops old revisions on all members. Defragmentation then shrinks the
+//! file of one member, which answers nobody meanwhile. Neither changes a current value.
+//!
+//! Defragmentation waits for the usual turn. Under the alarm `NOSPACE` no Lease can be written, so the claims
+//! give the order. Kubernetes cannot end that alarm by itself, because its own compaction begins with a write.
+
+mod step;
+
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::change::turn_waits::restarted_within;
+use muster_core::decide::heal::quorum::{restart_stops_api, voters};
+use muster_core::feature::{Condition, Due, Feature, Patience, Situation, View, Work};
+use muster_core::gossip::{Claim, Defragmentation, Role};
+use muster_core::types::{Datastore, Rule, mebibytes};
+
+pub use step::SpaceStep;
+
+// These shares are in percent of the quota.
+const NEARLY_FULL: u64 = 80;
+/// Above this, the next writes would raise the alarm again.
+const FULL: u64 = 95;
+/// The growth after which a step is repeated.
+const GROWTH: u64 = 5;
+/// The free space that justifies a defragmentation.
+const WORTH_FREEING: u64 = 10;
+
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// All servers see the alarm at once, so each claim must reach the others before one of them begins.
+const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
+/// etcd reuses free pages, so a busy cluster needs no more than one turn a day.
+const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
+/// How soon objects that were deleted under the alarm are freed.
+const ALARM_INTERVAL: Duration = Duration::from_secs(120);
+const MEASURE_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// etcd's space, and this agent's recent steps.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EtcdSpace {
+    pub usage: Option<Usage>,
+    pub alarms: Vec<Alarm>,
+    pub running: Option<SpaceStep>,
+    /// The fewest bytes in use since the last compaction.
+    compacted_to: Option<u64>,
+    defragmented: Option<Defragmented>,
+    measured: Option<Duration>,
+    failed: Option<Duration>,
+    /// Since when this server has waited to defragment under the alarm.
+    waiting: Option<Duration>,
+}
+
+impl Feature for EtcdSpace {
+    const NAME: &str = "etcd_space";
+    type Step = SpaceStep;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, situation: Situation<'_>) -> Work<SpaceStep> {
+        if situation.remains_server { Work::of(next_step(seen)) } else { Work::default() }
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.restart.defragmentation = claim_defragmentation(seen);
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.is_etcd_full = self.has_alarm();
+    }
+
+    fn find_due(seen: View<'_, Self>, _: Role) -> Option<Due<SpaceStep>> {
+        file_is_fragmented(seen)
+    }
+}
+
+/// The size of the local member's database, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Usage {
+    pub file: u64,
+    /// Without free pages. Under the alarm it may be too high, because only writes update it.
+    pub in_use: u64,
+    pub quota: u64,
+    pub revision: u64,
+}
+
+impl Usage {
+    fn percent(self, share: u64) -> u64 {
+        self.quota / 100 * share
+    }
+
+    pub fn is_nearly_full(self) -> bool {
+        self.file > self.percent(NEARLY_FULL)
+    }
+
+    pub fn has_much_data(self) -> bool {
+        self.in_use > self.percent(NEARLY_FULL)
+    }
+
+    fn free(self) -> u64 {
+        self.file.saturating_sub(self.in_use)
+    }
+
+    fn is_fragmented(self) -> bool {
+        self.is_nearly_full() && self.free() >= self.percent(WORTH_FREEING)
+    }
+}
+
+/// One member's alarm `NOSPACE`. It stops the writes of all members.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Alarm {
+    pub member: u64,
+    /// `None` if the member was removed.
+    pub node: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Defragmented {
+    at: Duration,
+    to: Usage,
+}
+
+impl EtcdSpace {
+    pub fn has_alarm(&self) -> bool {
+        !self.alarms.is_empty()
+    }
+
+    pub fn record_reading(&mut self, now: Duration, usage: Option<Usage>, alarms: Vec<Alarm>) {
+        self.usage = usage;
+        self.alarms = alarms;
+
+        if let Some(usage) = usage {
+            self.compacted_to = self.compacted_to.map(|least| least.min(usage.in_use));
+        }
+
+        let waits = self.is_idle(now) && usage.is_some_and(|usage| self.is_urgent(now, usage));
+        self.waiting = waits.then_some(self.waiting.unwrap_or(now));
+    }
+
+    fn is_idle(&self, now: Duration) -> bool {
+        self.running.is_none() && self.failed.is_none_or(|at| now >= at + RETRY_DELAY)
+    }
+
+    /// Whether the alarm is raised, and a defragmentation here may help.
+    fn is_urgent(&self, now: Duration, usage: Usage) -> bool {
+        if !self.has_alarm() || !usage.is_nearly_full() {
+            return false;
+        }
+        let Some(last) = self.defragmented else { return true };
+
+        let has_grown = usage.file >= last.to.file + usage.percent(GROWTH);
+        let has_changed = usage.revision != last.to.revision && now >= last.at + ALARM_INTERVAL;
+        has_grown || has_changed || usage.is_fragmented()
+    }
+
+    /// Ends the running step, with the usage that it has left.
+    pub fn record_success(&mut self, now: Duration, usage: Usage) {
+        match self.running.take() {
+            Some(SpaceStep::Compact) => {
+                self.compacted_to = Some(usage.in_use);
+                self.measured = None;
+            }
+            Some(SpaceStep::Defragment) => {
+                self.compacted_to = Some(usage.in_use);
+                self.defragmented = Some(Defragmented { at: now, to: usage });
+                self.measured = None;
+            }
+            Some(SpaceStep::Measure) => self.measured = Some(now),
+            Some(SpaceStep::Disarm { .. }) | None => {}
+        }
+    }
+
+    pub fn record_failure(&mut self, now: Duration) {
+        self.running = None;
+        self.failed = Some(now);
+    }
+}
+
+/// Whether Muster frees space on this machine, or only reports.
+pub fn is_enabled(seen: View<'_, EtcdSpace>) -> bool {
+    seen.record.is_member_server() && seen.record.adopting().is_none() && !seen.k3s.damage.only_reports
+}
+
+/// The usage, unless no step may begin now.
+fn usage_to_act_on(seen: View<'_, EtcdSpace>) -> Option<Usage> {
+    let space = seen.own;
+    if !is_enabled(seen) || !space.is_idle(seen.now) {
+        return None;
+    }
+    space.usage
+}
+
+/// The next step that needs no turn. k3s need not be Ready: under the alarm it exits again and again.
+fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
+    let space = seen.own;
+    let usage = usage_to_act_on(seen)?;
+
+    if let Some(since) = space.waiting {
+        let is_announced = seen.age(since) >= ANNOUNCE_TIME;
+        let goes_first = |other: &Claim| match other.restart.defragmentation {
+            Some(Defragmentation::Waits) => other.owner < seen.node.id,
+            Some(Defragmentation::Runs | Defragmentation::Unknown) => true,
+            None => false,
+        };
+        let may_begin = seen.other_servers().all(|other| is_announced && !goes_first(other));
+        return may_begin.then_some(SpaceStep::Defragment);
+    }
+    if let Some(alarm) = find_alarm_to_clear(seen, usage) {
+        return Some(SpaceStep::Disarm { member: alarm.member });
+    }
+    if !usage.has_much_data() {
+        return None;
+    }
+
+    // Clients that lag behind a compaction must list again, so large data alone does not repeat it.
+    if space.compacted_to.is_none_or(|least| usage.in_use >= least + usage.percent(GROWTH)) {
+        return Some(SpaceStep::Compact);
+    }
+    space.measured.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
+}
+
+/// Each server clears its own alarm, and those of members that are away. A member that is still full raises its
+/// alarm again.
+fn find_alarm_to_clear(seen: View<'_, EtcdSpace>, usage: Usage) -> Option<&Alarm> {
+    let others_work = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
+    if others_work || usage.file > usage.percent(FULL) {
+        return None;
+    }
+
+    let is_of_another_voter = |alarm: &Alarm| {
+        seen.other_servers().any(|other| other.votes() && alarm.node.as_ref() == Some(&other.name))
+    };
+    seen.own.alarms.iter().find(|alarm| !is_of_another_voter(alarm))
+}
+
+fn claim_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Defragmentation> {
+    let space = seen.own;
+    if space.running == Some(SpaceStep::Defragment) {
+        return Some(Defragmentation::Runs);
+    }
+    (is_enabled(seen) && space.waiting.is_some()).then_some(Defragmentation::Waits)
+}
+
+/// k3s defragments at every start, and a restart moves the clients away first. With fewer than three voters the
+/// API would be down for all of that start, so the running member is defragmented instead.
+fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
+    let space = seen.own;
+    let usage = usage_to_act_on(seen)?;
+    let had_its_turn = restarted_within(seen.shared(), TURN_INTERVAL)
+        || space.defragmented.is_some_and(|last| seen.age(last.at) < TURN_INTERVAL);
+    if !usage.is_fragmented() || space.has_alarm() || had_its_turn {
+        return None;
+    }
+
+    let keeps_running = restart_stops_api(voters(seen.kernel.members()).count());
+    let busy = seen.other_servers().find(|other| other.restart.defragmentation.is_some());
+    Some(Due {
+        operation: Operation::Restart,
+        rule: Rule::EtcdDefragmentation,
+        detail: format!(
+            "{} of the {} in etcd's file are free",
+            mebibytes(usage.free()),
+            mebibytes(usage.file)
+        ),
+        cure: "Muster defragments it; pods keep running",
+        hold: busy.map(|other| format!("waits until {} is defragmented", other.name).into()),
+        patience: Patience::All,
+        act: keeps_running.then_some(SpaceStep::Defragment),
+    })
+}
+
+/// Whether it reads the size of etcd's database. A full etcd answers even while k3s cannot start.
+pub fn is_watched(seen: View<'_, EtcdSpace>) -> bool {
+    seen.record.is_member_server()
+        && seen.kernel.datastore() == Datastore::Etcd
+        && seen.kernel.runs(Role::Server)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,40 @@
+//! The steps that free space in etcd. None of them changes a current value.
+
+use muster_core::decide::admission::Operation;
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::types::Rule;
+
+/// It runs in the background, and never fails a plan.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SpaceStep {
+    Compact,
+    /// Compact, then defragment the local member.
+    Defragment,
+    Disarm {
+        member: u64,
+    },
+    /// Find the largest kinds of object.
+    Measure,
+}
+
+impl Step for SpaceStep {
+    fn declare(&self) -> Declaration {
+        let entry = |name, detail: &str| Some(LogEntry::new("etcd", name, detail));
+        let log = match self {
+            Self::Compact => entry("compact", "drop etcd's old revisions"),
+            Self::Defragment => entry("defragment", "drop etcd's old revisions, and shrink its file"),
+            Self::Disarm { member } => {
+                entry("clear-alarm", &format!("clear the alarm NOSPACE of member {member:x}"))
+            }
+            Self::Measure => None,
+        };
+        Declaration {
+            admission: Some(Operation::Repair),
+            guard: Guard::Server,
+            log,
+            failure: Rule::EtcdDefragmentation,
+            retry: Retry::NextTick,
+            writes: &[],
+        }
+    }
+}

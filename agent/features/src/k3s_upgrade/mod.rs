@@ -1,0 +1,200 @@
+//! Upgrades k3s one server at a time: the requested release, and when the turns may begin.
+//!
+//! No progress is stored. Each claim names the running and the staged release, from which every server
+//! derives whether it may restart. The trial and the rollback are the kernel's.
+
+mod step;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::decide::UPGRADE_FAILURES;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::change::turn_waits::{just_restarted, leaves_it_to_a_person, outside_its_slot};
+use muster_core::decide::heal::quorum::{restart_stops_api, voters};
+use muster_core::feature::{
+    CATCH_UP_TIMEOUT, Due, Feature, Hold, Passage, Patience, Saved, Situation, View, WAITING_TICK, Work,
+};
+use muster_core::founding::Certificate;
+use muster_core::gossip::{Claim, Role};
+use muster_core::k3s::step::Release;
+use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
+use muster_core::types::{Phase, Rule, Upgrade, Why};
+
+pub use step::FetchImages;
+
+/// How long agents wait for the first one to begin. It may be unable to.
+const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct K3sUpgrade {
+    /// The minor version of etcd's cluster. It rises when every member has run a newer etcd.
+    pub etcd: Option<u32>,
+    /// Why this host must not start the staged release.
+    pub unfit: Option<String>,
+    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
+    /// them.
+    pub images: Option<String>,
+    /// Whether the first attempt to fetch a missing archive has not ended yet.
+    pub fetches_images: bool,
+    /// The release whose archive is missing, once an attempt to fetch it may begin.
+    pub lacks_images: Option<String>,
+    /// After a restore: the release that the backup needed, if this machine's image had another one.
+    pub restored_release: Option<String>,
+    /// The request of `muster upgrade k3s` on this machine.
+    pub request: Option<Upgrade>,
+}
+
+impl Feature for K3sUpgrade {
+    const NAME: &str = "k3s_upgrade";
+    type Step = FetchImages;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FetchImages> {
+        Work::of(seen.own.lacks_images.clone().map(|release| FetchImages { release }))
+    }
+
+    fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
+        match &seen.record.certificate {
+            Some(certificate) if role == Role::Server => {
+                Work { saves: learns(seen, certificate).map(Saved::Upgrade), ..Work::default() }
+            }
+            _ => Work::default(),
+        }
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.restart.images.clone_from(&seen.own.images);
+        claim.restart.etcd = etcd_claim(seen);
+    }
+
+    /// Agents follow the servers' release, and do not know the order's number. So the key is the machine's name.
+    fn issue_receipts(seen: View<'_, Self>, reasons: &[&Why]) -> Vec<Receipt> {
+        let Some(why) = reasons.iter().find(|why| why.is_any(&UPGRADE_FAILURES)) else { return Vec::new() };
+        let blocker = Blocker::from_reason(Cause::Failed, why).needing_person();
+        vec![Receipt::new(OrderId::new(OrderKind::UpgradeK3s, &seen.node.name), State::Waiting(blocker))]
+    }
+
+    fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<FetchImages>> {
+        other_release(seen, role)
+    }
+
+    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<FetchImages>> {
+        if passage != Passage::StartK3s
+            || !seen.own.fetches_images
+            || seen.kernel.running_for() >= CATCH_UP_TIMEOUT
+        {
+            return None;
+        }
+
+        let detail = "this machine fetches the archive with the images of the cluster's k3s";
+        Some(Hold::new(
+            Phase::Preparing,
+            Why::new(Rule::FetchingK3s, detail, "continues by itself"),
+            None,
+            WAITING_TICK,
+        ))
+    }
+}
+
+/// A newer upgrade request, made here or on another server. Anyone with the token can claim to be a server,
+/// so the cluster must list that machine as a voter.
+fn learns(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
+    let cluster = &certificate.cluster_id;
+    let voting = seen.other_servers().filter(|claim| seen.kernel.is_voter(&claim.owner) == Some(true));
+    let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
+    let restored = recall_lost_request(seen, certificate);
+    let newest = all.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
+    (Some(newest) > seen.record.wanted()).then(|| newest.clone())
+}
+
+/// The request was lost with the servers. It tells machines from the old image that their `k3s.version` and their
+/// image archive are out of date. With the number 0, it gives way to every request of an operator.
+fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
+    let release = seen.own.restored_release.as_ref()?;
+    let is_running = seen.restart.release.runs.as_ref() == Some(release);
+    is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
+}
+
+/// The version of etcd's cluster, for a server whose own etcd does not start and that may have to roll back.
+pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
+    let is_not_ready = |claim: &Claim| claim.ready != Some(true);
+    seen.own.etcd.filter(|_| seen.other_servers().any(is_not_ready))
+}
+
+/// A restart is due because the staged release differs from the running one.
+fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
+    let release = &seen.restart.release;
+    let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
+    let ordered = || seen.record.wanted().is_some_and(|wanted| wanted.release == *next);
+    let by_hand = || leaves_it_to_a_person(seen.shared()).filter(|_| !ordered());
+    Some(Due {
+        operation: Operation::UpgradeK3s,
+        rule: Rule::K3sUpgrade,
+        detail: format!("k3s {next} is downloaded, and {runs} is still running"),
+        cure: "k3s is restarted with it; pods keep running",
+        hold: would_fail(seen, role, next).or_else(|| match role {
+            Role::Server => {
+                is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen.shared()))
+            }
+            _ => just_restarted(seen.shared()).or_else(|| waits_for_other_agents(seen)),
+        }),
+        patience: Patience::All,
+        act: None,
+    })
+}
+
+/// One agent tries a release alone, so that a failure reaches the others before they restart. They follow in
+/// their slots.
+fn waits_for_other_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
+    let named = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
+    let has_waited = seen.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
+    match named.filter(|agent| agent.first).map(|agent| &agent.name).min() {
+        Some(first) if *first == seen.node.name => None,
+        Some(first) if !has_waited => Some(format!("waits until {first} has tried it").into()),
+        _ => outside_its_slot(seen.shared(), Role::Agent),
+    }
+}
+
+/// A reason, known beforehand, why the trial of a release would fail.
+fn would_fail(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<'static, str>> {
+    let restart = seen.restart;
+    if let Some(unfit) = &seen.own.unfit {
+        return Some(unfit.clone().into());
+    }
+    // A server applies the release's manifests, and their pods may go to any machine.
+    let others = seen.live_in_own().filter(|_| role == Role::Server);
+    let others = others.map(|claim| (&claim.name, &claim.restart.images));
+    let lacks = |images: &String| Release::parse(images) < Release::parse(next);
+    let mut all = [(&seen.node.name, &seen.own.images)].into_iter().chain(others);
+    if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(lacks)) {
+        return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
+    }
+    let stopped = restart.wellness.stopped.as_ref()?;
+    Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
+}
+
+/// Why the servers do not begin with a release: one machine with another file or another default starts
+/// nothing.
+fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
+    let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
+    if restart_stops_api(voters(seen.kernel.members()).count()) && !accepted {
+        let text = format!(
+            "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
+             --yes"
+        );
+        return Some(text.into());
+    }
+    let other = seen.other_servers().find(|claim| claim.next_release() != Some(next))?;
+    let has = match other.next_release() {
+        Some(has) => format!("waits until every server has it: {} has {has}", other.name),
+        None => format!(
+            "waits until every server has it: {} does not report its release; upgrade Muster there",
+            other.name
+        ),
+    };
+    Some(has.into())
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

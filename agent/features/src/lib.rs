@@ -1,0 +1,49 @@
+//! Everything that Muster decides beyond membership. Each folder is one [`muster_core::feature::Feature`], and
+//! imports no other. Its driver has the same name in the program's `features/`.
+//!
+//! Like the kernel, this crate touches no file, socket, process or clock.
+
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]
+
+pub mod add_ons;
+pub mod address;
+pub mod backups;
+pub mod etcd_space;
+pub mod k3s_upgrade;
+pub mod local_volumes;
+pub mod muster_upgrade;
+pub mod passwords;
+pub mod pod_tests;
+pub mod pruning;
+pub mod reboots;
+pub mod revisions;
+pub mod secrets_key;
+pub mod stranded_pods;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+pub mod token;
+
+use muster_core::feature::Features;
+
+/// All features, with nothing read yet. Of two restarts that are due, the earlier one in this list decides.
+pub fn list() -> Features {
+    Features::default()
+        .with::<revisions::ClusterSettings>()
+        .with::<k3s_upgrade::K3sUpgrade>()
+        .with::<secrets_key::SecretsKey>()
+        .with::<passwords::Passwords>()
+        .with::<etcd_space::EtcdSpace>()
+        .with::<muster_upgrade::MusterUpgrade>()
+        .with::<reboots::Reboots>()
+        .with::<backups::Backups>()
+        .with::<address::Address>()
+        .with::<token::Token>()
+        .with::<local_volumes::LocalVolumes>()
+        .with::<add_ons::AddOns>()
+        .with::<stranded_pods::StrandedPods>()
+        .with::<pod_tests::PodTests>()
+        .with::<pruning::Pruning>()
+}

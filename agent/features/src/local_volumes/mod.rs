@@ -1,0 +1,383 @@
+//! Volumes on a machine's own disk, which end with that machine.
+//!
+//! ```text
+//!  servers list the claims  -->  and name them on each Node  -->  that machine saves them in its ledger
+//! ```
+//!
+//! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
+//! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
+//!
+//! Names are used again. So a server writes on each provisioned volume which instance holds it.
+//!
+//! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
+//! a server has written its claims from a recent list, even if there are none.
+
+mod step;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::config::{HealingMode, Settings};
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::GoneProof;
+use muster_core::feature::{Condition, Feature, Objection, Saved, Situation, View, Work};
+use muster_core::footprint::Write;
+use muster_core::gossip::{Ask, Claim, Departure, Role};
+use muster_core::status::Status;
+use muster_core::types::labels::{EXPENDABLE, INSTANCE};
+use muster_core::types::{Instance, Known, Phase, Rule, Why, brief};
+pub use step::{REPLACEMENT, VolumeStep};
+
+/// After this time, a machine whose claims no server has written needs a person.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalVolumes {
+    /// None on an agent, and while the list cannot be read.
+    pub list: Option<Arc<ClaimList>>,
+    /// The claims that this machine's Node names.
+    pub named_here: Known<Vec<String>>,
+    /// Whether its Node was read, and has not even an empty list.
+    pub is_unconfirmed: bool,
+}
+
+impl Feature for LocalVolumes {
+    const NAME: &str = "local_volumes";
+    const WRITES: &[Write] = step::WRITES;
+    type Step = VolumeStep;
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<VolumeStep> {
+        let heals = settings.healing.mode != HealingMode::Off;
+        let step = if situation.tends_cluster { next_step(seen, heals) } else { None };
+        Work { saves: save(seen, situation), ..Work::of(step) }
+            .explained(explain_silence(seen, situation.reasons))
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.host.extend(list_warnings(seen));
+    }
+
+    /// Names the instances whose end would free a claim.
+    fn report_condition(&self, condition: &mut Condition) {
+        let claims = self.list.iter().flat_map(|list| &list.claims).filter(|claim| claim.is_expendable);
+        let former = claims.filter_map(LocalClaim::find_former_instance);
+        condition.missed_instances.extend(former.filter(|former| !former.is_without_cloud()).cloned());
+    }
+
+    fn object_to_end(seen: View<'_, Self>, then: &str) -> Option<Objection> {
+        let named = name_own_claims(seen, then).map(Objection::HasData);
+        named.or_else(|| await_claims(seen, then).map(Objection::MayHaveData))
+    }
+}
+
+/// A claim whose volume only one machine can use.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LocalClaim {
+    /// As `namespace/name`.
+    pub name: String,
+    pub volume: String,
+    /// The name of the machine's Node.
+    pub node: String,
+    /// Whether that Node exists.
+    pub has_node: bool,
+    pub is_expendable: bool,
+    /// The instance that the volume names as its holder.
+    pub holder: Option<Instance>,
+    /// The instance that has the Node now. None for a volume that a person has created: its disk may move.
+    pub instance_of_node: Option<Instance>,
+    /// The uid of that Node, with the same exception.
+    pub node_uid: Option<String>,
+}
+
+impl LocalClaim {
+    /// The volume's holder, if another instance has taken the name of its Node.
+    pub fn find_former_instance(&self) -> Option<&Instance> {
+        self.holder
+            .as_ref()
+            .filter(|holder| self.instance_of_node.as_ref().is_some_and(|now| now.is_other_than(holder)))
+    }
+
+    /// Whether the machine that holds the volume has a Node.
+    pub fn is_in_cluster(&self) -> bool {
+        self.has_node && self.find_former_instance().is_none()
+    }
+}
+
+/// A server's list of the cluster's local claims.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClaimList {
+    pub claims: Vec<LocalClaim>,
+    /// The claims that each Node names. An empty list confirms that a machine that ends has none.
+    pub named: BTreeMap<String, Vec<String>>,
+    /// Whether it was read while a machine ends, and so is only seconds old.
+    pub is_recent: bool,
+}
+
+impl ClaimList {
+    /// Adds the instances of the Nodes that no cloud has named. `live` has every live machine, also this one.
+    #[must_use]
+    pub fn with_machines(mut self, live: &[&Claim]) -> Self {
+        for claim in self.claims.iter_mut().filter(|claim| claim.instance_of_node.is_none()) {
+            let mut named = live.iter().filter(|machine| machine.name == claim.node);
+            if let (Some(machine), None, Some(uid)) = (named.next(), named.next(), &claim.node_uid)
+                && machine.phase == Phase::Serving
+                && machine.instance.is_none()
+            {
+                claim.instance_of_node = Some(Instance::without_cloud(machine.owner.short(), uid));
+            }
+        }
+        self
+    }
+}
+
+/// The claims that would be lost with this machine. The disk of a machine in a warm pool stays.
+pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
+    if seen.discovery.group.in_warm_pool {
+        return &[];
+    }
+    seen.own.named_here.yes().filter(|_| seen.record.is_member()).unwrap_or(&seen.record.local_claims)
+}
+
+/// Whether this machine ends, and does not know whether claims would be lost with it.
+fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
+    let volumes = seen.own;
+    if seen.requests.notice.is_none() || seen.discovery.group.in_warm_pool {
+        return false;
+    }
+    if !seen.record.is_member() {
+        return seen.record.are_claims_unknown;
+    }
+
+    let is_unconfirmed = if volumes.named_here.yes().is_some() {
+        volumes.is_unconfirmed
+    } else {
+        seen.record.are_claims_unknown
+    };
+    let has_waited_in_vain = seen.record.are_claims_unknown && seen.kernel.is_short_of_time();
+    // A person's order, or the end of the whole cluster, lets the machine go.
+    is_unconfirmed && seen.instances.own.is_some() && (seen.kernel.can_wait_for_pods() || has_waited_in_vain)
+}
+
+/// Saves the claims, because the machine cannot read its Node after it has left.
+fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
+    // The command has named the volumes to the person who takes this machine out.
+    let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.kernel.is_unattended();
+    let claims = match seen.own.named_here.yes() {
+        _ if is_accepted => &[][..],
+        Some(claims) if seen.record.is_member() => claims,
+        _ => return None,
+    };
+    let are_unknown = are_claims_unknown(seen);
+
+    let has_changed = seen.record.local_claims != claims || seen.record.are_claims_unknown != are_unknown;
+    has_changed.then(|| Saved::LocalClaims { claims: claims.to_vec(), are_unknown })
+}
+
+/// Whether the servers must notice a changed claim within seconds.
+pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
+    let is_ending = |departure: Option<Departure>| departure.is_some_and(|one| one != Departure::Requested);
+
+    seen.requests.notice.is_some() || seen.live_in_own().any(|one| is_ending(one.departure))
+}
+
+/// A server's next step. Every server names claims, because the healer may be an older Muster.
+fn next_step(seen: View<'_, LocalVolumes>, heals: bool) -> Option<VolumeStep> {
+    let list = seen.own.list.as_ref()?;
+
+    name_claims(seen, list).or_else(|| free_claim(seen, list, heals)).or_else(|| tie_volume(list))
+}
+
+fn free_claim(seen: View<'_, LocalVolumes>, list: &ClaimList, heals: bool) -> Option<VolumeStep> {
+    let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
+
+    let may_free = heals && seen.kernel.is_healer() && seen.kernel.waits(Operation::Heal).is_none();
+    may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
+}
+
+/// The proof that frees an expendable claim.
+fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GoneProof> {
+    if !claim.is_expendable {
+        return None;
+    }
+    match claim.find_former_instance() {
+        Some(former) if !former.is_without_cloud() => GoneProof::of_instance(seen.instances, former),
+        _ => (!claim.is_in_cluster()).then(GoneProof::of_deleted_node),
+    }
+}
+
+fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
+    list.claims.iter().find_map(|claim| {
+        let instance = claim.instance_of_node.clone()?;
+        let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
+
+        let is_due = claim.holder.as_ref().is_none_or(has_gained_cloud);
+        is_due.then(|| VolumeStep::Tie { volume: claim.volume.clone(), instance })
+    })
+}
+
+fn name_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
+    let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
+        list.named.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
+    if list.is_recent {
+        wanted.extend(list_waiting_machines(seen).map(|node| (node, Some(Vec::new()))));
+    }
+
+    // Only a cloud asks a machine whether it may go.
+    let is_asked =
+        |node: &str| seen.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node);
+    let precious = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
+    for claim in precious.filter(|claim| is_asked(&claim.node)) {
+        wanted.entry(&claim.node).or_default().get_or_insert_default().push(claim.name.clone());
+    }
+
+    let (node, claims) =
+        wanted.into_iter().find(|(node, claims)| list.named.get(*node) != claims.as_ref())?;
+    Some(VolumeStep::Name { node: node.to_owned(), claims })
+}
+
+fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
+    if node == seen.node.name {
+        return seen.requests.notice.is_some();
+    }
+    seen.heard().any(|one| one.name == node && one.ending)
+}
+
+/// The members that have a notice, and still have their Node.
+fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &str> {
+    let waits = |one: &&Claim| {
+        one.ending && one.instance.is_some() && one.ready.is_some() && one.asks() != Some(Ask::Leaving)
+    };
+    let own = are_claims_unknown(seen).then_some(&*seen.node.name);
+
+    seen.live_in_own().filter(waits).map(|one| &*one.name).chain(own)
+}
+
+/// The claims whose machine is gone. A member whose Node was deleted by mistake registers it again.
+fn list_stranded<'a>(
+    seen: View<'a, LocalVolumes>,
+    list: &'a ClaimList,
+) -> impl Iterator<Item = &'a LocalClaim> {
+    let is_here = move |name: &str| {
+        let is_member = |role| role != Role::Undecided;
+        name == seen.node.name
+            || seen.live().any(|one| one.name == name && (is_member(one.role) || !one.is_departing()))
+    };
+
+    list.claims
+        .iter()
+        .filter(move |claim| !claim.is_in_cluster() && (claim.has_node || !is_here(&claim.node)))
+}
+
+fn name_first<'a>(mut claims: impl Iterator<Item = &'a str>) -> Option<String> {
+    let first = claims.next()?;
+
+    Some(match claims.count() {
+        0 => format!("the volume of the claim {first}"),
+        more => format!("the volume of the claim {first}, like {more} more,"),
+    })
+}
+
+/// The command that marks a claim as expendable.
+fn mark_command(claim: &str) -> String {
+    format!("kubectl annotate pvc -n {} {EXPENDABLE}=true", claim.replacen('/', " ", 1))
+}
+
+/// Why this machine does not agree to its end. `then` is what it does meanwhile.
+fn name_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+    let claims = list_own_claims(seen);
+    let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
+
+    let has_api = seen.kernel.serves() || seen.other_servers().any(|server| server.serves());
+    let next = if seen.record.is_member() && has_api {
+        let command = mark_command(claims.first()?);
+        format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
+    } else {
+        format!("{then}. Copy the data from this disk. Then terminate the machine in your cloud")
+    };
+    Some(Why::new(Rule::LeaveRefused, detail, next))
+}
+
+/// Why this machine waits for the list of its claims. `then` is what it does meanwhile.
+fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
+    if !are_claims_unknown(seen) {
+        return None;
+    }
+
+    let detail = "no server has confirmed that its disk holds no volume";
+    if !seen.record.is_member() {
+        let next = format!("{then}. Look for volumes on this disk. Then terminate the machine in your cloud");
+        return Some(Why::new(Rule::LeaveRefused, detail, next));
+    }
+    if seen.kernel.departing_for() < CONFIRMATION_TIMEOUT {
+        return Some(Why::new(Rule::LeavingWaits, detail, format!("{detail}, so {then}")));
+    }
+
+    let next = format!(
+        "{then}. The servers need Muster 0.5.0 and an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
+        seen.node.name
+    );
+    Some(Why::new(Rule::LeaveRefused, detail, next))
+}
+
+/// Names the volumes of a machine that ends, whatever else it waits for.
+fn explain_silence(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Option<Why> {
+    seen.requests.notice.as_ref().filter(|_| seen.kernel.is_unattended())?;
+    let then = "it does not tell its group that it may go";
+    // While it is a member, the hold of its departure says this.
+    let why = name_own_claims(seen, then)
+        .or_else(|| if seen.record.is_member() { None } else { await_claims(seen, then) })?;
+
+    reasons.iter().all(|given| !given.detail.ends_with(&*why.detail)).then_some(why)
+}
+
+/// The claims that a group would destroy, and those that are lost.
+fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
+    let Some(list) = &seen.own.list else { return Vec::new() };
+
+    let is_in_group = seen.discovery.group.has_lifecycle || seen.discovery.group_max.is_some();
+    let at_risk: Vec<&LocalClaim> = list
+        .claims
+        .iter()
+        .filter(|claim| is_in_group && claim.is_in_cluster() && !claim.is_expendable)
+        .collect();
+    let lost: Vec<&LocalClaim> =
+        list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()).collect();
+
+    warn_of_risk(&at_risk).into_iter().chain(report_loss(&lost)).collect()
+}
+
+fn warn_of_risk(claims: &[&LocalClaim]) -> Option<Why> {
+    let first = claims.first()?;
+    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
+
+    let detail = format!("{subject} is on a machine's own disk ({}), which its group may delete", first.node);
+    let next =
+        format!("use a cloud's storage driver. If the data may be lost: {}", mark_command(&first.name));
+    Some(Why::new(Rule::VolumeLocal, detail, next))
+}
+
+fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
+    let first = claims.first()?;
+    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
+
+    let (node, mark) = (&first.node, mark_command(&first.name));
+    let Some(former) = first.find_former_instance() else {
+        let detail = format!("{subject} is on a machine that is gone ({node}), so its pod cannot start");
+        let next = format!("bring {node} back. Or start with an empty volume: {mark}");
+        return Some(Why::new(Rule::VolumeStranded, detail, next));
+    };
+
+    let former = if former.is_without_cloud() { "an earlier machine".to_owned() } else { brief(former.id()) };
+    let detail = format!("{subject} was on the disk of {former}, and {node} is another instance now");
+    let way_on = match first.is_expendable {
+        true => format!("Muster replaces the claim once the cloud reports {former} as terminated"),
+        false => format!("to start with an empty volume: {mark}"),
+    };
+    let next =
+        format!("{way_on}. If {node} still has that disk: kubectl annotate pv {} {INSTANCE}-", first.volume);
+    Some(Why::new(Rule::VolumeStranded, detail, next))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,79 @@
+//! A server's steps on local volumes.
+
+use muster_core::decide::admission::Operation;
+use muster_core::decide::heal::GoneProof;
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::footprint::Field::{Annotation, Label, Spec};
+use muster_core::footprint::Verb::{Create, Delete};
+use muster_core::footprint::{Purpose, Write, patch, whole};
+use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
+use muster_core::types::{Instance, Rule};
+
+/// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
+/// deletion of the old claim and the creation of the new one.
+pub const REPLACEMENT: &str = "muster.internal/replacement";
+
+pub(super) const WRITES: &[Write] = &[MARKS, EMPTY_CLAIM];
+
+const MARKS: Write = Write {
+    requests: &[
+        patch("nodes", "*", &[Label(LOCAL_CLAIMS), Annotation(LOCAL_CLAIMS)]),
+        patch("persistentvolumes", "*", &[Annotation(INSTANCE)]),
+    ],
+    purpose: Purpose {
+        why: "They say which volumes would be lost with a machine",
+        stopped_by: "",
+        undone: "They go with the volumes",
+    },
+};
+
+const EMPTY_CLAIM: Write = Write {
+    requests: &[
+        patch("persistentvolumes", "*", &[Annotation(REPLACEMENT), Spec("persistentVolumeReclaimPolicy")]),
+        whole(&[Delete], "persistentvolumes", "*"),
+        whole(&[Create, Delete], "persistentvolumeclaims", "*/*"),
+        whole(&[Delete], "pods", "*/*"),
+    ],
+    purpose: Purpose {
+        why: "An expendable claim whose machine is gone is replaced by an empty one, and its pod starts again",
+        stopped_by: "No annotation `muster.internal/expendable`, or `healing.mode = \"off\"`",
+        undone: "It cannot be: the data went with the machine",
+    },
+};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VolumeStep {
+    /// Write on a Node which claims would be lost with its machine. `None` removes the list.
+    Name { node: String, claims: Option<Vec<String>> },
+    /// Replace an expendable claim by an empty one, so that its pod starts on another machine.
+    Free { claim: String, volume: String, by: GoneProof },
+    /// Write on a volume which instance holds it.
+    Tie { volume: String, instance: Instance },
+}
+
+impl Step for VolumeStep {
+    fn declare(&self) -> Declaration {
+        match self {
+            Self::Name { .. } | Self::Tie { .. } => Declaration {
+                admission: None,
+                guard: Guard::Server,
+                log: None,
+                failure: Rule::RemedyFailed,
+                retry: Retry::NextTick,
+                writes: &[MARKS],
+            },
+            // The driver reads the claim and the Nodes again.
+            Self::Free { claim, volume, by } => {
+                let detail = format!("replace this expendable claim: the machine of {volume} is gone ({by})");
+                Declaration {
+                    admission: Some(Operation::Heal),
+                    guard: Guard::Healer,
+                    log: Some(LogEntry::new(claim, "free-claim", detail)),
+                    failure: Rule::RemedyFailed,
+                    retry: Retry::NextTick,
+                    writes: &[EMPTY_CLAIM],
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the
+//! agents follow. The first failure stops the others. `cli/upgrade/trial.rs` has the trial and the rollback.
+
+mod step;
+pub mod trial;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use muster_core::decide::admission::{Operation, found};
+use muster_core::decide::change::turn_waits::outside_its_slot;
+use muster_core::decide::shared_settings;
+use muster_core::feature::{
+    CATCH_UP_TIMEOUT, Due, Feature, Hold, Passage, Patience, View, WAITING_TICK, Work,
+};
+use muster_core::gossip::{Claim, Role};
+use muster_core::status::Status;
+use muster_core::types::{Hazard, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule, Why};
+
+pub use step::MusterStep;
+
+/// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
+const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MusterUpgrade {
+    /// How far this machine is with the newest release of its cluster.
+    pub progress: Option<MusterProgress>,
+}
+
+impl Feature for MusterUpgrade {
+    const NAME: &str = "muster_upgrade";
+    type Step = MusterStep;
+
+    fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<MusterStep> {
+        fetches_muster(seen, role)
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        let Some(mut own) = seen.own.progress.clone() else { return };
+        // Servers keep the claims of thousands of agents.
+        if claim.role != Role::Server {
+            own.release.sums.clear();
+        }
+        claim.restart.muster = Some(Box::new(own));
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.wanted.muster.clone_from(&seen.own.progress);
+    }
+
+    fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<MusterStep>> {
+        other_muster(seen, role)
+    }
+
+    fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
+        if hazard != Hazard::MusterOnTrial {
+            return Known::Absent;
+        }
+        found(muster_is_on_trial(seen).map(|next| Why::new(Rule::MusterUpgrade, hazard.describe(), next)))
+    }
+
+    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<MusterStep>> {
+        if passage != Passage::TakeRole {
+            return None;
+        }
+        let must_upgrade = shared_settings::lacks(seen.shared()).is_some();
+        if !must_upgrade && seen.kernel.running_for() >= CATCH_UP_TIMEOUT {
+            return None;
+        }
+        upgrade_newcomer(seen, must_upgrade)
+    }
+}
+
+/// Another machine's progress with this release.
+fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
+    let progress = claim.restart.muster.as_ref()?;
+    // Agents leave the checksums out of their claims.
+    let same = progress.release == *release
+        || claim.role == Role::Agent && progress.release.number == release.number;
+    same.then_some(progress.stage)
+}
+
+fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
+    matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
+}
+
+/// A server for which the agents wait.
+fn unfinished<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRelease) -> Option<&'a Claim> {
+    let is_gone = |claim: &Claim| seen.kernel.silent_for(claim) >= TRIAL_SILENCE_LIMIT;
+    seen.heard().find(|claim| claim.role == Role::Server && !is_gone(claim) && !has_finished(claim, release))
+}
+
+/// The release that this machine should install. A server accepts it from a voter. An agent cannot identify
+/// voters, so it accepts a release that all servers have finished.
+fn offered(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
+    let offers =
+        seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
+    let trusted = offers.filter(|&(claim, release)| match role {
+        Role::Server => seen.kernel.is_voter(&claim.owner) == Some(true),
+        _ => unfinished(seen, release).is_none(),
+    });
+    trusted.map(|(_, release)| release).max()
+}
+
+/// Fetches the newest release, and reports one that is not installed here.
+fn fetches_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep> {
+    let mut work = Work::default();
+    let own = seen.own.progress.as_ref();
+    let is_at = |stage| own.filter(|own| own.stage == stage);
+    let newer = offered(seen, role).filter(|release| Some(*release) > own.map(|own| &own.release));
+    let wanted = newer.or(is_at(MusterStage::Fetching).map(|own| &own.release));
+    if let Some(release) = wanted.filter(|_| is_at(MusterStage::Trial).is_none()) {
+        let has_it =
+            |claim: &&Claim| stage(claim, release).is_some_and(|stage| stage != MusterStage::Fetching);
+        let from = seen.other_servers().filter(has_it).map(|claim| claim.address).collect();
+        work.steps.push(MusterStep::Fetch { release: Box::new(release.clone()), from });
+    }
+    work.why.extend(own.and_then(report));
+    work.why
+        .extend((role == Role::Agent && wanted.is_none()).then(|| waits_for_silent_server(seen)).flatten());
+    work
+}
+
+/// The next step of a machine that has not joined yet, towards the Muster that all servers run. Its own may be
+/// years older, and not know the cluster's settings. A failure ends the attempt, unless it `must_upgrade`.
+fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
+    let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
+    if seen.kernel.waits(Operation::UpgradeMuster).is_some()
+        || waits_for_others(seen, Role::Agent, release).is_some()
+    {
+        return None;
+    }
+
+    let fetch = MusterStep::Fetch {
+        release: Box::new(release.clone()),
+        from: seen.other_servers().map(|claim| claim.address).collect(),
+    };
+    let own = seen.own.progress.as_ref();
+    let step = match own {
+        None => fetch,
+        Some(own) if own.stage == MusterStage::Trial || own.release > *release => return None,
+        Some(own) if own.release < *release || own.stage == MusterStage::Fetching && must_upgrade => fetch,
+        Some(own) if own.stage == MusterStage::Ready => MusterStep::Try,
+        Some(_) => return None,
+    };
+
+    let detail = format!("the cluster runs Muster {}", release.version);
+    let why =
+        Why::new(Rule::MusterUpgrade, detail, "this machine fetches it from the servers, and then joins");
+    Some(Hold { note: own.and_then(report), ..Hold::new(Phase::Joining, why, Some(step), WAITING_TICK) })
+}
+
+/// No server reports a wait once all that are live have finished.
+fn waits_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> {
+    let release = &seen.other_servers().find_map(|claim| claim.restart.muster.as_ref())?.release;
+    let is_new = seen.own.progress.as_ref().is_none_or(|own| own.release.number < release.number);
+    if !is_new || !seen.other_servers().all(|claim| has_finished(claim, release)) {
+        return None;
+    }
+    let name = &unfinished(seen, release)?.name;
+    let detail =
+        format!("the servers that answer have Muster {}, and {name} may still try it", release.version);
+    Some(Why::new(
+        Rule::MusterUpgrade,
+        detail,
+        format!("waits until {name} has it, or has been silent for 10 minutes"),
+    ))
+}
+
+/// How the running program got onto this machine, or why that does not matter for a release.
+#[derive(Clone, Copy)]
+pub enum Installed {
+    OtherProcessor,
+    Already,
+    ByPackage,
+    ReadOnly,
+    ByHand,
+    ByUp,
+}
+
+/// Muster replaces only a program that `muster up` installed, and never by an older one.
+pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Option<&str>) -> MusterProgress {
+    let (stage, cause) = match installed {
+        _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
+        Installed::Already => (MusterStage::Done, ""),
+        Installed::OtherProcessor => (MusterStage::Skipped, "the command named no file for this processor"),
+        Installed::ByPackage => (MusterStage::Skipped, "a package owns the program"),
+        Installed::ReadOnly => (MusterStage::Skipped, "the program is in a read-only image"),
+        Installed::ByHand => (MusterStage::Skipped, "muster up did not install the program"),
+        Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
+    };
+    release.at(stage, cause)
+}
+
+fn report(own: &MusterProgress) -> Option<Why> {
+    let (rule, next) = match own.stage {
+        MusterStage::Fetching => {
+            (Rule::MusterUpgrade, "it comes from the servers, over the TCP port of gossip")
+        }
+        MusterStage::Trial => (Rule::MusterUpgrade, "it is installed when it has served for a while"),
+        MusterStage::Failed => (
+            Rule::MusterUpgradeHalted,
+            "the old program runs again. Find the cause: journalctl -u muster. Then, on a server: muster upgrade muster FILE",
+        ),
+        MusterStage::Skipped => (Rule::MusterUpgradeSkipped, "upgrade this machine as you installed it"),
+        MusterStage::Ready | MusterStage::Done | MusterStage::Unknown => return None,
+    };
+    Some(Why::new(rule, format!("Muster {own}"), next))
+}
+
+fn other_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterStep>> {
+    let own = seen.own.progress.as_ref().filter(|own| own.stage == MusterStage::Ready)?;
+    Some(Due {
+        operation: Operation::UpgradeMuster,
+        rule: Rule::MusterUpgrade,
+        detail: format!("Muster {own}"),
+        cure: "Muster restarts with it; k3s keeps running",
+        hold: waits_for_others(seen, role, &own.release).or_else(|| outside_its_slot(seen.shared(), role)),
+        patience: Patience::All,
+        act: Some(MusterStep::Try),
+    })
+}
+
+fn waits_for_others(
+    seen: View<'_, MusterUpgrade>,
+    role: Role,
+    release: &MusterRelease,
+) -> Option<Cow<'static, str>> {
+    // A worker must not be able to hold the servers up.
+    let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
+    if let Some(claim) = others.find(|claim| stage(claim, release) == Some(MusterStage::Failed)) {
+        return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());
+    }
+    let text = seen.other_servers().find_map(|claim| match stage(claim, release) {
+        Some(MusterStage::Fetching) => Some(format!("waits until {} has fetched it", claim.name)),
+        None => Some(format!(
+            "waits until {} knows it. If that server has Muster 0.1.0, upgrade it by hand",
+            claim.name
+        )),
+        Some(_) => None,
+    });
+    text.map(Cow::Owned)
+}
+
+fn muster_is_on_trial(seen: View<'_, MusterUpgrade>) -> Option<Cow<'static, str>> {
+    let others = seen.other_servers().map(|claim| (&claim.name, claim.restart.muster.as_deref()));
+    let is_tried = |own: &MusterProgress| own.stage == MusterStage::Trial;
+    let mut all = [(&seen.node.name, seen.own.progress.as_ref())].into_iter().chain(others);
+    let (name, _) = all.find(|(_, own)| own.is_some_and(is_tried))?;
+    Some(format!("waits while {name} tries a new Muster").into())
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

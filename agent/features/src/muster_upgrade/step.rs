@@ -1,0 +1,38 @@
+//! The steps towards a new Muster.
+
+use std::net::IpAddr;
+
+use muster_core::decide::admission::Operation;
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::types::{MusterRelease, Rule};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MusterStep {
+    /// Fetch it from these servers.
+    Fetch { release: Box<MusterRelease>, from: Vec<IpAddr> },
+    /// Restart the agent, so that it tries the new program.
+    Try,
+}
+
+impl Step for MusterStep {
+    fn declare(&self) -> Declaration {
+        match self {
+            Self::Fetch { .. } => Declaration {
+                admission: None,
+                guard: Guard::Managed,
+                log: None,
+                failure: Rule::MusterUpgrade,
+                retry: Retry::NextTick,
+                writes: &[],
+            },
+            Self::Try => Declaration {
+                admission: Some(Operation::UpgradeMuster),
+                guard: Guard::Managed,
+                log: Some(LogEntry::new("muster", "try-muster", "restart, and try the new Muster")),
+                failure: Rule::MusterUpgrade,
+                retry: Retry::NextTick,
+                writes: &[],
+            },
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! Changes k3s's server and agent passwords, after a token that has new ones.
+//!
+//! k3s keeps the cluster's keys in etcd, encrypted with the server password, and starts only with a password
+//! under which it finds them. `k3s token rotate` replaces that entry, so every server that restarts at the
+//! wrong moment fails. But k3s tolerates more than one entry:
+//!
+//! ```text
+//! add:    any server stores a second entry, under the new password
+//! switch: each server that sees it in its own etcd writes the new password files, and restarts in its turn
+//! remove: when every server runs with the new password, any server deletes the old entry
+//! ```
+//!
+//! **A server's files name only a password under which its own etcd has the keys**, so it can start after a
+//! power cut at any step. Nothing is stored about the progress: it follows from etcd, k3s's files and the
+//! claims.
+
+mod step;
+
+use std::collections::BTreeSet;
+
+use muster_core::decide::admission::{Operation, found};
+use muster_core::decide::change::turn_waits::just_restarted;
+use muster_core::feature::{Condition, Due, Feature, Patience, View, Work};
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Data;
+use muster_core::types::{Hazard, Known, Rule, Why};
+
+pub use step::PasswordStep;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Passwords {
+    /// None unless the token has more than one set.
+    pub ids: Option<PasswordsSeen>,
+}
+
+impl Feature for Passwords {
+    const NAME: &str = "passwords";
+    type Step = PasswordStep;
+
+    fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PasswordStep> {
+        change(seen).unwrap_or_default()
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        if claim.role == Role::Server {
+            claim.token.password = seen.own.ids.as_ref().and_then(|ids| ids.running.clone());
+        }
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.newest_password = self.ids.as_ref().and_then(|ids| ids.known.first().cloned());
+    }
+
+    fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<PasswordStep>> {
+        password_changed(seen, role)
+    }
+
+    fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
+        if hazard == Hazard::PasswordsChanging { passwords_change(seen) } else { Known::Absent }
+    }
+}
+
+/// Server passwords by ID. Each has a matching agent password.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PasswordsSeen {
+    /// All passwords of the token, newest first.
+    pub known: Vec<String>,
+    /// The password in k3s's token file.
+    pub configured: Option<String>,
+    /// The password that k3s last started with as a server.
+    pub running: Option<String>,
+    /// The passwords under which the local etcd has the keys on disk, if it answered.
+    pub stored: Option<BTreeSet<String>>,
+}
+
+impl PasswordsSeen {
+    /// The password that a server accepts. A server that names none has only ever had the first one.
+    pub fn of_server<'a>(&'a self, claim: &'a Claim) -> Option<&'a String> {
+        claim.token.password.as_ref().or(self.known.last())
+    }
+}
+
+/// The password for k3s's files on this machine; `None` where the token has only one.
+pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
+    let own = seen.own.ids.as_ref()?;
+    let wanted = own.known.first()?;
+    let of_target = seen.kernel.find_target().and_then(|server| own.of_server(server));
+    let (configured, running) = (own.configured.as_ref(), own.running.as_ref());
+    let allowed = match seen.record.data {
+        Data::Member { role: Role::Server, .. } => [
+            configured,
+            running,
+            Some(wanted).filter(|id| own.stored.as_ref().is_some_and(|all| all.contains(*id))),
+        ],
+        // The backup that it restores was prepared for one of these.
+        Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
+        // All other machines ask a server for admission, and k3s's files must not go back to an older
+        // password.
+        _ => [of_target.or(configured), running, None],
+    };
+    Some(own.known.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
+}
+
+fn password_changed(seen: View<'_, Passwords>, role: Role) -> Option<Due<PasswordStep>> {
+    let own = seen.own.ids.as_ref().filter(|_| role == Role::Server)?;
+    (own.configured.as_ref()? != own.running.as_ref()?).then(|| Due {
+        operation: Operation::Restart,
+        rule: Rule::K3sPasswordsChanging,
+        detail: "k3s on this server still accepts the old passwords".to_owned(),
+        cure: "k3s is restarted with the new ones; pods keep running",
+        hold: just_restarted(seen.shared()),
+        patience: Patience::All,
+        act: None,
+    })
+}
+
+/// The next step for etcd on a server that serves, or the reason for a wait.
+fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
+    let own = seen.own.ids.as_ref()?;
+    let (wanted, old) = own.known.split_first()?;
+    let stored = own.stored.as_ref()?;
+    if !seen.record.is_member_server() || !old.iter().any(|old| stored.contains(old)) {
+        return None;
+    }
+    let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
+    let (why, step) = if !stored.contains(wanted) {
+        let detail = "k3s's new passwords are not in use yet".to_owned();
+        if let Some(next) = seen.kernel.waits(Operation::AddPasswords) {
+            (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
+        } else {
+            (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
+        }
+    } else {
+        let behind = behind(seen, own, wanted)?;
+        if behind.is_empty() {
+            let detail = "every server runs with the new passwords".to_owned();
+            (report(detail, "the old ones are being deleted"), Some(PasswordStep::RemoveOldPasswords))
+        } else {
+            let names: Vec<&str> = behind.into_iter().collect();
+            let detail = format!("these servers may still accept k3s's old passwords: {}", names.join(", "));
+            let next = "they restart one at a time, while all servers are up. If one is listed for minutes, run muster why there";
+            (report(detail, next), None)
+        }
+    };
+    Some(Work { is_urgent: true, ..Work::of(step) }.explained([why]))
+}
+
+/// The members and joining servers that are not known to run with the wanted password; `None` without a
+/// member list.
+fn behind<'a>(seen: View<'a, Passwords>, own: &PasswordsSeen, wanted: &String) -> Option<BTreeSet<&'a str>> {
+    let servers = || seen.live_in_own().filter(|claim| claim.role == Role::Server);
+    let has_it = |name: &str| match name == seen.node.name {
+        true => own.running.as_ref() == Some(wanted),
+        false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(wanted)),
+    };
+    let members = seen.k3s.members.yes()?.iter().map(|member| member.node.as_str());
+    Some(members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !has_it(name)).collect())
+}
+
+/// k3s cannot save a key for Secrets while etcd has an entry for each of two passwords.
+fn passwords_change(seen: View<'_, Passwords>) -> Known<Why> {
+    let Some(own) = &seen.own.ids else { return Known::Absent };
+    let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
+    let next = "waits until k3s's passwords are changed";
+    found(
+        (stored.len() > 1)
+            .then(|| Why::new(Rule::K3sPasswordsChanging, Hazard::PasswordsChanging.describe(), next)),
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,338 @@
+//! Decides when a machine must show that it runs a pod, which server tests it, and what people are told.
+//!
+//! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods: it asks in its
+//! claim, and a server answers. The result never changes the phase, so no repair of a quorum waits for it.
+
+pub mod network;
+mod step;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Condition, Feature, PodResult, Situation, View, Work};
+use muster_core::footprint::Write;
+use muster_core::gossip::{Claim, PodTestClaim, Role};
+use muster_core::ledger::Data;
+use muster_core::types::{Rule, Why, brief};
+use serde::{Deserialize, Serialize};
+
+use self::network::{NetworkSeen, NetworkTest, Reach, Round};
+
+pub use step::{Assignment, MARK};
+
+/// How long a machine waits for a first answer. A later one still counts.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
+const MOST_REPORTED: usize = 7;
+const KUBELET_PORT: u16 = 10250;
+
+#[derive(Debug, Clone, Default)]
+pub struct PodTests {
+    pub reading: PodReading,
+    /// The tests that this server has begun.
+    pub running: BTreeSet<Assignment>,
+    /// This machine's own test. It follows from the reading and the memory.
+    pub test: PodsSeen,
+    memory: PodTest,
+}
+
+impl PodTests {
+    pub fn new(reading: PodReading, running: BTreeSet<Assignment>) -> Self {
+        Self { reading, running, ..Self::default() }
+    }
+}
+
+impl Feature for PodTests {
+    const NAME: &str = "pod_tests";
+    const WRITES: &[Write] = step::WRITES;
+    type Step = Assignment;
+
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        self.memory = earlier.memory.clone();
+        self.test = self.memory.observe(seen, self.reading.clone());
+    }
+
+    fn plan(seen: View<'_, Self>, _: &Settings, situation: Situation<'_>) -> Work<Assignment> {
+        if !situation.remains_server {
+            return Work::default();
+        }
+        Work::of(list_assignments(seen).into_iter().filter(|test| !seen.own.running.contains(test)))
+    }
+
+    fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<Assignment> {
+        Work::default().explained(report_tests(seen))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        let test = &seen.own.test;
+        claim.restart.pod_test = test.request.clone().map(Box::new);
+        claim.restart.pod_network = test.network.fault.as_ref().map(|fault| Box::new(fault.claim.clone()));
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.pods = self.test.result.clone();
+    }
+}
+
+/// The part of a server's test that has failed.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Part {
+    /// The API's connection to the kubelet.
+    Kubelet,
+    /// The pod's start. Older servers name no part.
+    #[default]
+    #[serde(other)]
+    Start,
+}
+
+/// A server's answer to the request with this [`PodTestClaim::since`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PodAnswer {
+    pub since: i64,
+    pub result: PodResult,
+    #[serde(default)]
+    pub part: Part,
+}
+
+/// The containerd that k3s has configured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Runtime {
+    /// Changes with every start of k3s.
+    pub start: i64,
+    /// The one image that every machine with pods has.
+    pub pause_image: String,
+}
+
+#[derive(Debug, Clone, Default)]
+pub struct PodReading {
+    /// `None` if the test is off, or k3s runs no containerd of its own.
+    pub runtime: Option<Runtime>,
+    pub answer: Option<PodAnswer>,
+    /// Names a taint or a stuck pod. Each new one opens another test.
+    pub suspect: Option<String>,
+    pub log: LogClues,
+    /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
+    pub flannel_backend: Option<String>,
+    pub round: Option<Round>,
+    pub now_unix: i64,
+}
+
+/// From k3s's log, while the test fails.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogClues {
+    pub repeated_error: Option<String>,
+    /// Whether this server's k3s calls the machines through a proxy.
+    pub is_proxied: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PodsSeen {
+    pub result: PodResult,
+    /// Open until the test passes or is skipped.
+    pub request: Option<PodTestClaim>,
+    /// `None` unless a server's test fails.
+    pub failed_part: Option<Part>,
+    pub log: LogClues,
+    pub network: NetworkSeen,
+}
+
+/// The memory of one start of k3s.
+#[derive(Debug, Clone, Default)]
+struct PodTest {
+    start: Option<i64>,
+    result: PodResult,
+    open_since_unix: Option<i64>,
+    opened: Duration,
+    suspect: Option<String>,
+    part: Part,
+    network: NetworkTest,
+}
+
+impl PodTest {
+    fn observe(&mut self, seen: View<'_>, reading: PodReading) -> PodsSeen {
+        let (Some(runtime), Data::Member { role, .. }) = (reading.runtime, &seen.record.data) else {
+            *self = Self::default();
+            return PodsSeen::default();
+        };
+        if seen.record.adopting().is_some() || *role == Role::Agent && has_no_tester(seen) {
+            return PodsSeen::default();
+        }
+        if self.start != Some(runtime.start) {
+            *self = Self { start: Some(runtime.start), result: PodResult::Pending, ..Self::default() };
+        }
+
+        if seen.kernel.is_ready(*role) {
+            let has_new_suspect = reading.suspect.is_some() && reading.suspect != self.suspect;
+            self.suspect = reading.suspect;
+            if self.open_since_unix.is_none() && (self.result == PodResult::Pending || has_new_suspect) {
+                self.open_since_unix = Some(reading.now_unix);
+                self.opened = seen.now;
+            }
+        }
+        self.take_answer(seen, reading.answer);
+
+        let failure = match &self.result {
+            PodResult::Failed(cause) => Some(brief(cause)),
+            _ => None,
+        };
+        let network = match reading.flannel_backend {
+            Some(backend) if seen.kernel.is_ready(*role) => {
+                self.network.observe(seen, &backend, reading.round.as_ref())
+            }
+            _ => self.network.suspend(),
+        };
+
+        PodsSeen {
+            result: add_network(&self.result, &network),
+            failed_part: failure.is_some().then_some(self.part),
+            request: self.open_since_unix.map(|since| PodTestClaim {
+                since,
+                image: runtime.pause_image,
+                failure,
+            }),
+            log: reading.log,
+            network,
+        }
+    }
+
+    fn take_answer(&mut self, seen: View<'_>, answer: Option<PodAnswer>) {
+        let Some(since) = self.open_since_unix else { return };
+
+        if let Some(answer) = answer.filter(|answer| answer.since == since) {
+            if matches!(answer.result, PodResult::Passed | PodResult::Skipped) {
+                self.open_since_unix = None;
+            }
+            self.result = answer.result;
+            self.part = answer.part;
+        } else if self.result == PodResult::Pending && seen.age(self.opened) >= ANSWER_TIMEOUT {
+            // A test that nobody ran must not roll a release back.
+            self.result = PodResult::Skipped;
+        }
+    }
+}
+
+/// A pod that has started must also reach the rest of the cluster.
+fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
+    match (result, network.reach, &network.fault) {
+        (PodResult::Passed, Reach::Unproven, _) => PodResult::Pending,
+        (PodResult::Passed, Reach::CutOff, Some(fault)) => PodResult::Failed(fault.claim.failure.clone()),
+        _ => result.clone(),
+    }
+}
+
+/// Whether a server's Muster answers requests.
+fn can_test(server: &Claim) -> bool {
+    let is_older = |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|old| version.starts_with(old));
+    let only_watches = server.adoption.as_ref().is_some_and(|adoption| adoption.watched);
+
+    !only_watches && !server.muster_version.as_deref().is_none_or(is_older)
+}
+
+fn has_no_tester(seen: View<'_>) -> bool {
+    seen.other_servers().next().is_some() && !seen.other_servers().any(can_test)
+}
+
+/// Each server tests itself. The first by name also tests the agents.
+pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
+    if !seen.record.is_member_server() || seen.record.adopting().is_some() || !seen.kernel.runs(Role::Server)
+    {
+        return Vec::new();
+    }
+    let assign = |node: &str, request: &PodTestClaim| Assignment {
+        node: node.to_owned(),
+        since: request.since,
+        image: request.image.clone(),
+    };
+
+    let own = seen.own.test.request.as_ref();
+    let mut assignments = Vec::from_iter(own.map(|request| assign(&seen.node.name, request)));
+
+    let comes_first = |server: &Claim| server.name < seen.node.name && server.serves() && can_test(server);
+    if !seen.other_servers().any(comes_first) {
+        for agent in seen.live_in_own().filter(|claim| claim.role == Role::Agent) {
+            assignments.extend(agent.restart.pod_test.as_ref().map(|request| assign(&agent.name, request)));
+        }
+    }
+    assignments
+}
+
+/// The test of this machine, and the failures of the others.
+fn report_tests(seen: View<'_, PodTests>) -> Vec<Why> {
+    let others = seen.live_in_own().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
+    let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
+
+    own.into_iter().chain(others).take(MOST_REPORTED).collect()
+}
+
+fn describe_failure(node: &str, cause: &str) -> String {
+    format!("{node} fails its pod test: {}", brief(cause))
+}
+
+fn describe_network_fault(node: &str, failure: &str) -> String {
+    format!("on {node}, {}", brief(failure))
+}
+
+fn report_other_test(claim: &Claim) -> Option<Why> {
+    let name = &claim.name;
+    let (rule, detail) = match claim.restart.pod_test.as_ref().and_then(|test| test.failure.as_ref()) {
+        Some(cause) => (Rule::PodsDoNotStart, describe_failure(name, cause)),
+        None => {
+            (Rule::PodNetwork, describe_network_fault(name, &claim.restart.pod_network.as_ref()?.failure))
+        }
+    };
+
+    Some(Why::new(rule, detail, format!("run muster why on {name}")).about(name))
+}
+
+fn report_own_test(seen: View<'_, PodTests>) -> Option<Why> {
+    let pods = &seen.own.test;
+    let name = &seen.node.name;
+
+    match (&pods.result, &pods.network.fault) {
+        (PodResult::Failed(cause), Some(fault)) if pods.failed_part.is_none() => {
+            Some(Why::new(Rule::PodsDoNotStart, describe_failure(name, cause), fault.advice.clone()))
+        }
+        (PodResult::Failed(cause), _) => Some(report_failed_part(seen, cause)),
+        (PodResult::Pending, _) => {
+            let detail = format!("{name} has yet to show that a pod starts there, and reaches the cluster");
+            Some(Why::new(Rule::PodTest, detail, "continues by itself"))
+        }
+        (PodResult::Skipped | PodResult::Passed, fault) => fault.as_ref().map(|fault| {
+            Why::new(
+                Rule::PodNetwork,
+                describe_network_fault(name, &fault.claim.failure),
+                fault.advice.clone(),
+            )
+        }),
+    }
+}
+
+fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
+    let pods = &seen.own.test;
+    let name = &seen.node.name;
+    let mut detail = describe_failure(name, cause);
+    if let Some(line) = &pods.log.repeated_error {
+        detail = format!("{}. k3s keeps logging: {line}", detail.trim_end_matches('.'));
+    }
+
+    let next = match pods.failed_part.unwrap_or_default() {
+        Part::Start => format!(
+            "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
+             Ignore until its pod runs. For more: kubectl describe node {name}"
+        ),
+        Part::Kubelet if pods.log.is_proxied => format!(
+            "k3s has HTTPS_PROXY here, and NO_PROXY lacks {}: {}",
+            seen.node.address,
+            Rule::K3sProxy.advice().unwrap_or_default().replace('`', "")
+        ),
+        Part::Kubelet => format!(
+            "allow TCP port {KUBELET_PORT} on {name}. If k3s has a proxy on the servers, add the network of the nodes \
+             to NO_PROXY there. To check the host: muster doctor"
+        ),
+    };
+    Why::new(Rule::PodsDoNotStart, detail, next)
+}
+
+#[cfg(test)]
+mod tests;

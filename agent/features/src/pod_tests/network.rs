@@ -1,0 +1,244 @@
+//! Judges the probes that show whether a pod reaches Services, DNS and the pods of other machines.
+//!
+//! Each machine probes a few others, so the cost grows with the number of machines, and no faster. Every lasting
+//! failure is reported. The pod test fails only if this machine is cut off: the fault of another machine, or of
+//! DNS, must not keep a healthy one from replacing it.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use muster_core::feature::View;
+use muster_core::gossip::{Claim, PodNetworkClaim, Role};
+use muster_core::types::brief;
+
+const MOST_PEERS: usize = 3;
+/// Longer than Kubernetes keeps the pods of a dead machine in their Services.
+const FAILURE_DELAY: Duration = Duration::from_secs(60);
+/// Two failures with a long gap between them are no lasting failure.
+const FEWEST_FAILURES: usize = 5;
+/// How long the pod test waits for the first round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long it waits for failures to pass or to last.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Target {
+    /// The Service of the API, which every cluster has.
+    Service,
+    /// A pod on this other machine.
+    Machine(String),
+    Dns,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbeResult {
+    pub target: Target,
+    pub address: SocketAddr,
+    pub error: Option<String>,
+}
+
+/// The directions that network policies restrict in `kube-system`, where the source and the targets are.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Policies {
+    pub ingress: bool,
+    pub egress: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Round {
+    pub began: Duration,
+    /// The pod from whose network the probes were sent. Without one, the machine has sent them.
+    pub source: Option<String>,
+    pub policies: Policies,
+    pub results: Vec<ProbeResult>,
+}
+
+impl Round {
+    /// The failures that no network policy can explain.
+    pub fn list_failures(&self) -> impl Iterator<Item = &ProbeResult> {
+        let may_not_leave = self.policies.egress && self.source.is_some();
+        let is_excused =
+            move |target: &Target| may_not_leave || self.policies.ingress && *target != Target::Service;
+
+        self.results.iter().filter(move |result| result.error.is_some() && !is_excused(&result.target))
+    }
+
+    /// Whether there are other machines to reach, and all of them are among these failures.
+    fn misses_all_machines(&self, failures: &[&ProbeResult]) -> bool {
+        let mut machines =
+            self.results.iter().filter(|result| matches!(result.target, Target::Machine(_))).peekable();
+
+        machines.peek().is_some() && machines.all(|result| failures.contains(&result))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NetworkFault {
+    pub claim: PodNetworkClaim,
+    /// The checks that bear on the failed part.
+    pub advice: String,
+}
+
+/// The effect on this machine's pod test.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Reach {
+    #[default]
+    Enough,
+    Unproven,
+    CutOff,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NetworkSeen {
+    pub is_probed: bool,
+    pub reach: Reach,
+    pub fault: Option<NetworkFault>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Streak {
+    since: Duration,
+    rounds: usize,
+}
+
+/// The memory of one start of k3s.
+#[derive(Debug, Clone, Default)]
+pub(super) struct NetworkTest {
+    began: Option<Duration>,
+    last_round: Option<Duration>,
+    streaks: BTreeMap<Target, Streak>,
+    is_proven: bool,
+}
+
+impl NetworkTest {
+    /// `backend` is flannel's.
+    pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
+        let began = *self.began.get_or_insert(seen.now);
+        let Some(round) = round.filter(|round| round.began >= began) else {
+            self.is_proven |= seen.age(began) >= ROUND_TIMEOUT;
+            let reach = if self.is_proven { Reach::Enough } else { Reach::Unproven };
+            return NetworkSeen { is_probed: true, reach, fault: None };
+        };
+        self.count_failures(round);
+
+        let failures: Vec<&ProbeResult> = round.list_failures().collect();
+        self.is_proven |= !is_cut_off(seen, round, &failures) || seen.age(began) >= VERDICT_TIMEOUT;
+
+        let lasting: Vec<&ProbeResult> =
+            failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round)).collect();
+        let reach = if is_cut_off(seen, round, &lasting) {
+            Reach::CutOff
+        } else if self.is_proven {
+            Reach::Enough
+        } else {
+            Reach::Unproven
+        };
+        NetworkSeen { is_probed: true, reach, fault: describe_fault(seen, backend, round, &lasting) }
+    }
+
+    /// Nothing is probed while the Node is not Ready.
+    pub(super) fn suspend(&mut self) -> NetworkSeen {
+        *self = Self { is_proven: self.is_proven, ..Self::default() };
+        NetworkSeen::default()
+    }
+
+    fn count_failures(&mut self, round: &Round) {
+        if self.last_round.replace(round.began) == Some(round.began) {
+            return;
+        }
+
+        let before = std::mem::take(&mut self.streaks);
+        for ProbeResult { target, .. } in round.list_failures() {
+            let streak = before.get(target).copied().unwrap_or(Streak { since: round.began, rounds: 0 });
+            self.streaks.insert(target.clone(), Streak { rounds: streak.rounds + 1, ..streak });
+        }
+    }
+
+    fn has_lasted(&self, target: &Target, round: &Round) -> bool {
+        self.streaks.get(target).is_some_and(|streak| {
+            streak.rounds >= FEWEST_FAILURES && round.began.saturating_sub(streak.since) >= FAILURE_DELAY
+        })
+    }
+}
+
+/// Whether these failures show a fault of this machine. Machines that reach nobody themselves prove none.
+fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
+    let is_isolated = |name: &str| {
+        let claim = seen.live_in_own().find(|claim| claim.name == name);
+        claim.and_then(|claim| claim.restart.pod_network.as_ref()).is_some_and(|network| network.is_isolated)
+    };
+    let misses_all_machines = round.misses_all_machines(failures);
+
+    failures.iter().any(|failure| match &failure.target {
+        Target::Service => true,
+        Target::Machine(name) => misses_all_machines && !is_isolated(name),
+        Target::Dns => false,
+    })
+}
+
+/// Describes the first failure: DNS needs both Services and the other machines.
+fn describe_fault(
+    seen: View<'_>,
+    backend: &str,
+    round: &Round,
+    failures: &[&ProbeResult],
+) -> Option<NetworkFault> {
+    let first = failures.iter().min_by_key(|failure| &failure.target)?;
+    let source =
+        round.source.as_ref().map_or_else(|| "the machine".to_owned(), |pod| format!("the pod {pod}"));
+    let goal = match &first.target {
+        Target::Service => "the Service kubernetes".to_owned(),
+        Target::Machine(name) => format!("a pod on {name}"),
+        Target::Dns => "the cluster's DNS".to_owned(),
+    };
+
+    let error = first.error.as_deref().unwrap_or_default();
+    let failure = brief(&format!("{source} does not reach {goal} at {} ({error})", first.address.ip()));
+    let claim = PodNetworkClaim { failure, is_isolated: round.misses_all_machines(failures) };
+    Some(NetworkFault { claim, advice: advise(seen, backend, &first.target) })
+}
+
+fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
+    let checks = match target {
+        Target::Service => {
+            "check that the firewall allows the networks of pods and Services, that IP forwarding \
+                            is on, and what kube-proxy says in k3s's log. To check the host: muster doctor"
+                .to_owned()
+        }
+        Target::Machine(name) => {
+            let traffic = match backend {
+                "vxlan" => "UDP port 8472",
+                "wireguard-native" => "UDP ports 51820 and 51821",
+                _ => "packets with the addresses of pods",
+            };
+            format!(
+                "allow {traffic} between this machine and {name}, in both firewalls and in the network between \
+                 them. To check firewall and forwarding, run on both: muster doctor"
+            )
+        }
+        Target::Dns => "read CoreDNS's log: kubectl -n kube-system logs -l k8s-app=kube-dns. Then check \
+                        br_netfilter and the firewall, here and on CoreDNS's machines: muster doctor"
+            .to_owned(),
+    };
+
+    match seen.kernel.describe_firewall() {
+        Some(firewall) => format!("{checks}. On this machine, {}", firewall.detail),
+        None => checks,
+    }
+}
+
+/// The next few machines in the order of their names, so that the probes spread evenly.
+pub fn list_peers(seen: View<'_>) -> Vec<String> {
+    let runs_pods = |claim: &&Claim| {
+        matches!(claim.role, Role::Server | Role::Agent) && claim.ready == Some(true) && !claim.is_departing()
+    };
+    let mut names: Vec<&String> = seen.live_in_own().filter(runs_pods).map(|claim| &claim.name).collect();
+    names.retain(|name| **name != seen.node.name);
+    names.sort_by_key(|name| (**name < seen.node.name, *name));
+
+    names.into_iter().take(MOST_PEERS).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+use muster_core::decide::Observed;
+
+use super::*;
+use crate::testing::{healer, hears, server, settings};
+
+const STEP: Duration = Duration::from_secs(10);
+
+fn machine(n: u8) -> Target {
+    Target::Machine(format!("node{n}"))
+}
+
+fn failing(targets: &[Target]) -> Round {
+    let result = |target: Target| ProbeResult {
+        error: targets.contains(&target).then(|| "no answer".to_owned()),
+        address: ([10, 42, 0, 2], 9).into(),
+        target,
+    };
+    let results = [Target::Service, Target::Dns, machine(2), machine(3)].map(result).into();
+    Round { source: Some("svclb".into()), results, ..Round::default() }
+}
+
+/// Plays this round so many times, one step apart.
+fn play(test: &mut NetworkTest, seen: &mut Observed, round: &Round, times: usize) -> NetworkSeen {
+    let mut verdict = NetworkSeen::default();
+    for _ in 0..times {
+        seen.now += STEP;
+        verdict = test.observe(seen.view(), "vxlan", Some(&Round { began: seen.now, ..round.clone() }));
+    }
+    verdict
+}
+
+fn judge_lasting(round: &Round) -> NetworkSeen {
+    let (mut seen, _) = healer(&settings(&[]));
+    play(&mut NetworkTest::default(), &mut seen, round, 7)
+}
+
+#[test]
+fn each_part_has_its_own_advice_and_only_a_fault_of_this_machine_cuts_it_off() {
+    for (targets, reach, goal, check) in [
+        (vec![Target::Service, Target::Dns], Reach::CutOff, "Service", "kube-proxy"),
+        (vec![Target::Dns, machine(2), machine(3)], Reach::CutOff, "a pod on node2", "8472"),
+        (vec![machine(3)], Reach::Enough, "a pod on node3", "8472"),
+        (vec![Target::Dns], Reach::Enough, "DNS", "CoreDNS's log"),
+    ] {
+        let verdict = judge_lasting(&failing(&targets));
+        let fault = verdict.fault.unwrap();
+        assert_eq!(verdict.reach, reach, "{targets:?}");
+        assert!(fault.claim.failure.contains(goal) && fault.advice.contains(check), "{fault:?}");
+    }
+}
+
+#[test]
+fn a_failure_counts_only_when_it_lasts_and_ends_with_the_first_good_round() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = NetworkTest::default();
+    let broken = failing(&[Target::Service]);
+    let well = NetworkSeen { is_probed: true, ..NetworkSeen::default() };
+
+    assert_eq!(
+        play(&mut test, &mut seen, &broken, 6),
+        NetworkSeen { reach: Reach::Unproven, ..well.clone() }
+    );
+    assert_eq!(play(&mut test, &mut seen, &failing(&[]), 1), well);
+    assert_eq!(play(&mut test, &mut seen, &broken, 6), well);
+    assert_eq!(play(&mut test, &mut seen, &broken, 1).reach, Reach::CutOff);
+    assert_eq!(play(&mut test, &mut seen, &failing(&[]), 1), well);
+
+    play(&mut test, &mut seen, &broken, 1);
+    seen.now += 10 * FAILURE_DELAY;
+    assert_eq!(play(&mut test, &mut seen, &broken, 1), well, "nothing is known of the time between");
+}
+
+#[test]
+fn a_network_policy_is_no_failure() {
+    let has_fault = |targets: &[Target], ingress, egress| {
+        judge_lasting(&Round { policies: Policies { ingress, egress }, ..failing(targets) }).fault.is_some()
+    };
+
+    assert!(!has_fault(&[Target::Dns, machine(2), machine(3)], true, false));
+    assert!(!has_fault(&[Target::Service, Target::Dns, machine(2)], false, true));
+    assert!(has_fault(&[Target::Service], true, false), "the API is no pod");
+}
+
+#[test]
+fn probes_that_cannot_run_hold_nothing_back() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = NetworkTest::default();
+    assert_eq!(test.observe(seen.view(), "vxlan", None).reach, Reach::Unproven);
+
+    seen.now += ROUND_TIMEOUT;
+    assert_eq!(test.observe(seen.view(), "vxlan", None).reach, Reach::Enough);
+    assert_eq!(judge_lasting(&Round::default()), NetworkSeen { is_probed: true, ..NetworkSeen::default() });
+}
+
+#[test]
+fn a_new_machine_may_replace_machines_that_reach_nobody() {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    for n in [2, 3] {
+        let mut claim = server(n, &born, &ours);
+        claim.restart.pod_network =
+            Some(Box::new(PodNetworkClaim { is_isolated: true, ..Default::default() }));
+        hears(&mut seen, claim, &ours);
+    }
+
+    let verdict = play(&mut NetworkTest::default(), &mut seen, &failing(&[machine(2), machine(3)]), 7);
+
+    assert!(verdict.reach == Reach::Enough && verdict.fault.is_some(), "{verdict:?}");
+}
+
+#[test]
+fn a_machine_probes_only_the_next_three_that_are_ready() {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    seen.node.name = "node7".into();
+    for n in [2, 3, 4, 5, 8] {
+        hears(&mut seen, server(n, &born, &ours), &ours);
+    }
+    hears(&mut seen, Claim { ready: Some(false), ..server(9, &born, &ours) }, &ours);
+
+    assert_eq!(list_peers(seen.view()), ["node8", "node2", "node3"]);
+}

@@ -1,0 +1,45 @@
+//! The beginning of a pod test.
+
+use muster_core::feature::{Declaration, Guard, Retry, Step};
+use muster_core::footprint::Field::Annotation;
+use muster_core::footprint::Verb::{Create, Delete};
+use muster_core::footprint::{Purpose, Write, patch, whole};
+use muster_core::types::Rule;
+
+/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
+pub const MARK: &str = "muster.internal/pod-test";
+
+pub(super) const WRITES: &[Write] = &[TEST_POD];
+
+const TEST_POD: Write = Write {
+    requests: &[
+        whole(&[Create, Delete], "pods", "kube-system/muster-test-*"),
+        patch("nodes/status", "*", &[Annotation(MARK)]),
+    ],
+    purpose: Purpose {
+        why: "A machine shows that it can run a pod",
+        stopped_by: "`healing.pod-test = \"off\"`",
+        undone: "Muster removes both after the test",
+    },
+};
+
+/// A test that this server runs, until the machine withdraws its request.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Assignment {
+    pub node: String,
+    pub since: i64,
+    pub image: String,
+}
+
+impl Step for Assignment {
+    fn declare(&self) -> Declaration {
+        Declaration {
+            admission: None,
+            guard: Guard::Server,
+            log: None,
+            failure: Rule::PodTest,
+            retry: Retry::NextTick,
+            writes: WRITES,
+        }
+    }
+}

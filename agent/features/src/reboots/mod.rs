@@ -1,0 +1,309 @@
+//! Reboots in turn, one machine at a time.
+//!
+//! ```text
+//! machine: asks in its claim
+//! healer:  drains it, puts the order on its Node
+//! machine: reboots (a server waits for the restart Lease), then stops asking
+//! healer:  lifts order and cordon
+//! ```
+//!
+//! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops
+//! all other reboots. A machine whose pods cannot move gets no order: the healer lifts the cordon, and
+//! retries later.
+
+mod step;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use muster_core::decide::admission::Operation;
+use muster_core::decide::change::turn_waits::{server_is_missing, too_few_servers};
+use muster_core::decide::heal::quorum::voters;
+use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
+use muster_core::feature::{Condition, Due, Feature, Occasion, Patience, View};
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Data;
+use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
+use muster_core::types::{Hazard, Known, Phase, Rule, Unread, Why, brief};
+
+pub use step::Reboot;
+
+/// How long a drained machine may take to go down. Then it gets its pods back.
+const DEADLINE: Duration = Duration::from_secs(600);
+/// How long the machine waits after a missed deadline before it asks again.
+const BACK_OFF: Duration = Duration::from_secs(3_600);
+
+/// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
+const MOST_IN_A_DAY: usize = 5;
+
+/// Limits the size of the healer's claim.
+const MOST_HELD_RECEIPTS: usize = 4;
+const MISSED_DEADLINE: &str =
+    "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reboots {
+    /// Whether `muster reboot` asks for a reboot, or the system does and the configuration leaves that to Muster.
+    pub is_needed: bool,
+    /// Whether it reboots even if pods cannot move.
+    pub forced: bool,
+    /// The program that forbids a reboot at the moment, such as a package manager.
+    pub inhibitor: Option<String>,
+    /// Read only while the system needs a reboot.
+    pub past_reboots: Option<PastReboots>,
+    /// The memory of the orders on its Node.
+    pub order: RebootOrder,
+}
+
+impl Feature for Reboots {
+    const NAME: &str = "reboots";
+    type Step = Reboot;
+
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        self.order = earlier.order.next(&seen.kernel.order(), seen.now);
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.restart.reboot = asks_for_reboot(seen);
+        claim.restart.forced = seen.own.is_needed && seen.own.forced;
+    }
+
+    fn issue_receipts(seen: View<'_, Self>, _: &[&Why]) -> Vec<Receipt> {
+        answer_reboots(seen)
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.needs_drain |= self.is_needed;
+    }
+
+    fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<Reboot>> {
+        system_wants_reboot(seen, role)
+    }
+
+    fn advise_healer(seen: View<'_, Self>, occasion: Occasion<'_>) -> Option<Advice> {
+        match occasion {
+            Occasion::Finish => finishes(seen),
+            Occasion::Begin { unhealthy_server } => Some(begins(seen, unhealthy_server)),
+        }
+    }
+}
+
+/// The reboot orders that this agent has seen on its own Node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RebootOrder {
+    /// An order may be from before this boot. Obeying it could reboot the machine again and again.
+    #[default]
+    MayBeOld,
+    Absent,
+    Since(Duration),
+    /// The machine was still up at the deadline.
+    Expired(Duration),
+}
+
+impl RebootOrder {
+    fn next(self, order: &Known<Order>, now: Duration) -> Self {
+        match (self, *order == Known::Yes(Order::Reboot)) {
+            (Self::Since(at), _) if now.saturating_sub(at) >= DEADLINE => Self::Expired(now),
+            (Self::Expired(at), _) if now.saturating_sub(at) < BACK_OFF => self,
+            _ if order.is_unknown() => self,
+            (_, false) => Self::Absent,
+            (Self::Absent, true) => Self::Since(now),
+            (_, true) => self,
+        }
+    }
+}
+
+/// Whether this machine asks the healer for a reboot.
+pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
+    let Data::Member { role, .. } = seen.record.data else { return false };
+    // In a pause it gives its turn back, and so gets its pods back.
+    seen.own.is_needed
+        && !seen.kernel.is_paused()
+        && match seen.own.order {
+            RebootOrder::Since(_) => true,
+            RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),
+            RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
+        }
+}
+
+/// etcd's leader reboots after the other servers, so that it changes only once.
+fn lets_others_go_first(seen: View<'_, Reboots>) -> bool {
+    seen.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
+}
+
+fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
+    if let Some(inhibitor) = &seen.own.inhibitor {
+        return Some(format!("waits while {inhibitor}").into());
+    }
+    if let Some(limit) = seen.own.past_reboots.as_ref().and_then(daily_limit) {
+        return Some(limit.into());
+    }
+    if let Some(by_hand) = too_few_servers(role, voters(seen.kernel.members()).count()) {
+        return server_is_missing(seen.shared()).or(Some(by_hand.into()));
+    }
+    if seen.restart.release.replaced {
+        return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
+    }
+    seen.kernel.waits_to_ask(Operation::Reboot)
+}
+
+/// Why the daily limit forbids another reboot. An unreadable list may be a full one.
+pub fn daily_limit(past: &PastReboots) -> Option<String> {
+    match past.within_a_day() {
+        Ok(recent) if recent.len() < MOST_IN_A_DAY => None,
+        Ok(_) => Some(format!(
+            "waits while this machine has had {MOST_IN_A_DAY} reboots within a day. Find the program that keeps asking for one, then run: muster retry"
+        )),
+        Err(unread) => {
+            Some(format!("waits, because Muster {unread}. To allow the reboot, run: muster retry"))
+        }
+    }
+}
+
+fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot>> {
+    seen.own.is_needed.then(|| Due {
+        operation: Operation::Reboot,
+        rule: Rule::RebootDue,
+        detail: "this machine needs a reboot".to_owned(),
+        cure: "its pods were moved away, and it reboots now",
+        hold: objection(seen, role).or(match seen.own.order {
+            RebootOrder::Since(_) => None,
+            RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
+            RebootOrder::MayBeOld | RebootOrder::Absent => Some(
+                "waits for its turn: machines reboot one at a time, while all servers are healthy. See muster why on the servers"
+                    .into(),
+            ),
+        }),
+        patience: Patience::All,
+        act: Some(Reboot { role }),
+    })
+}
+
+fn ordered(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
+    let nodes = seen.listed_nodes();
+    nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
+}
+
+/// Uncordons a machine that serves and no longer asks for a reboot.
+fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
+    let is_back = |name: &str| {
+        let done = |claim: &Claim| claim.phase == Phase::Serving && !claim.restart.reboot;
+        if name == seen.node.name {
+            !asks_for_reboot(seen)
+        } else {
+            seen.live_in_own().any(|claim| claim.name == name && done(claim))
+        }
+    };
+    let name = &ordered(seen).find(|node| node.is_ready() && is_back(&node.name))?.name;
+    let why = Why::new(Rule::Rebooting, format!("the turn of {name} is over"), "pods may run there again");
+    Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
+}
+
+/// Gives the next machine its turn, servers first.
+fn begins(seen: View<'_, Reboots>, unhealthy_server: Option<&str>) -> Advice {
+    if let Some(NodeSeen { name, .. }) = ordered(seen).next() {
+        let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
+        return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
+    }
+    // Any worker can claim the name of another machine.
+    let is_unique = |name: &str| {
+        name != seen.node.name && seen.live_in_own().filter(|claim| claim.name == name).count() == 1
+    };
+    let asking = seen.live_in_own().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
+    asking.extend(asks_for_reboot(seen).then_some((false, &*seen.node.name, true)));
+    asking.sort_by_key(|&(agent, name, _)| (!seen.kernel.is_drained(name), agent, name));
+    let mut why = Vec::new();
+    let mut names =
+        asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
+    let next = names.find(|name| is_held(seen, name).map(|held| why.push(held)).is_none());
+    let advice = next.map(|name| gives_turn(seen, name, unhealthy_server)).unwrap_or_default();
+    why.extend(advice.why);
+    Advice { why, ..advice }
+}
+
+/// Why a machine is skipped for now.
+fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
+    let held = seen.kernel.find_held_drain(name).filter(|_| !is_forced(seen, name))?;
+    let next = format!(
+        "Muster retries within {} minutes. To reboot it anyway, set host.reboots = \"forced\" on {name}, and restart Muster there",
+        held.wait(seen.now)?.as_secs().div_ceil(300) * 5
+    );
+    Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))
+}
+
+/// Whether a machine's own configuration lets it reboot even if its pods cannot move.
+fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
+    if name == seen.node.name {
+        return seen.own.forced;
+    }
+    seen.live().any(|claim| claim.name == name && claim.restart.forced)
+}
+
+fn gives_turn(seen: View<'_, Reboots>, name: &str, unhealthy_server: Option<&str>) -> Advice {
+    let detail = format!("{name} needs a reboot");
+    if let Some((other, unwell)) = seen.kernel.list_unwell().into_iter().find(|(other, _)| *other != name) {
+        let next = format!("waits until {other} is well: {}", brief(&unwell.cause));
+        return Advice::wait(Why::new(Rule::RebootDue, detail, next));
+    }
+    match unhealthy_server {
+        Some(server) => {
+            Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {server} is healthy")))
+        }
+        None => Advice::act(
+            Why::new(Rule::Rebooting, detail, "its pods are moved away first"),
+            Remedy::Reboot { name: name.to_owned(), forced: is_forced(seen, name) },
+        ),
+    }
+}
+
+/// The receipts for reboots that cannot begin: this machine's own, and those that it skips as the healer. A machine
+/// that only waits for its turn needs none, because its claim asks for the turn.
+fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
+    let waiting =
+        |name: &str, blocker| Receipt::new(OrderId::new(OrderKind::Reboot, name), State::Waiting(blocker));
+    let mut receipts =
+        Vec::from_iter(find_own_blocker(seen).map(|blocker| waiting(&seen.node.name, blocker)));
+    if !seen.kernel.is_healer() {
+        return receipts;
+    }
+
+    let others = seen.live().filter(|claim| claim.restart.reboot).map(|claim| &claim.name);
+    let asking = others.chain(asks_for_reboot(seen).then_some(&seen.node.name));
+    let held = asking.filter_map(|name| {
+        Some(waiting(name, Blocker::from_hazard(Hazard::Budget, &is_held(seen, name)?).needing_person()))
+    });
+    receipts.extend(held.take(MOST_HELD_RECEIPTS));
+    receipts
+}
+
+fn find_own_blocker(seen: View<'_, Reboots>) -> Option<Blocker> {
+    let Data::Member { role, .. } = seen.record.data else { return None };
+    // Every status shows a pause.
+    if !seen.own.is_needed || seen.kernel.is_paused() {
+        return None;
+    }
+
+    let is_expired = matches!(seen.own.order, RebootOrder::Expired(_));
+    let detail = objection(seen, role).or(is_expired.then_some(MISSED_DEADLINE.into()))?;
+    Some(Blocker::from_reason(Cause::Turn, &Why::new(Rule::RebootDue, detail, "")))
+}
+
+/// The reboots that Muster has begun on this machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PastReboots {
+    /// Their times, in seconds since 1970.
+    pub times: Known<Vec<i64>>,
+    pub now_unix: i64,
+}
+
+impl PastReboots {
+    /// The times within a day of now. A clock that was set back must not hold reboots for longer.
+    pub fn within_a_day(&self) -> Result<Vec<i64>, Unread> {
+        let times = self.times.clone().into_result()?.unwrap_or_default();
+        Ok(times.into_iter().filter(|at| self.now_unix.abs_diff(*at) < 86_400).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,48 @@
+//! Reports a change that has reached the images or files of all servers, and has no effect.
+
+use muster_core::config::revisions::RevisionClaim;
+use muster_core::decide::shared_settings::{of, own};
+use muster_core::feature::View;
+use muster_core::k3s::step::Release;
+use muster_core::types::{Rule, Why};
+
+pub(super) fn report(seen: View<'_>) -> Option<Why> {
+    let own = own(seen).filter(|_| seen.record.is_member_server())?;
+    let others: Vec<&RevisionClaim> = seen.other_servers().map(of).collect::<Option<_>>()?;
+    if others.len() + 1 < seen.record.voters.len() {
+        return None;
+    }
+
+    report_key(own, &others).or_else(|| report_release(seen, own, &others))
+}
+
+fn report_key(own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
+    let key = own.ignored_keys.iter().find(|key| others.iter().all(|its| its.ignored_keys.contains(key)))?;
+
+    let detail =
+        format!("the files of all servers set {key}, and an earlier muster config set overrides that");
+    let next = format!(
+        "put the cluster's value into the file for new machines. Or, to use the file's, run on a server: muster config unset {key}"
+    );
+    Some(Why::new(Rule::ChangeIgnored, detail, next))
+}
+
+fn report_release(seen: View<'_>, own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
+    let images = others.iter().copied().chain([own]).map(|its| its.image_release.as_deref());
+    let images: Vec<&str> = images.collect::<Option<_>>()?;
+    let oldest = images.into_iter().min_by_key(|release| Release::parse(release))?;
+
+    // An upgrade that was requested has reasons of its own.
+    let runs = seen.restart.release.runs.as_deref()?;
+    let requested = seen.record.wanted().and_then(|wanted| Release::parse(&wanted.release));
+    if Release::parse(oldest) <= Release::parse(runs).max(requested) {
+        return None;
+    }
+
+    let detail = format!("the images of all servers have k3s {oldest}, and the cluster runs {runs}");
+    let next = format!("run on a server: muster upgrade k3s {oldest}");
+    Some(Why::new(Rule::ChangeIgnored, detail, next))
+}
+
+#[cfg(test)]
+mod tests;

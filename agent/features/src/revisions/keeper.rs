@@ -1,0 +1,285 @@
+//! The steps by which a machine applies the cluster's settings. Each write may be the last before a crash.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_core::config::revisions::{Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::decide::shared_settings;
+use muster_core::feature::{RevisionSeen, View};
+use muster_core::ledger::Data;
+use muster_core::status::StatusRevision;
+use muster_core::types::Why;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::cure::{self, Cure};
+use super::progress::{self, RevisionTrial};
+use super::receipt::RefusedChange;
+use super::rollout::{self, Rollout};
+
+/// How often a refusal is checked again, and the files are compared with the revision.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Seven servers and their agents restart within this time.
+const STALLED_AFTER: Duration = Duration::from_secs(1_800);
+
+/// This machine's part in the last change.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Applied {
+    since: Option<Stamp>,
+    worked_before: bool,
+    /// Whether k3s had gone back to earlier flags before the change.
+    failed_before: bool,
+    done: bool,
+    /// The proposal during whose check this machine worked. It may be booting when that change begins.
+    worked_at: Option<Stamp>,
+}
+
+pub trait RevisionStore {
+    type Error;
+
+    fn save(&mut self, copy: Option<&Revisions>) -> Result<(), Self::Error>;
+    /// Whether the saved copy is there and can be read.
+    fn is_saved(&self) -> bool;
+    fn save_applied(&mut self, applied: &Applied) -> Result<(), Self::Error>;
+    fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
+    /// Why this machine cannot use these settings. To a proposal it also objects if they add a warning.
+    fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String>;
+}
+
+#[derive(Default)]
+pub struct RevisionKeeper {
+    /// The values with which this agent has started.
+    pub running: BTreeMap<String, Value>,
+    pub claim: RevisionClaim,
+    /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
+    pub runs_failed: bool,
+    /// The last request of a command, if this server has refused it.
+    pub refused: Option<RefusedChange>,
+    /// Since when this machine has waited for a newer copy, or for the end of a change.
+    unsettled_since: Option<Duration>,
+    rollout: Rollout,
+    cure: Cure,
+    stored: Option<Revisions>,
+    applied: Applied,
+    trial: RevisionTrial,
+    refused_at: Option<Duration>,
+    placed_at: Option<Duration>,
+    reloads_at: Option<Duration>,
+}
+
+impl RevisionKeeper {
+    pub fn new(stored: Option<Revisions>, applied: Applied, is_worker: bool) -> Self {
+        let mut keeper = Self { applied, ..Self::default() };
+        if stored.is_some() {
+            keeper.hold(stored);
+        }
+        // A former worker keeps its part in force, and is no spare until it has fetched the whole.
+        keeper
+            .claim
+            .stamp
+            .take_if(|_| !is_worker && keeper.stored.as_ref().is_some_and(|own| own.is_partial));
+        keeper
+    }
+
+    /// The claim accepts a proposal only when it no longer says `Receiving`.
+    fn hold(&mut self, copy: Option<Revisions>) {
+        self.claim.stamp = copy.as_ref().map(|copy| copy.stamp.clone());
+        (self.claim.refuses, self.claim.progress) = (None, Progress::Receiving);
+        (self.stored, self.refused_at, self.placed_at) = (copy, None, None);
+    }
+
+    pub fn stored(&self) -> Option<&Revisions> {
+        self.stored.as_ref()
+    }
+
+    /// What the status says about the cluster's settings.
+    pub fn find_warning(&self, seen: View<'_>) -> Option<Why> {
+        let warning = progress::warning(seen)?;
+        let is_stalled = self.unsettled_since.is_some_and(|since| seen.now >= since + STALLED_AFTER);
+        Some(if is_stalled { progress::describe_stall(&warning) } else { warning })
+    }
+
+    pub fn last_change(&self) -> Option<StatusRevision> {
+        self.stored.as_ref()?.history.last().map(StatusRevision::of)
+    }
+
+    pub fn seen(&self) -> RevisionSeen {
+        RevisionSeen {
+            claim: Some(self.claim.clone()),
+            ordered: self.is_ordered(),
+            runs_failed: self.runs_failed,
+        }
+    }
+
+    fn is_ordered(&self) -> bool {
+        self.applied.since.is_some() && !self.applied.done
+    }
+
+    /// Whether the agent must restart to read other settings.
+    pub fn is_outdated(&self, now: Duration) -> bool {
+        self.reloads_at.is_some_and(|at| now >= at)
+    }
+
+    /// The machines to ask for a newer copy.
+    pub fn sources(&self, seen: View<'_>) -> Vec<IpAddr> {
+        progress::sources(seen, self.checked(seen))
+    }
+
+    /// The newest copy that this machine has, or has just refused.
+    fn checked(&self, seen: View<'_>) -> Option<&Stamp> {
+        let is_refused = self.refused_at.is_some_and(|at| seen.now < at + RECHECK_INTERVAL);
+        if is_refused { &self.claim.refuses } else { &self.claim.stamp }.as_ref()
+    }
+
+    /// Takes the copy of a command or a restored backup. A change begins here, and only if it is admitted. The
+    /// way back is always open.
+    pub fn take_request<S: RevisionStore>(
+        &mut self,
+        seen: View<'_>,
+        store: &mut S,
+        mut copy: Revisions,
+    ) -> Result<(), S::Error> {
+        self.refused = None;
+
+        if copy.is_on_trial() && Some(&copy.stamp) > self.claim.stamp.as_ref() {
+            let votes = rollout::admit_change(seen, std::mem::take(&mut copy.overrides_pause))
+                .and_then(|admitted| rollout::collect_votes(admitted, seen, &self.claim, &copy.stamp));
+            match votes {
+                Ok(names) => copy.checked_by = names,
+                Err(blocker) => {
+                    self.refused = Some(RefusedChange { stamp: copy.stamp, blocker });
+                    return Ok(());
+                }
+            }
+        } else if copy.is_undo {
+            copy.checked_by.extend(shared_settings::members(seen).map(|claim| claim.name.clone()));
+        }
+
+        self.take(seen, store, copy)
+    }
+
+    /// Saves a copy if it is newer, and if this machine can use the settings that it puts in force.
+    pub fn take<S: RevisionStore>(
+        &mut self,
+        seen: View<'_>,
+        store: &mut S,
+        copy: Revisions,
+    ) -> Result<(), S::Error> {
+        let is_ours = seen.record.certificate.as_ref().is_some_and(|ours| ours.ca_hash == copy.ca);
+        if !is_ours || Some(&copy.stamp) <= self.checked(seen) {
+            return Ok(());
+        }
+        // The way back is always open.
+        let is_known = |stored: &Revisions| {
+            let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
+            known.any(|known| known.differences(copy.in_force()).is_empty())
+        };
+        if !self.stored.as_ref().is_some_and(is_known)
+            && let Some(cause) = store.objection(copy.in_force(), false)
+        {
+            (self.claim.refuses, self.claim.cause, self.refused_at) =
+                (Some(copy.stamp), cause, Some(seen.now));
+            return Ok(());
+        }
+        store.save(Some(&copy))?;
+        self.hold(Some(copy));
+        Ok(())
+    }
+
+    /// Brings the files, the agent and the claim up to the saved copy. A server ends a change that has its result.
+    pub fn advance<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
+        let Some(ours) = &seen.record.certificate else { return Ok(()) };
+        if self.stored.as_ref().is_some_and(|stored| stored.ca != ours.ca_hash) {
+            store.save(None)?;
+            self.hold(None);
+        }
+        self.unsettled_since = progress::is_unsettled(seen).then(|| self.unsettled_since.unwrap_or(seen.now));
+        let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
+        if since != self.applied.since {
+            let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
+            let was_checked =
+                rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
+            let worked_before = was_checked || Self::is_well(seen);
+            let failed_before = seen.restart.settings.failed.is_some();
+            let applied = Applied { since, worked_before, failed_before, done: false, worked_at: None };
+            store.save_applied(&applied)?;
+            self.applied = applied;
+            self.trial = RevisionTrial::default();
+            self.rollout = Rollout::default();
+        }
+        let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
+        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_well(seen) {
+            let applied = Applied { worked_at: proposed, ..self.applied.clone() };
+            store.save_applied(&applied)?;
+            self.applied = applied;
+        }
+        let none = Revision::default();
+        let in_force = self.stored.as_ref().map_or(&none, Revisions::in_force);
+        let is_due = self.placed_at.is_none_or(|at| seen.now >= at + RECHECK_INTERVAL);
+        if is_due && self.stored.is_some() && !store.is_saved() {
+            store.save(self.stored.as_ref())?;
+        }
+        // A machine that joins may have just moved its files aside.
+        if is_due || seen.record.data == Data::None && !in_force.files.is_empty() {
+            store.place_files(in_force)?;
+            self.placed_at = Some(seen.now);
+        }
+        if in_force.values != self.running {
+            self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
+            return Ok(());
+        }
+        self.reloads_at = None;
+        let proposal = self.stored.as_ref().filter(|stored| is_due && stored.stamp.stage == Stage::Proposed);
+        if let Some(proposal) = proposal.filter(|_| self.refused_at.is_none()) {
+            let objection = store.objection(&proposal.after, true);
+            self.claim.refuses = objection.is_some().then(|| proposal.stamp.clone());
+            self.claim.cause = objection.unwrap_or_default();
+        }
+        self.judge(seen, store)?;
+
+        let Some(stored) = &self.stored else { return Ok(()) };
+        let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
+        let ended = stored.clone().end(result);
+        self.take(seen, store, ended)
+    }
+
+    /// Whether a fault from now on may be blamed on a change.
+    fn is_well(seen: View<'_>) -> bool {
+        progress::works(seen) && !cure::is_sick(seen)
+    }
+
+    /// Whether the settings in force are earlier ones, or were ordered while this machine was sick.
+    fn may_cure(&self, seen: View<'_>) -> bool {
+        let Some(stored) = &self.stored else { return false };
+        let goes_back =
+            stored.history.last().is_some_and(|last| last.restores.is_some() || last.undone.is_some());
+        goes_back
+            || seen.condition.is_etcd_full
+            || !self.applied.worked_before && stored.checked_by.contains(&seen.node.name)
+    }
+
+    fn judge<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
+        let (progress, cause) = if self.is_ordered() {
+            let has_failed = seen.restart.settings.failed.is_some() && !self.applied.failed_before;
+            self.trial.observe(seen, self.applied.worked_before || has_failed)
+        } else {
+            Default::default()
+        };
+        if progress == Progress::Applied && self.is_ordered() {
+            let applied = Applied { done: true, ..self.applied.clone() };
+            store.save_applied(&applied)?;
+            self.applied = applied;
+        }
+        self.claim.progress = progress;
+        if self.claim.refuses.is_none() {
+            self.claim.cause = cause;
+        }
+        // Any machine may have started with the settings that failed, and one that is down gets no turn.
+        let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
+        let is_cure = self.cure.is_due(seen) && self.may_cure(seen);
+        self.runs_failed = progress == Progress::Waiting && (is_cure || is_undone && !progress::works(seen));
+        Ok(())
+    }
+}

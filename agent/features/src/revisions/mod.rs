@@ -1,0 +1,41 @@
+//! Changes the settings of the whole cluster. `keeper.rs` has the order of one machine's writes.
+
+mod cure;
+mod ignored;
+mod keeper;
+pub mod progress;
+pub mod receipt;
+pub mod rollout;
+mod step;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Condition, Feature, RevisionSeen, Situation, View, Work};
+use muster_core::gossip::Claim;
+
+pub use keeper::{Applied, RevisionKeeper, RevisionStore};
+pub use step::RevisionStep;
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterSettings {
+    pub revision: RevisionSeen,
+}
+
+impl Feature for ClusterSettings {
+    const NAME: &str = "revisions";
+    type Step = RevisionStep;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
+        let Some(own) = &seen.own.revision.claim else { return Work::default() };
+        if seen.record.certificate.is_some() {
+            return Work::of([RevisionStep::Follow]);
+        }
+        Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.restart.revision = seen.own.revision.claim.clone().map(Box::new);
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.revision = self.revision.clone();
+    }
+}

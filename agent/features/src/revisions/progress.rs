@@ -1,0 +1,158 @@
+//! A change of the cluster's settings: how far this machine has come with it, and what its status says.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_core::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
+use muster_core::decide::change::settings::{PROVEN_AFTER, may_have_changed};
+use muster_core::decide::change::trial_limits::{can_pass, limit_and_cause};
+use muster_core::decide::shared_settings::{lacks, members, of, own, stamp};
+use muster_core::feature::View;
+use muster_core::gossip::Claim;
+use muster_core::ledger::Data;
+use muster_core::types::{Rule, Why, brief};
+
+use super::ignored;
+
+/// How long a machine must be well if k3s does not restart. It takes some seconds until changed files show as a restart that is due.
+const WELL_FOR: Duration = Duration::from_secs(12);
+/// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// The parameters in which old and new machines may differ during a refresh.
+const CHANGED_BY_REFRESH: [&str; 4] = [
+    "servers",
+    "k3s.disable",
+    "k3s.server-config.secrets-encryption",
+    "k3s.server-config.service-node-port-range",
+];
+
+/// The machines that can give a newer copy.
+pub fn sources(seen: View<'_>, has: Option<&Stamp>) -> Vec<IpAddr> {
+    let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > has);
+    newer.map(|claim| claim.address).collect()
+}
+
+/// How long this machine waits before its Muster restarts for other settings.
+pub fn reload_delay(seen: View<'_>) -> Duration {
+    let earlier = seen.other_servers().filter(|claim| claim.name < seen.node.name);
+    earlier.filter(|_| seen.record.is_member_server()).map(|_| RELOAD_INTERVAL).sum()
+}
+
+/// Whether a fault of this machine from now on may be blamed on a change.
+pub fn works(seen: View<'_>) -> bool {
+    matches!(seen.record.data, Data::Member { role, .. } if seen.kernel.is_ready(role))
+        && seen.restart.settings.failed.is_none()
+}
+
+/// Times how this machine fares with settings that its files and its Muster have.
+#[derive(Debug, Default)]
+pub struct RevisionTrial {
+    began: Option<Duration>,
+    well_since: Option<Duration>,
+    restarts: bool,
+}
+
+impl RevisionTrial {
+    /// The progress, and the cause of a failure. `worked` is [`works`] from before the change.
+    pub fn observe(&mut self, seen: View<'_>, worked: bool) -> (Progress, String) {
+        let restart = seen.restart;
+        let Data::Member { role, .. } = seen.record.data else { return Default::default() };
+        if let Some(cause) = restart.settings.failed.as_ref().filter(|_| worked) {
+            return (Progress::Failed, cause.clone());
+        }
+        let is_left_alone = seen.k3s.stopped_by_hand || !can_pass(seen, role);
+        let must_restart = !restart.changed.is_empty() || may_have_changed(seen);
+        if must_restart || is_left_alone {
+            *self = Self { restarts: self.restarts || must_restart, ..Self::default() };
+            let waits = must_restart || seen.k3s.stopped_by_hand;
+            return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
+        }
+        let lasts = seen.age(*self.began.get_or_insert(seen.now));
+        if let Some(unwell) = restart.wellness.unwell.as_ref().filter(|_| worked) {
+            self.well_since = None;
+            let (limit, cause) = limit_and_cause(seen, &unwell.cause);
+            return if lasts >= limit {
+                (Progress::Failed, cause)
+            } else {
+                (Progress::Trying, String::new())
+            };
+        }
+        let needed = if self.restarts { PROVEN_AFTER } else { WELL_FOR };
+        let is_proven = seen.age(*self.well_since.get_or_insert(seen.now)) >= needed;
+        let is_over = is_proven && restart.settings.tried.is_none();
+        (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
+    }
+}
+
+/// The settings that must be the same on all servers, and that a peer has with another value.
+pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
+    let theirs = seen.peers.peers.get(&claim.owner).and_then(|peer| peer.parameters.as_ref());
+    let Some(theirs) = theirs.filter(|_| claim.eligible && claim.parameters != seen.kernel.parameters().hash)
+    else {
+        return Vec::new();
+    };
+    let (ours, theirs) = (&seen.kernel.parameters().values.0, &theirs.0);
+    let keys = ours.keys().chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
+    // `founders` counts only until the cluster exists.
+    keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
+}
+
+/// Whether a change should be making progress.
+pub fn is_unsettled(seen: View<'_>) -> bool {
+    let Some(own) = own(seen).filter(|own| own.refuses <= own.stamp) else { return false };
+    let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
+    is_rolling && !seen.kernel.is_paused() || lacks(seen).is_some()
+}
+
+pub fn describe_stall(warning: &Why) -> Why {
+    let next = "on a server, muster config diff names the machines that are behind. Run muster why there";
+    Why::new(Rule::SettingsStalled, format!("{}, and that has taken over 30 minutes", warning.detail), next)
+}
+
+/// What the status says about the cluster's settings.
+pub fn warning(seen: View<'_>) -> Option<Why> {
+    let stamp = own(seen)?.stamp.as_ref();
+    if let Some(why) = lacks(seen) {
+        return Some(why).filter(|_| seen.record.data != Data::None);
+    }
+    if let Some(stamp) = stamp.filter(|stamp| stamp.stage == Stage::Rolling) {
+        let detail = format!("revision {} of the cluster's settings is being rolled out", stamp.number);
+        let next = "continues by itself. To see how far: muster config diff. To stop it: muster config undo";
+        return Some(Why::new(Rule::SettingsChanging, detail, next));
+    }
+    let others = || members(seen).filter(|_| seen.record.is_member_server());
+    let has_begun = stamp.is_some_and(|stamp| stamp.number > 1 || stamp.stage != Stage::Proposed);
+    if let Some(older) = others().find(|claim| has_begun && of(claim).is_none()) {
+        let detail = format!(
+            "{} runs an older Muster, which lacks the cluster's settings. It is not promoted",
+            older.name
+        );
+        return Some(Why::new(Rule::SettingsDiffer, detail, "muster upgrade muster"));
+    }
+    ignored::report(seen).or_else(|| report_difference(seen, stamp))
+}
+
+fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
+    let is_settled = |its: &RevisionClaim| {
+        its.overrides.is_empty() && its.stamp.as_ref() == stamp && its.progress == Progress::Applied
+    };
+    if !seen.record.is_member_server() || !own(seen).is_some_and(is_settled) {
+        return None;
+    }
+
+    // A new machine says for itself what is wrong with its settings.
+    let others = members(seen).filter(|claim| of(claim).is_some_and(is_settled) && claim.unusable.is_none());
+    let (other, keys) =
+        others.map(|claim| (claim, differences(seen, claim))).find(|(_, keys)| !keys.is_empty())?;
+    let detail = format!("{} and this server differ in {}", other.name, brief(&keys.join(", ")));
+
+    let is_in_cloud = seen.instances.own.is_some();
+    if is_in_cloud && keys.iter().all(|key| CHANGED_BY_REFRESH.contains(&key.as_str())) {
+        let next = "this ends when the group has replaced its machines. Or choose one value: muster config set KEY VALUE";
+        return Some(Why::new(Rule::SettingsMixed, detail, next));
+    }
+    Some(Why::new(Rule::SettingsDiffer, detail, "choose one value for all: muster config set KEY VALUE"))
+}
+
+#[cfg(test)]
+mod tests;

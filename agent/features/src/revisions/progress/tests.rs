@@ -1,0 +1,283 @@
+use muster_core::config::revisions::{Failure, Revision, Revisions};
+use muster_core::decide::Observed;
+use muster_core::decide::pause::PauseSeen;
+use muster_core::decide::shared_settings::{is_current, waits_for_servers};
+use muster_core::gossip::{Role, Unwell};
+use muster_core::status::findings::{FixedBy, findings};
+use muster_core::types::{Known, Pause};
+
+use super::*;
+use crate::revisions::cure::Cure;
+use crate::revisions::rollout::Rollout;
+use crate::revisions::{Applied, RevisionKeeper, RevisionStore};
+use crate::testing::{heal_of, healer, hears, server, settings, view};
+
+fn rolling() -> Stamp {
+    Stamp { number: 2, stage: Stage::Rolling, attempt: 0, by: "node1".into() }
+}
+
+fn at(progress: Progress) -> RevisionClaim {
+    RevisionClaim { stamp: Some(rolling()), progress, ..RevisionClaim::default() }
+}
+
+/// One of three servers. The others have come this far.
+fn member(others: [RevisionClaim; 2]) -> Observed {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    for (number, claim) in (2..).zip(others) {
+        let mut other = server(number, &born, &ours);
+        other.restart.revision = Some(Box::new(claim));
+        hears(&mut seen, other, &ours);
+    }
+    seen.condition.revision.claim = Some(at(Progress::Applied));
+    seen
+}
+
+fn checked_by(names: &[&str]) -> Revisions {
+    let ca = healer(&settings(&[])).1.ca_hash.clone();
+    let proposal = Revisions::propose(None, &ca, "node1", Revision::default(), 1).unwrap();
+    Revisions { checked_by: names.iter().map(ToString::to_string).collect(), ..proposal.begin(vec![], 0) }
+}
+
+fn result_after(seconds: u64, mut seen: Observed, copy: &Revisions) -> Option<Result<(), Failure>> {
+    let mut rollout = Rollout::default();
+    rollout.find_result(seen.view(), &at(Progress::Applied), copy);
+
+    seen.now += Duration::from_secs(seconds);
+    rollout.find_result(seen.view(), &at(Progress::Applied), copy)
+}
+
+#[test]
+fn a_worker_that_checked_a_change_is_awaited_and_its_silence_takes_the_change_back() {
+    let seen = member([at(Progress::Applied), at(Progress::Applied)]);
+    let copy = checked_by(&["worker"]);
+    assert_eq!(result_after(299, seen.clone(), &copy), None);
+    assert_eq!(result_after(300, seen.clone(), &copy).unwrap().unwrap_err().machine, "worker");
+
+    let undo = Revisions { is_undo: true, ..copy.clone() };
+    assert_eq!(result_after(60, seen.clone(), &undo), None);
+    assert_eq!(result_after(300, seen.clone(), &undo), Some(Ok(())));
+
+    let mut cut_off = seen;
+    view(&mut cut_off).peers.clear();
+    cut_off.k3s.api = Known::Yes(false);
+    assert_eq!(result_after(900, cut_off, &copy), None);
+}
+
+#[test]
+fn the_old_claim_of_a_reinstalled_server_holds_no_change() {
+    let mut seen = member([at(Progress::Trying), at(Progress::Applied)]);
+    for peer in view(&mut seen).peers.values_mut() {
+        peer.live = of(&peer.claim).unwrap().progress == Progress::Applied;
+        peer.claim_mut().name = "node2".into();
+    }
+
+    assert_eq!(result_after(0, seen, &checked_by(&["node2"])), Some(Ok(())));
+}
+
+#[test]
+fn only_a_server_that_stays_sick_restarts_without_a_turn_and_voters_go_in_order() {
+    let is_due_after = |seconds, mut seen: Observed, is_sick: bool| {
+        let unwell = is_sick.then(|| Unwell { cause: "no DNS".into(), lasts: true });
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.claim_mut().restart.unwell = unwell.clone());
+        heal_of(&mut seen).restart.wellness.unwell = unwell;
+
+        let mut cure = Cure::default();
+        cure.is_due(seen.view());
+        seen.now += Duration::from_secs(seconds);
+        cure.is_due(seen.view())
+    };
+    let mut seen = member([at(Progress::Waiting), at(Progress::Waiting)]);
+    assert!(!is_due_after(60, seen.clone(), false));
+    assert!(!is_due_after(9, seen.clone(), true));
+    assert!(is_due_after(10, seen.clone(), true));
+
+    seen.node.name = "zulu".into();
+    assert!(!is_due_after(60, seen.clone(), true));
+    seen.k3s.voter = Known::Absent;
+    assert!(is_due_after(10, seen, false));
+}
+
+#[test]
+fn a_change_begins_only_with_admission_and_without_an_objection_but_an_undo_always() {
+    let change = checked_by(&[]);
+    let proposal = Revisions { stamp: rolling().at(Stage::Proposed), since: None, ..change.clone() };
+    let accepts = RevisionClaim { stamp: Some(proposal.stamp.clone()), ..RevisionClaim::default() };
+    let begin = |seen: &Observed, copy: &Revisions| {
+        let mut disk = Some(proposal.clone());
+        let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+        keeper.advance(seen.view(), &mut disk).unwrap();
+        keeper.take_request(seen.view(), &mut disk, copy.clone()).unwrap();
+
+        let begun = disk.filter(|saved| saved.stamp == rolling());
+        assert_eq!(begun.is_none(), keeper.refused.is_some());
+        begun.map(|saved| saved.checked_by.len())
+    };
+
+    let mut seen = member([accepts.clone(), accepts.clone()]);
+    assert_eq!(begin(&seen, &change), Some(3));
+
+    let objects = RevisionClaim { refuses: accepts.stamp.clone(), ..accepts.clone() };
+    assert_eq!(begin(&member([accepts.clone(), objects]), &change), None);
+
+    seen.k3s.api = Known::Yes(false);
+    view(&mut seen).peers.values_mut().for_each(|peer| peer.claim_mut().ready = Some(false));
+    assert_eq!(begin(&seen, &change), Some(3), "it may cure the cluster");
+
+    let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
+    let order = Pause::after(0, 0, cluster, "node2", "", 60);
+    heal_of(&mut seen).pause = Some(PauseSeen { order, left: Duration::from_secs(60), kept_by: Vec::new() });
+    assert_eq!(begin(&seen, &change), None);
+    assert_eq!(begin(&seen, &Revisions { overrides_pause: true, ..change.clone() }), Some(3));
+    assert!(begin(&seen, &Revisions { is_undo: true, ..change.clone() }).is_some());
+}
+
+#[test]
+fn a_change_is_done_when_all_have_applied_it_and_goes_back_when_one_fails() {
+    let with = |third| result_after(0, member([at(Progress::Applied), third]), &checked_by(&[]));
+    assert_eq!(with(at(Progress::Applied)), Some(Ok(())));
+    assert_eq!(with(at(Progress::Trying)), None);
+    assert_eq!(with(RevisionClaim::default()), None, "it has not received the change");
+    assert!(matches!(with(at(Progress::Failed)), Some(Err(_))));
+    assert!(matches!(with(RevisionClaim { refuses: Some(rolling()), ..Default::default() }), Some(Err(_))));
+    let earlier = Some(Stamp { number: 1, ..rolling() });
+    assert_eq!(with(RevisionClaim { stamp: earlier, ..at(Progress::Failed) }), None);
+}
+
+#[test]
+fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
+    let after = |seconds, worked, changed: &[&str]| {
+        let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+        let restart = &mut heal_of(&mut seen).restart;
+        restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        restart.changed = changed.iter().map(ToString::to_string).collect();
+        trial.observe(seen.view(), worked);
+        seen.now += Duration::from_secs(seconds);
+        trial.observe(seen.view(), worked).0
+    };
+    assert_eq!([after(299, true, &[]), after(300, true, &[])], [Progress::Trying, Progress::Failed]);
+    assert_eq!(after(300, true, &["registries.yaml"]), Progress::Waiting);
+    assert_eq!(after(300, false, &[]), Progress::Applied);
+}
+
+#[test]
+fn a_k3s_whose_settings_are_unknown_has_not_applied_a_change() {
+    let after_a_minute = |unrecorded| {
+        let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+        heal_of(&mut seen).restart.settings.unrecorded = unrecorded;
+        seen.condition.revision.ordered = true;
+        trial.observe(seen.view(), true);
+        seen.now += Duration::from_secs(60);
+        trial.observe(seen.view(), true).0
+    };
+    assert_eq!([after_a_minute(false), after_a_minute(true)], [Progress::Applied, Progress::Waiting]);
+}
+
+#[test]
+fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute() {
+    let waits =
+        |other, role| waits_for_servers(member([at(Progress::Applied), at(other)]).view(), role).is_some();
+    assert!(waits(Progress::Trying, Role::Server) && waits(Progress::Failed, Role::Server));
+    assert!(!waits(Progress::Waiting, Role::Server) && waits(Progress::Waiting, Role::Agent));
+
+    let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
+    heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+    trial.observe(seen.view(), true);
+    heal_of(&mut seen).restart.changed.clear();
+    let progress = [0, 59, 1].map(|seconds| {
+        seen.now += Duration::from_secs(seconds);
+        trial.observe(seen.view(), true).0
+    });
+    assert_eq!(progress, [Progress::Trying, Progress::Trying, Progress::Applied]);
+}
+
+#[test]
+fn a_machine_that_is_behind_waits_and_is_not_promoted() {
+    let mut seen = member([at(Progress::Applied), RevisionClaim::default()]);
+    let mut current: Vec<bool> = members(seen.view()).map(|claim| is_current(seen.view(), claim)).collect();
+    current.sort_unstable();
+    assert_eq!(current, [false, true]);
+    assert!(lacks(seen.view()).is_none() && waits_for_servers(seen.view(), Role::Agent).is_some());
+    seen.condition.revision.claim = Some(RevisionClaim::default());
+    assert!(lacks(seen.view()).is_some() && sources(seen.view(), None).len() == 1);
+}
+
+#[test]
+fn the_status_names_a_setting_that_must_be_the_same_and_an_older_muster() {
+    let mut seen = member(Default::default());
+    seen.condition.revision.claim = Some(RevisionClaim::default());
+    assert_eq!(warning(seen.view()), None);
+    let mut theirs = settings(&[]);
+    theirs.k3s.disable.push("traefik".into());
+    let peer = view(&mut seen).peers.values_mut().next().unwrap();
+    let mut claim = Claim::clone(&peer.claim);
+    (claim.parameters, peer.parameters) = (theirs.parameters().hash(), Some(theirs.parameters()));
+    peer.claim = claim.clone().into();
+    assert!(warning(seen.view()).unwrap().detail.ends_with("differ in k3s.disable"));
+
+    claim.restart.revision = None;
+    view(&mut seen).peers.values_mut().next().unwrap().claim = claim.into();
+    assert_eq!(warning(seen.view()), None, "the cluster has no settings that it could lack");
+    let stamp = Some(rolling().at(Stage::Done));
+    seen.condition.revision.claim = Some(RevisionClaim { stamp, ..RevisionClaim::default() });
+    assert!(warning(seen.view()).unwrap().detail.contains("older Muster"));
+}
+
+impl RevisionStore for Option<Revisions> {
+    type Error = ();
+
+    fn save(&mut self, copy: Option<&Revisions>) -> Result<(), ()> {
+        *self = copy.cloned();
+        Ok(())
+    }
+
+    fn is_saved(&self) -> bool {
+        self.is_some()
+    }
+
+    fn save_applied(&mut self, _: &Applied) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn place_files(&mut self, _: &Revision) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn objection(&self, _: &Revision, _: bool) -> Option<String> {
+        None
+    }
+}
+
+#[test]
+fn a_former_worker_fetches_the_whole_copy_and_a_lost_file_is_written_again() {
+    let (mut seen, born) = healer(&settings(&[]));
+    let whole = Revisions::propose(None, &born.ca_hash, "a", Revision::default(), 0).unwrap();
+    let mut disk = Some(Revisions { is_partial: true, ..whole.clone() });
+    assert!(RevisionKeeper::new(disk.clone(), Applied::default(), true).claim.stamp.is_some());
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+    keeper.advance(seen.view(), &mut disk).unwrap();
+    assert_eq!(keeper.claim.stamp, None);
+    keeper.take(seen.view(), &mut disk, whole.clone()).unwrap();
+    keeper.advance(seen.view(), &mut disk).unwrap();
+    assert!(disk.take() == Some(whole.clone()) && keeper.claim.stamp.is_some());
+    seen.now += Duration::from_secs(30);
+    keeper.advance(seen.view(), &mut disk).unwrap();
+    assert!(disk == Some(whole));
+}
+
+#[test]
+fn a_rollout_calls_for_a_person_only_when_it_stalls() {
+    let mut seen = member([at(Progress::Applied), at(Progress::Waiting)]);
+    let mut disk = Some(checked_by(&[]));
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+
+    let fixed_by = [0, 1_799, 1].map(|seconds| {
+        seen.now += Duration::from_secs(seconds);
+        keeper.advance(seen.view(), &mut disk).unwrap();
+
+        let mut status = muster_core::status::stuck("lab", "node1", Vec::new(), 0);
+        status.notes.extend(keeper.find_warning(seen.view()));
+        findings(&status, &Default::default())[0].fixed_by
+    });
+    assert_eq!(fixed_by, [FixedBy::Muster, FixedBy::Muster, FixedBy::You]);
+}

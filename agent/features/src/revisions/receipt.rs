@@ -1,0 +1,224 @@
+//! The receipt of `muster config`. It follows from the saved copy and the machines' claims.
+
+use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::decide::admission::Operation;
+use muster_core::decide::admission::Verdict;
+use muster_core::gossip::Role;
+use muster_core::order::{
+    Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker, find_parked_blocker,
+};
+use muster_core::status::Status;
+use muster_core::types::{Phase, Rule};
+use serde::{Deserialize, Serialize};
+
+use super::rollout::{Vote, describe_objection};
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct RefusedChange {
+    pub stamp: Stamp,
+    pub blocker: Blocker,
+}
+
+/// What a server knows about the live machines, for the commands.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Overview {
+    pub refused: Option<RefusedChange>,
+    /// The machines that do not answer, and for which the change waits.
+    #[serde(default)]
+    pub awaited: Vec<String>,
+    /// This server comes first.
+    pub machines: Vec<Machine>,
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Machine {
+    pub name: String,
+    pub role: Role,
+    /// `None` with an older Muster.
+    pub revision: Option<RevisionClaim>,
+    /// The settings in which it differs from this server.
+    pub differs: Vec<String>,
+    /// The files that this server uses, and that it does not have.
+    #[serde(default)]
+    pub lacks: Vec<String>,
+}
+
+/// What a server knows about a submitted copy at one moment.
+pub struct Snapshot<'a> {
+    pub submitted: &'a Revisions,
+    pub saved: Option<Revisions>,
+    pub overview: Overview,
+    pub status: &'a Status,
+}
+
+/// What keeps a machine from having the settings of a copy. The text follows the machine's name.
+pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
+    let Some(claim) = &machine.revision else { return Some("runs an older Muster".to_owned()) };
+    let has_copy = claim
+        .stamp
+        .as_ref()
+        .is_some_and(|its| its >= copy || its.stage == Stage::Rolling && its.at(Stage::Done) == *copy);
+    let subject = if copy.stage == Stage::Undone { "the rollback" } else { "the change" };
+
+    Some(match claim.progress {
+        _ if claim.refuses > claim.stamp => format!("rejects {subject}: {}", claim.cause),
+        _ if !has_copy => format!("has not fetched {subject}"),
+        Progress::Applied => return None,
+        Progress::Receiving | Progress::Unknown => format!("is applying {subject}"),
+        Progress::Waiting => "is waiting to restart k3s".to_owned(),
+        Progress::Trying => "is running health checks".to_owned(),
+        Progress::Failed => format!("has failed its health checks: {}", claim.cause),
+    })
+}
+
+impl Snapshot<'_> {
+    /// Whether the table lets the change wait. The agent keeps no request, so the command must repeat it.
+    pub fn is_held(&self) -> bool {
+        let hazard = self.find_refusal().and_then(|blocker| blocker.hazard);
+        hazard.is_some_and(|hazard| Operation::ChangeSettings.under(hazard) == Verdict::Wait)
+    }
+
+    fn find_refusal(&self) -> Option<&Blocker> {
+        let refused = self.overview.refused.as_ref()?;
+        (refused.stamp == self.submitted.stamp).then_some(&refused.blocker)
+    }
+
+    /// With `until_begun`, the order is done as soon as this server has saved the change.
+    pub fn derive_receipt(&self, until_begun: bool) -> Receipt {
+        match self.find_saved() {
+            Err(state) => self.answer(*state, Vec::new()),
+            Ok(_) if until_begun => self.answer(State::Done, Vec::new()),
+            Ok(saved) => self.derive_rollout_receipt(saved),
+        }
+    }
+
+    fn answer(&self, state: State, steps: Vec<Step>) -> Receipt {
+        Receipt { id: OrderId::new(OrderKind::Revision, self.submitted.stamp.number), state, steps }
+    }
+
+    /// The saved copy if it is the submitted one, at any stage since. Otherwise the state of the order.
+    fn find_saved(&self) -> Result<&Revisions, Box<State>> {
+        let Revisions { stamp, after, .. } = self.submitted;
+        let own = self.overview.machines.first().and_then(|own| own.revision.as_ref());
+
+        let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
+            // Two commands on one server may have the same stamp.
+            if saved.stamp.at(stamp.stage) == *stamp && saved.after == *after {
+                return Ok(saved);
+            }
+            let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);
+            State::Refused(Blocker::new(Cause::Cancelled, detail).with_advice("see muster config history"))
+        } else if let Some(blocker) = self.find_refusal().cloned() {
+            if self.is_held() {
+                State::Waiting(blocker.with_advice("it begins when that is over. Keep this command running"))
+            } else {
+                State::Refused(blocker)
+            }
+        } else if let Some(own) = own.filter(|own| own.refuses.as_ref() == Some(stamp)) {
+            State::Refused(describe_objection(&self.status.node.name, own))
+        } else {
+            let undelivered = Blocker::new(Cause::Undelivered, "Muster has not read the request");
+            State::Waiting(find_parked_blocker(self.status).unwrap_or(undelivered))
+        };
+        Err(Box::new(state))
+    }
+
+    pub fn derive_vote_receipt(&self) -> Receipt {
+        if let Err(state) = self.find_saved() {
+            return self.answer(*state, Vec::new());
+        }
+
+        let own = self.overview.machines.is_empty().then_some(&self.status.node.name);
+        let mut pending = self.overview.awaited.first().or(own);
+        for Machine { name, revision, .. } in &self.overview.machines {
+            let Some(claim) = revision else { continue };
+            match Vote::of(claim, &self.submitted.stamp) {
+                Vote::Objects => {
+                    return self.answer(State::Refused(describe_objection(name, claim)), Vec::new());
+                }
+                Vote::Pending => pending = Some(name),
+                Vote::Accepts => {}
+            }
+        }
+
+        let blocker =
+            pending.map(|name| blame_machine(Cause::Undelivered, name, "has not checked the change"));
+        self.answer(blocker.map_or(State::Done, State::Waiting), Vec::new())
+    }
+
+    fn derive_rollout_receipt(&self, saved: &Revisions) -> Receipt {
+        let mut steps = Vec::new();
+        for machine in self.overview.machines.iter().filter(|machine| machine.revision.is_some()) {
+            let progress = describe_progress(machine, &saved.stamp);
+            steps.push(Step::new(
+                progress.is_none(),
+                &machine.name,
+                progress.unwrap_or_else(|| "done".to_owned()),
+            ));
+        }
+        steps.extend(self.overview.awaited.iter().map(|name| Step::new(false, name, "has not reported yet")));
+        let is_settled =
+            !steps.is_empty() && steps.iter().all(|step| step.stage == muster_core::order::Stage::Done);
+
+        let number = saved.stamp.number;
+        let state = match (saved.stamp.stage, saved.failure()) {
+            (Stage::Done, _) => {
+                // Another server has heard all machines before this one.
+                steps.iter_mut().for_each(|step| *step = Step::new(true, &step.name, "done"));
+                steps.retain(|step| !self.overview.awaited.contains(&step.name));
+                State::Done
+            }
+            (Stage::Undone, Some(Failure { machine, cause }))
+                if self.submitted.stamp.stage != Stage::Undone =>
+            {
+                let blocker = |verb| {
+                    Blocker::new(Cause::Failed, format!("Revision {number} {verb} back. {machine}: {cause}"))
+                        .on(machine)
+                };
+                if is_settled {
+                    State::Refused(blocker("was taken"))
+                } else {
+                    State::Waiting(blocker("is being rolled"))
+                }
+            }
+            (Stage::Undone, _) if is_settled => State::Done,
+            _ => self.find_blocker().map_or(State::Running, State::Waiting),
+        };
+        self.answer(state, steps)
+    }
+
+    fn find_blocker(&self) -> Option<Blocker> {
+        if self.status.phase == Phase::Parked {
+            return find_parked_blocker(self.status);
+        }
+
+        let find_at = |progress| {
+            let mut machines = self.overview.machines.iter();
+            machines.find(|machine| machine.revision.as_ref().is_some_and(|claim| claim.progress == progress))
+        };
+        if find_at(Progress::Receiving).or(find_at(Progress::Trying)).is_some() {
+            return None;
+        }
+
+        let Some(waiting) = find_at(Progress::Waiting) else {
+            return Some(blame_machine(
+                Cause::Silent,
+                self.overview.awaited.first()?,
+                "has not reported yet",
+            ));
+        };
+        let own = self.status.why.iter().find(|why| why.rule == Rule::K3sSettingsChanged);
+        let blocker =
+            find_cluster_blocker(self.status).or_else(|| Some(Blocker::from_reason(Cause::Turn, own?)));
+        blocker.or_else(|| Some(blame_machine(Cause::Turn, &waiting.name, "waits for its turn")))
+    }
+}
+
+fn blame_machine(cause: Cause, name: &str, state: &str) -> Blocker {
+    Blocker::new(cause, format!("{name} {state}"))
+        .on(name)
+        .with_advice(format!("if this lasts, run muster why on {name}"))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,158 @@
+//! When a change of the cluster's settings may begin, and when it is done or goes back. No progress is stored:
+//! every server derives the result from the claims.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::decide::admission::{Admitted, to};
+use muster_core::decide::change::trial_limits::can_pass;
+use muster_core::decide::shared_settings::{members, of, stamp};
+use muster_core::feature::View;
+use muster_core::gossip::{Ask, Claim, Role};
+use muster_core::types::brief;
+use muster_core::types::receipt::{Blocker, Cause};
+
+/// How long a machine that has accepted a change may be silent. It is enough for a reboot.
+const SILENCE_LIMIT: Duration = Duration::from_secs(300);
+/// Machines that do not gossip report to each server once a minute.
+const ALL_HEARD_WITHIN: Duration = Duration::from_secs(90);
+
+/// A machine's answer to a proposal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Vote {
+    Pending,
+    Accepts,
+    Objects,
+}
+
+impl Vote {
+    pub fn of(claim: &RevisionClaim, proposal: &Stamp) -> Self {
+        if claim.refuses.as_ref() == Some(proposal) {
+            Self::Objects
+        } else if claim.stamp.as_ref() == Some(proposal) && claim.progress != Progress::Receiving {
+            Self::Accepts
+        } else {
+            Self::Pending
+        }
+    }
+}
+
+pub fn describe_objection(name: &str, claim: &RevisionClaim) -> Blocker {
+    Blocker::new(Cause::Machine, format!("{name} objects: {}", brief(&claim.cause))).on(name)
+}
+
+/// The live machines with their claims, this one included. Older ones take no part.
+fn list_claims<'a>(
+    seen: View<'a>,
+    own: &'a RevisionClaim,
+) -> impl Iterator<Item = (&'a str, &'a RevisionClaim)> {
+    let others = members(seen).filter_map(|claim| Some((&*claim.name, of(claim)?)));
+    others.chain([(&*seen.node.name, own)])
+}
+
+pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Blocker> {
+    let admitted = seen.kernel.admit_revision(overrides_pause)?;
+
+    if !can_pass(seen, Role::Server) {
+        return Err(Blocker::new(Cause::Silent, "this server hears fewer than a majority of the servers"));
+    }
+    Ok(admitted)
+}
+
+/// The machines that have accepted the proposal of a change, unless one objects.
+pub fn collect_votes(
+    _: Admitted<to::ChangeSettings>,
+    seen: View<'_>,
+    own: &RevisionClaim,
+    change: &Stamp,
+) -> Result<BTreeSet<String>, Blocker> {
+    let proposal = change.at(Stage::Proposed);
+    if own.stamp.as_ref() != Some(&proposal) {
+        return Err(Blocker::new(Cause::Cancelled, "another change was made at the same time"));
+    }
+
+    let mut accepted = BTreeSet::new();
+    for (name, claim) in list_claims(seen, own) {
+        match Vote::of(claim, &proposal) {
+            Vote::Objects => return Err(describe_objection(name, claim)),
+            Vote::Accepts => _ = accepted.insert(name.to_owned()),
+            // It has just appeared, and checks the settings when it fetches them.
+            Vote::Pending => {}
+        }
+    }
+    Ok(accepted)
+}
+
+/// The machines that do not answer, and for which this copy waits.
+pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str> {
+    let mut awaited: BTreeSet<&str> = copy.checked_by.iter().map(String::as_str).collect();
+    let has_copy = |claim: &Claim| stamp(claim) == Some(&copy.stamp);
+    let is_rolling = copy.stamp.stage == Stage::Rolling;
+
+    if is_rolling {
+        // A copy from Muster 0.3.0 lists no machines.
+        let voters =
+            seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
+        awaited.extend(voters.map(|claim| &*claim.name));
+    } else if seen.kernel.running_for() >= ALL_HEARD_WITHIN {
+        return BTreeSet::new();
+    }
+
+    for (claim, is_live) in seen.claims() {
+        let has_applied = has_copy(claim) && of(claim).is_some_and(|its| its.progress == Progress::Applied);
+        let is_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
+        // An earlier identity under the same name has an older copy.
+        let has_left = is_out && stamp(claim).is_some_and(|its| its.number + 1 >= copy.stamp.number);
+        if is_live || !is_rolling || has_applied || has_left {
+            awaited.remove(&*claim.name);
+        }
+    }
+    awaited.remove(&*seen.node.name);
+    awaited
+}
+
+/// Watches the machines during one change.
+#[derive(Debug, Default)]
+pub struct Rollout {
+    silent_since: BTreeMap<String, Duration>,
+}
+
+impl Rollout {
+    /// The result of the change that is rolling, once this server can tell.
+    pub fn find_result(
+        &mut self,
+        seen: View<'_>,
+        own: &RevisionClaim,
+        copy: &Revisions,
+    ) -> Option<Result<(), Failure>> {
+        if copy.stamp.stage != Stage::Rolling || !seen.record.is_member_server() {
+            return None;
+        }
+
+        let mut is_done = true;
+        for (name, claim) in list_claims(seen, own) {
+            let has_copy = claim.stamp.as_ref() == Some(&copy.stamp);
+            if has_copy && claim.progress == Progress::Failed || claim.refuses.as_ref() == Some(&copy.stamp) {
+                return Some(Err(Failure { machine: name.to_owned(), cause: brief(&claim.cause) }));
+            }
+            is_done &= has_copy && claim.progress == Progress::Applied;
+        }
+
+        // A server that is cut off must not blame the others.
+        let is_cut_off = !can_pass(seen, Role::Server) && !seen.kernel.serves();
+        let awaited = list_awaited(seen, copy);
+        self.silent_since.retain(|name, _| awaited.contains(&**name) && !is_cut_off);
+
+        for name in awaited {
+            let silence = seen.age(*self.silent_since.entry(name.to_owned()).or_insert(seen.now));
+            if !copy.is_undo && silence >= SILENCE_LIMIT {
+                let cause = "it accepted the change, and has not answered for 5 minutes".to_owned();
+                return Some(Err(Failure { machine: name.to_owned(), cause }));
+            }
+            // Silence must not bring a mistake back. The machine gets the undo when it returns.
+            is_done &= copy.is_undo && silence >= ALL_HEARD_WITHIN;
+        }
+        is_done.then_some(Ok(()))
+    }
+}

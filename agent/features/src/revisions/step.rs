@@ -1,0 +1,26 @@
+//! The steps on the cluster's settings.
+
+use muster_core::feature::{Declaration, Guard, Retry, Step};
+use muster_core::types::Rule;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RevisionStep {
+    /// Take the newest copy, and bring this machine's files up to it. A new change asks the table itself, when the keeper
+    /// takes its request.
+    Follow,
+    /// After `muster reset`, the files of the old cluster must not reach a new one.
+    RemoveFiles,
+}
+
+impl Step for RevisionStep {
+    fn declare(&self) -> Declaration {
+        Declaration {
+            admission: None,
+            guard: Guard::Managed,
+            log: None,
+            failure: Rule::SettingsRefused,
+            retry: Retry::NextTick,
+            writes: &[],
+        }
+    }
+}

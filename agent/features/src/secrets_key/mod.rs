@@ -1,0 +1,328 @@
+//! Rotates the key for Secrets in k3s's three steps. One server, the driver, takes a step and restarts, and
+//! then the other servers restart. The driver is the server where the command ran, or the healer for a
+//! cluster's first key.
+//!
+//! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would
+//! write Secrets that another one cannot read, or write with a key that is about to be deleted. k3s keeps the
+//! progress, so any server can take over.
+
+mod step;
+
+use std::borrow::Cow;
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::decide::admission::Operation;
+use muster_core::decide::change::turn_waits::just_restarted;
+use muster_core::decide::heal::quorum::{has_vote, lists, restart_stops_api, voters};
+use muster_core::decide::lasts;
+use muster_core::feature::{Due, Feature, Patience, Situation, View, Work};
+use muster_core::gossip::{Claim, KeysClaim, Role};
+use muster_core::types::{Hazard, KeyState, KeyStep, Known, Phase, Rule, Why};
+
+pub use step::{KeysRequest, KeysStep};
+
+/// k3s writes its files first and the datastore second. It would refuse to start after a stop between the
+/// two.
+const SAVE_DELAY: Duration = Duration::from_secs(5);
+
+/// How long k3s may take to rewrite Secrets. It silently gives up if one is deleted in the meantime. After a
+/// restart it begins again and skips those that are done.
+const REWRITE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a server's Node may take to show its keys.
+const ANNOTATION_DELAY: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SecretsKey {
+    pub keys: KeysSeen,
+    /// Set while this server drives a change.
+    pub request: Option<KeysRequest>,
+    pub since: KeysSince,
+}
+
+/// The memory of when each of these began.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeysSince {
+    /// Another server has newer keys for Secrets.
+    pub keys_behind: Option<Duration>,
+    /// Another server has unrelated keys.
+    pub keys_differ: Option<Duration>,
+    /// k3s rewrites all Secrets here.
+    pub rewriting: Option<Duration>,
+}
+
+impl Feature for SecretsKey {
+    const NAME: &str = "secrets_key";
+    type Step = KeysStep;
+
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        let seen = seen.with(&*self);
+        let mut since = earlier.since.clone();
+        lasts(&mut since.keys_behind, seen.now, keys_are_behind(seen));
+        lasts(&mut since.keys_differ, seen.now, with_other_keys(seen).is_some());
+        lasts(&mut since.rewriting, seen.now, rewrites_secrets(seen));
+        self.since = since;
+    }
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<KeysStep> {
+        if keys_are_rotated(seen) {
+            return Work::of([KeysStep::Finish]);
+        }
+        Work::of(first_key_request(seen).map(KeysStep::Drive))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        claim.restart.keys = keys_claim(seen);
+    }
+
+    fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<KeysStep>> {
+        keys_change(seen, role)
+    }
+
+    fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
+        match hazard {
+            Hazard::KeysDiffer => has_own_key(seen),
+            Hazard::KeyChanging if is_driven(seen) => Known::Yes(Why::new(
+                Rule::SecretsKeyChanging,
+                hazard.describe(),
+                "continues when the key for Secrets is changed",
+            )),
+            _ => Known::Absent,
+        }
+    }
+}
+
+/// The keys of this server; none where Secrets are not encrypted.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct KeysSeen {
+    pub on_disk: Option<KeyState>,
+    /// The keys on disk just before k3s started.
+    pub at_start: Option<KeyState>,
+    /// How many keys are on the disk; none without a readable file.
+    pub count: Option<usize>,
+    /// Whether the settings ask for encryption.
+    pub wanted: bool,
+    /// Why k3s cannot take the steps here.
+    pub obstacle: Option<&'static str>,
+}
+
+/// The driver's keys, if its k3s is certain to use them.
+fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a KeyState> {
+    let keys = &seen.own.keys;
+    let state = keys.on_disk.as_ref()?;
+    let untouched = *state == request.from && state.next_step() == Some(KeyStep::Prepare);
+    (untouched || keys.at_start == keys.on_disk).then_some(state)
+}
+
+/// The claim that a driver publishes.
+pub fn keys_claim(seen: View<'_, SecretsKey>) -> Option<KeysClaim> {
+    let request = seen.own.request.as_ref()?;
+    Some(KeysClaim { loaded: loaded(seen, request).cloned() })
+}
+
+/// Whether a driver runs with newer keys than this server. A driver that takes over also follows the Nodes of
+/// the other servers.
+fn keys_are_behind(seen: View<'_, SecretsKey>) -> bool {
+    let Some(own) = &seen.own.keys.on_disk else { return false };
+    let driven = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref()?.loaded.as_ref());
+    let nodes = seen.own.request.as_ref().and(seen.nodes.yes()).into_iter().flatten();
+    let shown = nodes.filter(|node| node.name != seen.node.name).filter_map(|node| node.keys.as_ref());
+    driven.chain(shown).any(|theirs| own.is_behind(theirs))
+}
+
+/// Whether every server has the new key, and no other one.
+pub fn keys_are_rotated(seen: View<'_, SecretsKey>) -> bool {
+    let Some(request) = &seen.own.request else { return false };
+    loaded(seen, request)
+        .is_some_and(|state| state.is_finished_since(&request.from) && straggler(seen, state).is_none())
+}
+
+/// Whether this server or another one drives a change.
+fn is_driven(seen: View<'_, SecretsKey>) -> bool {
+    seen.own.request.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
+}
+
+/// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server
+/// drives.
+fn awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
+    let keys = &seen.own.keys;
+    let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
+    // Every later change has two keys until it ends.
+    let begun = keys.count == Some(1) && state.next_step() != Some(KeyStep::Prepare);
+    (!is_driven(seen) && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
+}
+
+/// Why no server starts as the driver for the first key.
+fn first_key_waits(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
+    if let Some(obstacle) = seen.own.keys.obstacle {
+        return Some(obstacle.into());
+    }
+    let few = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
+    // A driver that takes over restarts the servers that are behind.
+    let begins = state.is_start().then(|| straggler(seen, state)).flatten();
+    begins.or_else(|| restart_stops_api(voters(seen.kernel.members()).count()).then(|| few.into()))
+}
+
+/// The request with which the healer begins to drive for a cluster's first key, or takes over.
+pub fn first_key_request(seen: View<'_, SecretsKey>) -> Option<KeysRequest> {
+    let state = awaiting_driver(seen)?;
+    (seen.kernel.is_healer() && first_key_waits(seen, state).is_none())
+        .then(|| KeysRequest { from: state.clone() })
+}
+
+/// Whether this server's Node shows that k3s is rewriting the Secrets.
+fn rewrites_secrets(seen: View<'_, SecretsKey>) -> bool {
+    seen.find_node(&seen.node.name).and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
+}
+
+/// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
+fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
+    let keys = &seen.own.keys;
+    let own = keys.on_disk.as_ref().filter(|_| keys.count > Some(0))?;
+    let is_voter = |name: &str| name != seen.node.name && has_vote(seen.kernel.members(), name);
+    let others = seen.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
+    others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
+        // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves
+        // are not in the datastore.
+        let serves = seen.other_servers().any(|claim| claim.name == *name && claim.serves());
+        theirs.map_or(serves, |theirs| {
+            let in_step = theirs == own
+                || theirs.is_behind(own)
+                || own.is_behind(theirs)
+                || theirs.next_step().is_none();
+            !in_step && (serves || own.is_start() && theirs.is_start())
+        })
+    })
+}
+
+/// Servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
+fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
+    seen.own.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
+    let (name, theirs) = with_other_keys(seen)?;
+    let own = seen.own.keys.on_disk.as_ref()?;
+    let next = match theirs {
+        Some(theirs) if !own.is_start() || !theirs.is_start() => {
+            "if k3s secrets-encrypt rotate-keys ran on one server, restart k3s on the others, one at a time"
+        }
+        None if !own.is_start() => "set secrets-encryption there, then restart Muster and k3s there",
+        _ => {
+            "do not restart, reset or replace a server: it may have the only key to some Secrets. Run on every \
+             server: muster secrets repair"
+        }
+    };
+    let detail = format!("{name} and this server have different keys, and cannot read each other's Secrets");
+    Some(Why::new(Rule::SecretsKeysDiffer, detail, next))
+}
+
+/// Whether this server has a key that another one lacks. That is unknown until the Nodes have caught up.
+fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
+    match (keys_differ(seen), seen.nodes) {
+        (Some(why), _) => Known::Yes(why),
+        (None, Known::Unknown(unread)) if seen.own.keys.count > Some(0) => Known::Unknown(unread.clone()),
+        _ if with_other_keys(seen).is_some() => {
+            Known::unknown("the keys of the other servers", "their Nodes may be out of date")
+        }
+        _ => Known::Absent,
+    }
+}
+
+/// Why it is not certain that every server uses these keys.
+fn straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
+    let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.nodes.yes()) else {
+        return Some("waits until the servers are listed".into());
+    };
+    let keys_of = |name: &str| seen.find_node(name)?.keys.as_ref();
+    if let Some(member) =
+        members.iter().find(|one| keys_of(&one.node).is_some_and(|keys| keys.next_step().is_none()))
+    {
+        let name = &member.node;
+        return Some(
+            format!("k3s on {name} rewrites all Secrets. If this lasts, look for SecretsUpdateError in kubectl get events").into(),
+        );
+    }
+    if let Some(member) = members.iter().find(|member| keys_of(&member.node).is_none()) {
+        let name = &member.node;
+        return Some(
+            format!("waits until k3s on {name} runs with secrets-encryption. Every server needs the setting")
+                .into(),
+        );
+    }
+    // A driver's Node shows a step before its k3s has restarted. A server that joins has keys before it has a
+    // Node.
+    let unsure = seen.other_servers().filter(|claim| {
+        let drives_ahead =
+            claim.restart.keys.as_ref().is_some_and(|keys| keys.loaded.as_ref() != Some(state));
+        drives_ahead || claim.phase == Phase::Joining
+    });
+    let differ = members.iter().map(|member| &member.node).filter(|name| keys_of(name) != Some(state));
+    if let Some(name) = differ.chain(unsure.map(|claim| &claim.name)).next() {
+        return Some(
+            format!("waits until k3s on {name} has restarted. If this lasts, see muster why there").into(),
+        );
+    }
+    // k3s compares the Nodes of former servers, too.
+    let former = nodes.iter().filter(|node| node.server && !lists(members, &node.name));
+    let name = &former.into_iter().find(|node| node.keys.as_ref().is_some_and(|keys| keys != state))?.name;
+    Some(
+        format!(
+            "waits for {name}, a former server. Start it. Only if it is destroyed: kubectl delete node {name}"
+        )
+        .into(),
+    )
+}
+
+fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> {
+    let restart = seen.restart;
+    let state = seen.own.keys.on_disk.as_ref().filter(|_| role == Role::Server)?;
+    let due = |detail: &str, hold, step: Option<KeyStep>| Due {
+        operation: if step.is_some() { Operation::RotateKey } else { Operation::LoadKey },
+        rule: Rule::SecretsKeyChanging,
+        detail: detail.to_owned(),
+        cure: if step.is_some() { "k3s takes the next step" } else { "k3s restarts; pods keep running" },
+        hold,
+        patience: Patience::All,
+        act: step.map(KeysStep::Change),
+    };
+    if let Some(since) = seen.own.since.keys_behind {
+        let has_restarted = restart.restarted.is_some_and(|at| at > since);
+        let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
+        let unset = seen.own.keys.count == Some(0) && !seen.own.keys.wanted;
+        let hold = if unset {
+            Some("set secrets-encryption on this server, too")
+        } else {
+            has_restarted.then_some(hold)
+        };
+        return Some(due("another server has newer keys for Secrets", hold.map(Cow::Borrowed), None));
+    }
+    if awaiting_driver(seen).is_some() {
+        let hold = first_key_waits(seen, state).unwrap_or("a server begins it in a moment".into());
+        return Some(due("secrets-encryption is set, and Secrets are not encrypted yet", Some(hold), None));
+    }
+    let request = seen.own.request.as_ref()?;
+    if seen.own.since.rewriting.is_some_and(|since| seen.age(since) >= REWRITE_TIMEOUT) {
+        return Some(due(
+            "k3s has not finished rewriting the Secrets, and must begin again",
+            just_restarted(seen.shared()),
+            None,
+        ));
+    }
+    let is_finished = state.is_finished_since(&request.from);
+    let detail = match state.next_step() {
+        _ if is_finished => "step 3 of 3: every Secret has the new key, and the servers drop any other",
+        Some(KeyStep::Reencrypt) => "step 2 of 3: the servers write Secrets with the new key",
+        _ => "step 1 of 3: the servers get a new key for Secrets",
+    };
+    if loaded(seen, request).is_none() {
+        let saves = restart.ready_since.is_some_and(|at| seen.age(at) < SAVE_DELAY);
+        let again = just_restarted(seen.shared()).filter(|_| restart.restarted > restart.ready_since);
+        return Some(due(detail, saves.then_some("k3s saves the keys".into()).or(again), None));
+    }
+    match (straggler(seen, state), state.next_step()) {
+        (None, Some(_)) if is_finished => None,
+        (None, None) => Some(due(detail, Some("see: k3s secrets-encrypt status".into()), None)),
+        (hold, step) => Some(due(detail, hold.or(seen.own.keys.obstacle.map(Cow::Borrowed)), step)),
+    }
+}
+
+#[cfg(test)]
+mod tests;

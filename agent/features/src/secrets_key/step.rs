@@ -1,0 +1,62 @@
+//! The steps towards a new key for Secrets.
+
+use muster_core::decide::admission::Operation;
+use muster_core::decide::requests::{Expires, ReadAt};
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::ledger::Record;
+use muster_core::types::{KeyState, KeyStep, Rule};
+use serde::{Deserialize, Serialize};
+
+/// The request that `muster secrets rotate` leaves for the agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeysRequest {
+    pub from: KeyState,
+}
+
+impl Expires for KeysRequest {
+    fn counts(&self, record: &Record, _: ReadAt) -> bool {
+        record.is_member_server()
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum KeysStep {
+    /// Have k3s take its next step.
+    Change(KeyStep),
+    /// Save the request with which this server drives the change to a cluster's first key.
+    Drive(KeysRequest),
+    /// Delete the request, because every server has the new key.
+    Finish,
+}
+
+impl Step for KeysStep {
+    fn declare(&self) -> Declaration {
+        match self {
+            Self::Drive(_) | Self::Finish => Declaration {
+                admission: None,
+                guard: Guard::Managed,
+                log: None,
+                failure: Rule::SecretsKeyChanging,
+                retry: Retry::NextTick,
+                writes: &[],
+            },
+            // k3s cannot save the keys without a quorum. It compares the servers' keys itself.
+            Self::Change(step) => {
+                let entry = LogEntry::new(
+                    "k3s server",
+                    "change-keys",
+                    format!("change the keys for Secrets: {step:?}"),
+                )
+                .with_event("SecretsKeyChanging", format!("the key for Secrets changes: {step:?}"));
+                Declaration {
+                    admission: Some(Operation::RotateKey),
+                    guard: Guard::ServerWithQuorum,
+                    log: Some(entry),
+                    failure: Rule::SecretsKeyChanging,
+                    retry: Retry::NextTick,
+                    writes: &[],
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! The tests of several features at once.
+
+mod declarations;
+mod together;

@@ -1,0 +1,216 @@
+//! Changes the token without downtime, after `muster token rotate` on one server.
+//!
+//! ```text
+//! known: every member understands both tokens and sends with the old one
+//! used:  every member sends with the new one
+//! done:  the old one is retired
+//! ```
+//!
+//! A machine takes a step once every live member reports the previous one, so no machine sends with a token
+//! that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
+
+mod step;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use muster_core::config::{Settings, Stage};
+use muster_core::decide::{is_server, is_used_by_most};
+use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::gossip::{Claim, Role, TokenClaim};
+use muster_core::ledger::{Data, Record};
+use muster_core::status::Status;
+use muster_core::types::{NodeId, Rule, Why};
+
+pub use step::TokenStep;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Token {
+    /// None on a machine with a worker token, and without a cluster.
+    pub tokens: Option<TokenSeen>,
+    /// The tokens that gossip uses in this tick.
+    pub claim: TokenClaim,
+}
+
+impl Feature for Token {
+    const NAME: &str = "token";
+    type Step = TokenStep;
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<TokenStep> {
+        Work::of(change(seen, settings))
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        let TokenClaim { past, retired, password, .. } = std::mem::take(&mut claim.token);
+        claim.token = TokenClaim { past, retired, password, ..seen.own.claim.clone() };
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.host.extend(progress(seen));
+    }
+}
+
+/// This machine's tokens. They are named by their public ids.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct TokenSeen {
+    /// The token under which this agent started.
+    pub began: String,
+    /// The new token on its disk.
+    pub next: Option<TokenChange>,
+    /// A token that a server has just sent, and whether it succeeds the one on the disk.
+    pub received: Option<(TokenChange, bool)>,
+    /// False while a request runs, and for a moment after it.
+    pub may_ask: bool,
+    /// Whether a restart is scheduled.
+    pub restarts: bool,
+}
+
+/// A [`muster_core::config::NextToken`] without its secret.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TokenChange {
+    pub id: String,
+    pub stage: Stage,
+    pub members: BTreeSet<NodeId>,
+    pub leaked: bool,
+}
+
+/// Agents restart one at a time, so that one of them always holds the API's address.
+const RESTART_SPACING: Duration = Duration::from_secs(15);
+
+type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>;
+
+/// The first matching rule decides. A token's members are listed before it advances, so that it waits for the
+/// right machines.
+const CHANGING: [TokenRule; 5] = [accepts, lists_members, advances, restarts, asks];
+
+fn change(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
+    let own = seen.own.tokens.as_ref().filter(|_| seen.record.certificate.is_some())?;
+    CHANGING.iter().find_map(|rule| rule(seen, settings, own))
+}
+
+/// Accepts a token from another machine, unless the local one is newer or at a later stage.
+fn accepts(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let (given, succeeds) = own.received.as_ref()?;
+    let better = match &own.next {
+        None => true,
+        Some(own) if own.id == given.id => (given.stage, given.leaked) > (own.stage, own.leaked),
+        // Of two tokens that were created concurrently, the higher one wins everywhere.
+        Some(own) => *succeeds || own.stage == Stage::Known && given.id > own.id,
+    };
+    better.then_some(TokenStep::Accept)
+}
+
+fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
+    // Include machines that are off: they ask when they return.
+    let cluster = &seen.record.certificate.as_ref()?.cluster_id;
+    let heard = seen.heard().filter(|claim| claim.is_of(cluster)).map(|claim| &claim.owner);
+    let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
+    let known = heard.chain(seen.record.peers.keys()).filter(|id| !next.leaked || is_live(id));
+    Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
+}
+
+fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref()?;
+    let whole = match is_server(seen.record) {
+        true => is_used_by_most(seen.shared(), settings),
+        false => seen.live().any(|claim| claim.role == Role::Server),
+    };
+    let stage = after(next.stage, &next.id, &RotationView { whole, members: awaited(seen, next) });
+    (stage != next.stage).then_some(TokenStep::Reach(stage))
+}
+
+fn restarts(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
+    let place = awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
+    let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
+    (!own.restarts).then_some(TokenStep::RestartAfter(wait))
+}
+
+/// Requests a token that others have and this machine lacks.
+fn asks(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let is_newer = |id: &String| match &own.next {
+        Some(next) if next.stage == Stage::Known => *id > next.id,
+        Some(next) => *id != next.id,
+        None => *id != own.began,
+    };
+    let offers =
+        |claim: &&Claim| claim.role == Role::Server && claim.token.knows.as_ref().is_some_and(is_newer);
+    let offered =
+        holders(seen).filter(offers).map(|claim| SocketAddr::new(claim.address, settings.gossip_port));
+    let remembered = seen.record.peers.values().filter(|_| seen.peers.retired).map(|peer| peer.address);
+    let at: Vec<SocketAddr> = offered.chain(remembered).collect();
+    (own.may_ask && !at.is_empty()).then_some(TokenStep::Ask(at))
+}
+
+/// Names the machines that a change waits for.
+pub fn progress(seen: View<'_, Token>) -> Option<Why> {
+    let next = seen.own.tokens.as_ref()?.next.as_ref().filter(|next| next.stage != Stage::Done)?;
+    let missing = behind(next.stage, &next.id, &RotationView { whole: true, members: awaited(seen, next) });
+    let waits = if missing.is_empty() {
+        "every machine that answers has it".to_owned()
+    } else {
+        format!("these machines do not have it yet: {}", missing.join(", "))
+    };
+    let does = if next.stage == Stage::Known { "distributed" } else { "put to use" };
+    let after =
+        "continues by itself. If a machine is listed for minutes, upgrade Muster there or switch it off";
+    Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
+}
+
+/// The live machines of the cluster that have a cluster token.
+fn holders(seen: View<'_, Token>) -> impl Iterator<Item = &Claim> {
+    seen.live_in_own().filter(|claim| !claim.token.worker)
+}
+
+fn awaited<'a>(seen: View<'a, Token>, next: &TokenChange) -> Vec<&'a Claim> {
+    holders(seen).filter(|claim| is_awaited(claim, next, seen.record)).collect()
+}
+
+/// The facts that decide the next step.
+struct RotationView<'a> {
+    /// Whether this machine sees enough of the cluster to judge all of it.
+    whole: bool,
+    members: Vec<&'a Claim>,
+}
+
+/// The next stage, or the same one if it must wait.
+fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
+    let is = |claimed: &Option<String>| claimed.as_deref() == Some(id);
+    let uses = |claim: &&Claim| is(&claim.token.uses);
+    let knows = |claim: &&Claim| is(&claim.token.knows) || uses(claim);
+    match stage {
+        Stage::Known if group.whole && group.members.iter().all(knows) => Stage::Used,
+        Stage::Used if group.whole && group.members.iter().all(uses) => Stage::Done,
+        _ => stage,
+    }
+}
+
+/// Names of the members that have not yet taken the step required for the next stage.
+fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
+    let late = group
+        .members
+        .iter()
+        .filter(|claim| after(stage, id, &RotationView { whole: true, members: vec![claim] }) == stage);
+    if stage == Stage::Done { Vec::new() } else { late.map(|claim| claim.name.clone()).collect() }
+}
+
+/// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of
+/// voters.
+pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
+    let agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
+    let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
+    let first = record.certificate.iter().flat_map(|born| &born.first_servers);
+    known.chain(first).cloned().collect()
+}
+
+/// After a leak, a thief's machine must not hold the change up. Agents that fall behind learn that their
+/// token is retired, and ask for the new one.
+fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
+    next.members.contains(&claim.owner)
+        && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,40 @@
+//! The steps towards a new token.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use muster_core::config::Stage;
+use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
+use muster_core::types::{NodeId, Rule};
+
+/// One step of this machine in a change of the token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum TokenStep {
+    /// Ask one of these servers for the new token.
+    Ask(Vec<SocketAddr>),
+    /// Save the token that was received.
+    Accept,
+    /// Save which machines get the new token.
+    List(BTreeSet<NodeId>),
+    Reach(Stage),
+    /// Restart the agent, so that it derives everything from the new token.
+    RestartAfter(Duration),
+}
+
+impl Step for TokenStep {
+    fn declare(&self) -> Declaration {
+        let log = (*self == Self::Reach(Stage::Done)).then(|| {
+            LogEntry::new("token", "retire-token", "stop accepting the old cluster token")
+                .with_event("TokenChanged", "this machine has the new cluster token, and refuses the old one")
+        });
+        Declaration {
+            admission: None,
+            guard: Guard::Managed,
+            log,
+            failure: Rule::TokenChanging,
+            retry: Retry::NextTick,
+            writes: &[],
+        }
+    }
+}

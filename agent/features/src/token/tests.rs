@@ -1,0 +1,160 @@
+use muster_core::founding::testing::id;
+use muster_core::gossip::TokenClaim;
+use muster_core::gossip::testing::claim;
+use proptest::prelude::*;
+
+use super::*;
+use crate::testing::{decide, facts_of, find_step, healer, settings, view};
+
+pub(super) const NEW: &str = "new";
+
+/// A machine: its disk, and the last claims that it received from the others.
+#[derive(Clone)]
+struct One {
+    stage: Option<Stage>,
+    heard: Vec<Option<Stage>>,
+}
+
+pub(super) fn said(stage: Option<Stage>) -> Claim {
+    let (uses, knows) = match stage {
+        None => ("old", None),
+        Some(Stage::Known) => ("old", Some(NEW)),
+        Some(Stage::Used) => (NEW, Some(NEW)),
+        Some(Stage::Done) => (NEW, None),
+    };
+    let token = TokenClaim { uses: Some(uses.into()), knows: knows.map(Into::into), ..TokenClaim::default() };
+    Claim { token, ..claim(&id(1), 1, 1) }
+}
+
+pub(super) fn speaks_new(stage: Option<Stage>) -> bool {
+    matches!(stage, Some(Stage::Used | Stage::Done))
+}
+
+pub(super) fn understands(stage: Option<Stage>, new: bool) -> bool {
+    if new { stage.is_some() } else { stage != Some(Stage::Done) }
+}
+
+/// Plays a change among four machines. Each step names a machine and the peer whose current claim it
+/// receives; 4 advances its own stage. Fails if a machine sends with a token that another does not
+/// understand, or if not all finish.
+fn play(
+    steps: impl IntoIterator<Item = (usize, usize)>,
+    next: fn(Stage, &str, &RotationView<'_>) -> Stage,
+) -> Result<(), String> {
+    let mut group = vec![One { stage: None, heard: vec![None; 4] }; 4];
+    group[0].stage = Some(Stage::Known);
+    let orderly = (0..20).flat_map(|_| (0..4).flat_map(|who| (0..5).map(move |what| (who, what))));
+    for (who, what) in steps.into_iter().chain(orderly) {
+        if what < 4 {
+            let now = group[what].stage;
+            group[who].heard[what] = now;
+            group[who].stage = group[who].stage.or(now.map(|_| Stage::Known));
+        } else {
+            let others = (0..4).filter(|other| *other != who);
+            let others: Vec<Claim> = others.map(|other| said(group[who].heard[other])).collect();
+            let seen = RotationView { whole: true, members: others.iter().collect() };
+            group[who].stage = group[who].stage.map(|stage| next(stage, NEW, &seen));
+        }
+        for (a, b) in (0..4).flat_map(|a| (0..4).map(move |b| (a, b))) {
+            if !understands(group[b].stage, speaks_new(group[a].stage)) {
+                return Err(format!("{a} speaks, and {b} does not understand it"));
+            }
+        }
+    }
+    let over = group.iter().all(|one| one.stage == Some(Stage::Done));
+    over.then_some(()).ok_or_else(|| "it does not end".to_owned())
+}
+
+proptest! {
+    #[test]
+    fn every_member_understands_every_other_one(
+        steps in proptest::collection::vec((0_usize..4, 0_usize..5), 0..200),
+    ) {
+        prop_assert_eq!(play(steps, after), Ok(()));
+    }
+}
+
+/// A check that cannot fail proves nothing.
+#[test]
+fn a_step_that_waits_for_nobody_is_noticed() {
+    let hasty = |stage: Stage, _: &str, _: &RotationView<'_>| match stage {
+        Stage::Known => Stage::Used,
+        Stage::Used | Stage::Done => Stage::Done,
+    };
+    assert!(play([], hasty).unwrap_err().contains("does not understand"));
+    let never = |stage: Stage, _: &str, _: &RotationView<'_>| stage;
+    assert_eq!(play([], never), Err("it does not end".to_owned()));
+}
+
+#[test]
+fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
+    let (late, ready) = (said(None), said(Some(Stage::Known)));
+    let lonely = RotationView { whole: false, members: vec![&ready] };
+    assert_eq!(after(Stage::Known, NEW, &lonely), Stage::Known);
+    let both = RotationView { whole: true, members: vec![&ready, &late] };
+    assert_eq!(after(Stage::Known, NEW, &both), Stage::Known);
+    assert_eq!(behind(Stage::Known, NEW, &both).join(","), late.name);
+    // A machine with an older Muster reports no tokens, so the change waits for it.
+    let older = claim(&id(2), 1, 1);
+    assert_eq!(after(Stage::Known, NEW, &RotationView { whole: true, members: vec![&older] }), Stage::Known);
+}
+
+pub(super) fn change_to(token: &str, stage: Stage) -> TokenChange {
+    TokenChange { id: token.into(), stage, members: (1..=3).map(id).collect(), leaked: false }
+}
+
+/// The step of server 1, with servers 2 and 3 at these stages. A server beyond the list is silent.
+fn step(own: TokenSeen, others: &[Option<Stage>]) -> Option<TokenStep> {
+    let ours = settings(&[]);
+    let (mut seen, _) = healer(&ours);
+    facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { began: "old".into(), ..own });
+    for (at, peer) in view(&mut seen).peers.values_mut().enumerate() {
+        peer.live = at < others.len();
+        peer.claim_mut().token = said(others.get(at).copied().flatten()).token;
+    }
+    find_step(&decide(&seen, &ours))
+}
+
+#[test]
+fn a_server_goes_from_asking_to_its_restart() {
+    let (known, used) = (Some(Stage::Known), Some(Stage::Used));
+    let at = |stage| TokenSeen { next: Some(change_to(NEW, stage)), ..TokenSeen::default() };
+    let idle = || TokenSeen { may_ask: true, ..TokenSeen::default() };
+    assert_eq!(step(idle(), &[None, None]), None);
+    assert!(matches!(step(idle(), &[known, None]), Some(TokenStep::Ask(servers)) if servers.len() == 1));
+    assert_eq!(step(at(Stage::Known), &[known, None]), None);
+    assert_eq!(step(at(Stage::Known), &[]), None, "it hears no majority");
+    assert_eq!(step(at(Stage::Known), &[known]), Some(TokenStep::Reach(Stage::Used)));
+    assert_eq!(step(at(Stage::Used), &[used, known]), None);
+    assert_eq!(step(at(Stage::Used), &[used, used]), Some(TokenStep::Reach(Stage::Done)));
+    assert_eq!(step(at(Stage::Done), &[used, used]), Some(TokenStep::RestartAfter(RESTART_SPACING)));
+    assert_eq!(step(TokenSeen { restarts: true, ..at(Stage::Done) }, &[used, used]), None);
+}
+
+#[test]
+fn a_machine_that_is_off_gets_the_new_token_unless_the_old_one_has_leaked() {
+    for (leaked, last) in [(false, 3), (true, 2)] {
+        let next = Some(TokenChange { members: BTreeSet::new(), leaked, ..change_to(NEW, Stage::Known) });
+        let listed = TokenStep::List((1..=last).map(id).collect());
+        assert_eq!(step(TokenSeen { next, ..TokenSeen::default() }, &[None]), Some(listed));
+    }
+}
+
+#[test]
+fn a_received_token_never_replaces_a_newer_one() {
+    for (own, given, succeeds, accepted) in [
+        (Stage::Known, change_to("b", Stage::Used), false, true),
+        (Stage::Used, change_to("b", Stage::Known), false, false),
+        (Stage::Known, change_to("c", Stage::Known), false, true),
+        (Stage::Known, change_to("a", Stage::Known), false, false),
+        (Stage::Used, change_to("c", Stage::Known), false, false),
+        (Stage::Done, change_to("a", Stage::Known), true, true),
+    ] {
+        let seen = TokenSeen {
+            next: Some(change_to("b", own)),
+            received: Some((given, succeeds)),
+            ..TokenSeen::default()
+        };
+        assert_eq!(step(seen.clone(), &[]) == Some(TokenStep::Accept), accepted, "{seen:?}");
+    }
+}

@@ -1,0 +1,51 @@
+//! The clients of the local k3s that a driver's background work can own.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::feature::Step;
+use muster_core::k3s::K3sRole;
+use muster_core::types::Known;
+use muster_k3s::Paths;
+use muster_kube::{KubeApi, KubeReader};
+use muster_sys::edge::http::Http;
+use tokio::sync::Notify;
+
+/// Where the API answers on this machine. An agent has a balancer in front of the servers.
+pub(super) fn locate_api(loopback: IpAddr, role: K3sRole) -> SocketAddr {
+    SocketAddr::new(loopback, if role == K3sRole::Server { 6443 } else { 6444 })
+}
+
+#[derive(Clone)]
+pub(crate) struct Reader {
+    pub(crate) http: Arc<Http>,
+    pub(crate) paths: Paths,
+    pub(crate) own: IpAddr,
+    /// Where k3s's ports on this machine answer.
+    pub(crate) loopback: IpAddr,
+    /// Selects the certificate for Kubernetes.
+    pub(crate) role: K3sRole,
+    pub(crate) wake: Arc<Notify>,
+}
+
+impl Reader {
+    pub(crate) fn kube(&self) -> Known<KubeReader<'_>> {
+        KubeReader::local(&self.http, self.role, &self.paths, locate_api(self.loopback, self.role))
+    }
+
+    /// A driver's only way to a client that writes.
+    pub(crate) fn into_writer(self, step: &Admitted<impl Step>) -> anyhow::Result<Writer> {
+        anyhow::ensure!(!step.get().declare().writes.is_empty(), "this step declares no write to the API");
+        Ok(Writer(self))
+    }
+}
+
+pub(crate) struct Writer(Reader);
+
+impl Writer {
+    pub(crate) fn kube(&self) -> Known<KubeApi<'_>> {
+        let Reader { http, role, paths, loopback, .. } = &self.0;
+        KubeApi::local(http, *role, paths, locate_api(*loopback, *role))
+    }
+}

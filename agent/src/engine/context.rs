@@ -1,0 +1,132 @@
+//! The part of this machine that a driver can reach.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use muster_core::config::Settings;
+use muster_core::engine::Outcome;
+use muster_core::gossip::{Claim, PeerView};
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_core::types::lock;
+use muster_k3s::loopback;
+use muster_sys::edge::http::Http;
+use tokio::sync::Notify;
+
+use super::SharedLedger;
+use super::client::Reader;
+use super::heal::leadership;
+use super::health::Health;
+use super::host::Host;
+use super::k3s::K3s;
+use super::listen::Listener;
+use super::node::Node;
+use super::peers::Peers;
+use super::store_search::BackupStore;
+
+/// What a driver may look at.
+pub(crate) struct Context<'a> {
+    pub(crate) settings: &'a Settings,
+    pub(crate) node: &'a Node,
+    pub(crate) http: &'a Arc<Http>,
+    pub(crate) wake: &'a Arc<Notify>,
+    pub(crate) health: &'a Health,
+    pub(crate) store: &'a BackupStore,
+    pub(super) k3s: &'a mut K3s,
+    pub(super) peers: &'a mut Peers,
+    pub(super) host: &'a Host,
+    pub(super) ledger: &'a SharedLedger,
+}
+
+impl Context<'_> {
+    pub(crate) fn k3s(&self) -> &K3s {
+        self.k3s
+    }
+
+    pub(crate) fn listener(&self) -> &Listener {
+        &self.peers.listener
+    }
+
+    /// This machine's last published claim.
+    pub(crate) fn claim(&self) -> Option<&Claim> {
+        self.peers.claim.as_ref()
+    }
+
+    /// The other machines as they are now.
+    pub(crate) fn peers(&self) -> Arc<PeerView> {
+        self.peers.view.borrow().clone()
+    }
+
+    /// The ledger as it is now. In a step, it is newer than the view by this tick's write.
+    pub(crate) fn record(&self) -> Record {
+        lock(self.ledger).record().clone()
+    }
+
+    /// Why this host must not start a release of k3s.
+    pub(crate) fn unfit_for(&self, release: &str) -> Option<String> {
+        self.host.unfit_for(release)
+    }
+
+    /// A client with a server's certificate.
+    pub(crate) fn reader(&self) -> Reader {
+        Reader {
+            http: Arc::clone(self.http),
+            paths: self.k3s.paths.clone(),
+            own: self.node.address,
+            loopback: loopback(&self.settings.k3s.service_cidr),
+            role: K3sRole::Server,
+            wake: Arc::clone(self.wake),
+        }
+    }
+}
+
+#[async_trait(?Send)]
+pub(super) trait StepAside {
+    async fn step_aside(&self);
+}
+
+/// The context of a step, with what the kernel does on its behalf.
+pub(crate) struct Controls<'a> {
+    pub(super) context: Context<'a>,
+    pub(super) others: &'a dyn StepAside,
+}
+
+impl<'a> Deref for Controls<'a> {
+    type Target = Context<'a>;
+
+    fn deref(&self) -> &Context<'a> {
+        &self.context
+    }
+}
+
+impl Controls<'_> {
+    /// See [`Listener::has_traffic_left`].
+    pub(crate) fn has_traffic_left(&self) -> bool {
+        self.listener().has_traffic_left()
+    }
+
+    pub(crate) async fn pass_leadership_on(&self) {
+        leadership::pass_on(self.http, self.k3s(), &self.node.name, self.peers).await;
+    }
+
+    /// Tells the other features that k3s is about to stop.
+    pub(crate) async fn step_aside(&self) {
+        self.others.step_aside().await;
+    }
+
+    /// See [`K3s::stop_out_of_turn`].
+    pub(crate) async fn stop_server(&mut self) -> Outcome {
+        self.step_aside().await;
+        self.context.k3s.stop_out_of_turn().await
+    }
+
+    /// Makes the next tick probe k3s again, after a change.
+    pub(crate) fn forget_k3s(&mut self) {
+        self.context.k3s.forget();
+    }
+
+    pub(crate) fn note_reboot(&mut self) {
+        self.context.peers.listener.note_reboot();
+    }
+}

@@ -1,0 +1,105 @@
+//! The effects of one feature: all that the engine asks of it.
+//!
+//! **Only [`Driver::perform`] changes anything.** Everything else gets a client that cannot write. The exceptions
+//! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, and the
+//! election of the floating address.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_config::{Flags, Loaded};
+use muster_core::decide::K3sSeen;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::{Feature, View};
+use muster_core::gossip::{PeerView, Signer};
+use muster_core::ledger::Record;
+use muster_core::status::Status;
+use muster_core::types::{Secret, Why};
+use muster_sys::edge::fs::state::AnyStateFile;
+
+use super::context::{Context, Controls};
+use super::listen::Route;
+use super::requests::RequestFile;
+
+/// A tick calls `read`, `steer`, `supply`, `perform` for each step, and `show`.
+pub(crate) trait Driver: Sized + 'static {
+    type Feature: Feature;
+    /// The engine reports those that are damaged.
+    const STATE_FILES: &'static [&'static dyn AnyStateFile] = &[];
+    /// The engine reports those that are damaged, and deletes those that are over.
+    const REQUESTS: &'static [RequestFile] = &[];
+
+    async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self;
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Self::Feature;
+
+    /// Starts and stops its sensors.
+    fn steer(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
+
+    /// The loop waits for it, so slow work belongs in a job.
+    async fn perform(
+        &mut self,
+        step: Admitted<<Self::Feature as Feature>::Step>,
+        seen: View<'_, Self::Feature>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome>;
+
+    // Most drivers need none of the rest.
+
+    fn supply(&self, _seen: View<'_, Self::Feature>, _supplies: &mut Supplies) {}
+
+    /// Adds to the status what no decision reads.
+    fn show(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>, _status: &mut Status) {}
+
+    /// Its answers to other machines, on the gossip port.
+    fn route(&self, _context: &Context<'_>) -> Option<Route> {
+        None
+    }
+
+    /// Whether Muster must restart.
+    fn is_outdated(&self) -> bool {
+        false
+    }
+
+    /// k3s is about to stop.
+    async fn step_aside(&self) {}
+
+    /// Muster is about to stop. Probes and jobs end by themselves.
+    async fn shut_down(&mut self, _is_rebooting: bool) {}
+}
+
+/// What this Muster has started with.
+pub(crate) struct Launch<'a> {
+    pub(crate) loaded: &'a Loaded,
+    pub(crate) flags: &'a Flags,
+    pub(crate) signer: Arc<Signer>,
+}
+
+/// The kernel's readings that a driver needs for its own.
+#[derive(Clone, Copy)]
+pub(crate) struct Tick<'a> {
+    pub(crate) now: Duration,
+    pub(crate) record: &'a Record,
+    pub(crate) peers: &'a PeerView,
+    pub(crate) k3s: &'a K3sSeen,
+}
+
+/// What the engine's own effects take from the features in each tick. No decision reads it, so it may hold secrets.
+#[derive(Default)]
+pub(crate) struct Supplies {
+    /// The ID of the passwords for k3s's next configuration.
+    pub(crate) passwords: Option<String>,
+    /// The token that this machine sends with; none with a worker token.
+    pub(crate) token: Option<Secret>,
+    /// After a change of the token: the one that gossip sends with, and another that it accepts.
+    pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
+    /// The release whose images this machine fetches, until the first attempt ends.
+    pub(crate) fetched_images: Option<String>,
+    /// The claims whose pods could start on no other machine.
+    pub(crate) local_claims: Vec<String>,
+    /// The settings that workstations are shown.
+    pub(crate) settings: Option<Arc<Loaded>>,
+    /// Warnings about this machine that a receipt may name.
+    pub(crate) warnings: Vec<Why>,
+}

@@ -1,0 +1,200 @@
+//! The drivers, in a form that the engine can call without knowing them.
+
+use std::pin::Pin;
+
+use anyhow::Context as _;
+use async_trait::async_trait;
+use muster_core::decide::admission::Admitted;
+use muster_core::decide::{Act, Observed};
+use muster_core::engine::Outcome;
+use muster_core::feature::{Feature, Features};
+use muster_core::status::Status;
+use muster_sys::edge::fs::state::AnyStateFile;
+
+use super::context::{Context, Controls, StepAside};
+use super::driver::{Driver, Launch, Supplies, Tick};
+use super::listen::Route;
+use super::requests::RequestFile;
+
+type Starting<'a> = Pin<Box<dyn Future<Output = Box<dyn AnyDriver>> + 'a>>;
+type Starter = for<'a> fn(&'a Context<'a>, &'a Launch<'a>) -> Starting<'a>;
+
+/// The features, and how to start the driver of each.
+#[derive(Clone, Default)]
+pub struct DriverList {
+    features: Features,
+    starters: Vec<(&'static str, Starter)>,
+    pub(super) state_files: Vec<&'static dyn AnyStateFile>,
+    pub(super) requests: Vec<&'static RequestFile>,
+}
+
+impl DriverList {
+    pub(crate) fn new(features: Features) -> Self {
+        Self { features, ..Self::default() }
+    }
+
+    pub(crate) fn with<D: Driver>(mut self) -> Self {
+        self.starters.push((D::Feature::NAME, start::<D>));
+        self.state_files.extend(D::STATE_FILES);
+        self.requests.extend(D::REQUESTS);
+        self
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.starters.iter().map(|(name, _)| *name)
+    }
+}
+
+fn start<'a, D: Driver>(context: &'a Context<'a>, launch: &'a Launch<'a>) -> Starting<'a> {
+    Box::pin(async { Box::new(D::start(context, launch).await) as Box<dyn AnyDriver> })
+}
+
+#[derive(Default)]
+pub(super) struct Drivers {
+    pub(super) list: DriverList,
+    running: Vec<Box<dyn AnyDriver>>,
+    pub(super) supplies: Supplies,
+}
+
+impl Drivers {
+    pub(super) async fn start(list: &DriverList, context: &Context<'_>, launch: &Launch<'_>) -> Self {
+        let mut running = Vec::new();
+        for (_, start) in &list.starters {
+            running.push(start(context, launch).await);
+        }
+        Self { list: list.clone(), running, supplies: Supplies::default() }
+    }
+
+    pub(super) fn list_routes(&self, context: &Context<'_>) -> Vec<Route> {
+        self.running.iter().filter_map(|driver| driver.route(context)).collect()
+    }
+
+    pub(super) async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Features {
+        let mut features = self.list.features.clone();
+        for driver in &mut self.running {
+            driver.read(tick, context, &mut features).await;
+        }
+        features
+    }
+
+    pub(super) fn steer(&mut self, seen: &Observed, context: &Context<'_>) {
+        self.supplies = Supplies::default();
+        for driver in &mut self.running {
+            driver.steer(seen, context, &mut self.supplies);
+        }
+    }
+
+    pub(super) async fn perform(
+        &mut self,
+        feature: &str,
+        act: &Admitted<Act>,
+        seen: &Observed,
+        context: Context<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let place =
+            self.list.names().position(|name| name == feature).context("the feature has no driver")?;
+        let (before, rest) = self.running.split_at_mut(place);
+        let (own, after) = rest.split_at_mut(1);
+
+        own[0].perform(act, seen, &mut Controls { context, others: &Others { before, after } }).await
+    }
+
+    pub(super) fn show(&mut self, seen: &Observed, context: &Context<'_>, status: &mut Status) {
+        self.running.iter_mut().for_each(|driver| driver.show(seen, context, status));
+    }
+
+    pub(super) fn is_outdated(&self) -> bool {
+        self.running.iter().any(|driver| driver.is_outdated())
+    }
+
+    pub(super) async fn step_aside(&self) {
+        for driver in &self.running {
+            driver.step_aside().await;
+        }
+    }
+
+    pub(super) async fn shut_down(mut self, is_rebooting: bool) {
+        for driver in &mut self.running {
+            driver.shut_down(is_rebooting).await;
+        }
+    }
+}
+
+/// All drivers but the one that performs a step.
+struct Others<'a> {
+    before: &'a [Box<dyn AnyDriver>],
+    after: &'a [Box<dyn AnyDriver>],
+}
+
+#[async_trait(?Send)]
+impl StepAside for Others<'_> {
+    async fn step_aside(&self) {
+        for driver in self.before.iter().chain(self.after) {
+            driver.step_aside().await;
+        }
+    }
+}
+
+/// [`Driver`] without the types of its facts and steps.
+#[async_trait(?Send)]
+trait AnyDriver {
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features);
+    fn steer(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies);
+    async fn perform(
+        &mut self,
+        act: &Admitted<Act>,
+        seen: &Observed,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome>;
+    fn show(&mut self, seen: &Observed, context: &Context<'_>, status: &mut Status);
+    fn route(&self, context: &Context<'_>) -> Option<Route>;
+    fn is_outdated(&self) -> bool;
+    async fn step_aside(&self);
+    async fn shut_down(&mut self, is_rebooting: bool);
+}
+
+#[async_trait(?Send)]
+impl<D: Driver> AnyDriver for D {
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features) {
+        *features.get_mut() = Driver::read(self, tick, context).await;
+    }
+
+    fn steer(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies) {
+        if let Some(seen) = seen.view_of() {
+            Driver::steer(self, seen, context);
+            self.supply(seen, supplies);
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        act: &Admitted<Act>,
+        seen: &Observed,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let (step, seen) = act.narrow().zip(seen.view_of()).context("the step is of another feature")?;
+        Driver::perform(self, step, seen, controls).await
+    }
+
+    fn show(&mut self, seen: &Observed, context: &Context<'_>, status: &mut Status) {
+        if let Some(seen) = seen.view_of() {
+            Driver::show(self, seen, context, status);
+        }
+    }
+
+    fn route(&self, context: &Context<'_>) -> Option<Route> {
+        Driver::route(self, context)
+    }
+
+    fn is_outdated(&self) -> bool {
+        Driver::is_outdated(self)
+    }
+
+    async fn step_aside(&self) {
+        Driver::step_aside(self).await;
+    }
+
+    async fn shut_down(&mut self, is_rebooting: bool) {
+        Driver::shut_down(self, is_rebooting).await;
+    }
+}

@@ -1,0 +1,42 @@
+//! The sensors that watch how well the local k3s and its workloads run.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use muster_core::decide::change::Check;
+use muster_core::types::lock;
+use tokio::sync::Notify;
+
+use super::report::out_of_memory::{K3sDeaths, ShortageCheck};
+use super::report::vitals::Vitals;
+use super::tasks::{Job, Probe};
+
+pub(crate) struct Health {
+    pub(super) vitals: Probe<Vitals>,
+    pub(super) shortage: Probe<ShortageCheck>,
+    pub(super) k3s_deaths: K3sDeaths,
+    pub(super) check: Job<Check>,
+    pub(super) stuck_pod: Arc<Mutex<Option<String>>>,
+}
+
+impl Health {
+    pub(super) fn new(wake: &Arc<Notify>) -> Self {
+        Self {
+            vitals: Probe::new(wake),
+            shortage: Probe::new(wake),
+            k3s_deaths: K3sDeaths::default(),
+            check: Job::default(),
+            stuck_pod: Arc::default(),
+        }
+    }
+
+    /// The UID of the newest pod that did not start here, by the last check of the workloads.
+    pub(crate) fn stuck_pod(&self) -> Option<String> {
+        lock(&self.stuck_pod).clone()
+    }
+
+    /// The minor version of etcd's cluster.
+    pub(crate) fn etcd_version(&self, now: Duration) -> Option<u32> {
+        self.vitals.get(now).etcd_version()
+    }
+}

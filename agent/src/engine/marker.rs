@@ -1,0 +1,57 @@
+//! Marks the data that a step moves aside while the cluster also holds it. Only marked data is ever pruned.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use muster_core::decide::{Act, redundant};
+use muster_core::ledger::{Lineage, Record};
+use muster_k3s::data::discard::resolved;
+use muster_report::discarded;
+use muster_sys::edge::{clock, fs};
+use serde::{Deserialize, Serialize};
+
+pub(crate) const MARK: &str = "muster-redundant.json";
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Mark {
+    pub(crate) lineage: Lineage,
+    pub(crate) moved_unix: i64,
+}
+
+pub(crate) fn list_discarded(data_dir: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
+    let data = resolved(data_dir)?.context("k3s has no data directory")?;
+    let mut found = BTreeSet::new();
+    for aside in discarded::find(&data)? {
+        // A link is a person's work.
+        if fs::known_link(&aside.path).is_absent() {
+            found.extend(resolved(&aside.path)?);
+        }
+    }
+    Ok(found)
+}
+
+/// Marks the directories that one step creates. After a crash in between they stay without a mark.
+pub(crate) struct Marker {
+    data_dir: PathBuf,
+    before: BTreeSet<PathBuf>,
+    mark: Mark,
+}
+
+impl Marker {
+    pub(super) fn before_act(act: &Act, record: &Record, data_dir: &Path) -> Option<Self> {
+        Self::before_step(data_dir, redundant::find_holder(act, record)?, clock::wall_seconds())
+    }
+
+    pub(crate) fn before_step(data_dir: &Path, lineage: Lineage, now_unix: i64) -> Option<Self> {
+        let before = list_discarded(data_dir).ok()?;
+        Some(Self { data_dir: data_dir.to_owned(), before, mark: Mark { lineage, moved_unix: now_unix } })
+    }
+
+    pub(crate) fn mark_new_directories(self) -> anyhow::Result<()> {
+        for directory in list_discarded(&self.data_dir)?.difference(&self.before) {
+            fs::write_json(&directory.join(MARK), &self.mark)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+//! This machine's contact with the others: finding them, hearing them, and answering them.
+
+use std::sync::Arc;
+
+use muster_core::founding::HashedParameters;
+use muster_core::gossip::{Claim, PeerView};
+use muster_discovery::Discovery;
+use muster_gossip::Gossip;
+use tokio::sync::watch;
+
+use super::host::duplicates::Duplicates;
+use super::k3s::supervisors::Supervisors;
+use super::listen::Listener;
+use super::old_tokens::OldTokens;
+
+pub(super) struct Peers {
+    pub(super) discovery: Discovery,
+    pub(super) gossip: Gossip,
+    pub(super) old_tokens: OldTokens,
+    pub(super) view: watch::Receiver<Arc<PeerView>>,
+    /// The last published claim.
+    pub(super) claim: Option<Claim>,
+    pub(super) shared: Arc<HashedParameters>,
+    pub(super) duplicates: Duplicates,
+    pub(super) supervisors: Supervisors,
+    pub(super) listener: Listener,
+}
+
+impl Peers {
+    /// Publishes the claim under the next counter, if its content has changed.
+    pub(super) fn publish(&mut self, mut claim: Claim) {
+        let last = self.claim.as_ref().filter(|last| last.generation == claim.generation);
+        claim.counter = last.map_or(0, |last| last.counter);
+        let sends_clients_away = claim.sends_clients_away(self.view.borrow().live());
+        self.listener.ready.set(claim.takes_requests(), sends_clients_away || self.listener.is_rebooting());
+        if self.claim.as_ref() == Some(&claim) {
+            return;
+        }
+        claim.counter += 1;
+        match self.gossip.publish(&claim, &self.shared.values) {
+            Ok(()) => self.claim = Some(claim),
+            Err(error) => tracing::warn!(%error, "this machine's state could not be published to the others"),
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Planned restarts on this machine: what makes one due, and carrying it out.
+
+use std::time::Duration;
+
+use muster_core::decide::change::Wellness;
+use muster_core::decide::heal::RestartSeen;
+use muster_core::engine::{Outcome, World};
+use muster_core::gossip::Claim;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+
+use super::Real;
+
+impl Real {
+    pub(super) fn read_restarts(&mut self, now: Duration, record: &Record) -> RestartSeen {
+        let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
+        RestartSeen {
+            leaf_ends: self.k3s.leaf_ends(),
+            restarted: self.k3s.restarted,
+            leads: leader.as_ref() == Some(&self.node.name),
+            release: self.k3s.running.clone(),
+            changed: self.k3s.changed.clone(),
+            // They are about files that Muster writes.
+            hazards: if record.adopting().is_none() { self.k3s.start_hazards() } else { Vec::new() },
+            ready_since: Some(self.k3s.on_disk.1),
+            servers: self.settings.servers,
+            settings: self.k3s.last_good.read(),
+            wellness: Wellness::default(),
+        }
+    }
+
+    /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
+    pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
+        if !self.peers.listener.has_traffic_left() {
+            return Ok(Outcome::Begun);
+        }
+        self.drivers.step_aside().await;
+        self.peers.listener.ready.stopped();
+
+        // The next observation may outlast the Lease. The next server must not count on this one's vote meanwhile.
+        if role == K3sRole::Server
+            && let Some(last) = self.peers.claim.clone()
+        {
+            self.publish(Claim { voter: None, api: None, ready: None, ..last }).await;
+        }
+        self.k3s.restart(role, next).await
+    }
+}

@@ -1,0 +1,283 @@
+//! Restores a backup as a provisional cluster: fetches it, checks it, and hands it to k3s's reset. Like every
+//! provisional cluster, it counts only once a certificate is chosen.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Context as _, bail, ensure};
+use muster_config::sources::revision;
+use muster_config::{Env, Flags};
+use muster_core::backup::{RestoreTerms, describe_time};
+use muster_core::config::K3sSettings;
+use muster_core::engine::Outcome;
+use muster_core::identity::BackupKey;
+use muster_core::k3s::K3sRole;
+use muster_core::k3s::step::{Release, step};
+use muster_core::ledger::Data;
+use muster_core::types::{Secret, lock};
+use muster_k3s::Paths;
+use muster_k3s::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
+use muster_k3s::backup::store::{ClaimResult, Store};
+use muster_k3s::backup::{Finder, snapshot};
+use muster_k3s::config::memory_reserve::{self, Choice};
+use muster_k3s::config::render::WantedFile;
+use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
+use muster_k3s::config::{own, place};
+use muster_k3s::data::discard;
+use muster_k3s::data::reset::{self, ResetFiles, restored, unfinished};
+use muster_k3s::etcd::bootstrap;
+use muster_k3s::passwords::PasswordHistory;
+use muster_k3s::secrets::{encryption, key_file};
+use muster_sys::edge::fs;
+use muster_sys::edge::systemd::InitKind;
+
+use crate::engine::Real;
+use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
+use crate::engine::state_files::RESTORED_RELEASE;
+use crate::revisions::check::Checker;
+use crate::revisions::restored::{apply, read_k3s_settings};
+
+/// The inputs of a restore.
+struct RestoreJob {
+    backup: String,
+    finder: Finder,
+    peers: Vec<SocketAddr>,
+    terms: RestoreTerms,
+    passwords: Passwords,
+    history: PasswordHistory,
+    /// The installed release of k3s.
+    k3s: String,
+    accepts_older_patch: bool,
+    paths: Paths,
+    files: ResetFiles,
+    node: NodeNames,
+    /// This machine's own settings, for a backup that has none.
+    settings: K3sSettings,
+    flags: Flags,
+    init: InitKind,
+}
+
+impl Real {
+    /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
+    pub(crate) fn restore(
+        &mut self,
+        backup: String,
+        ballot: u64,
+        terms: RestoreTerms,
+    ) -> anyhow::Result<Outcome> {
+        let Some(finder) = self.datastore.backups.finder.clone() else {
+            return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
+        };
+        if self.datastore.reset.runs() {
+            return Ok(Outcome::AlreadySo);
+        }
+        self.datastore.reset.sealed = None;
+        let view = self.peers.view.borrow().clone();
+        let has = |peer: &&muster_core::gossip::Peer| {
+            peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
+        };
+        let files = restore_files(&self.k3s.paths, ballot);
+        let at =
+            |peer: &muster_core::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
+        let job = RestoreJob {
+            peers: view.peers.values().filter(has).map(at).collect(),
+            terms,
+            passwords: self.k3s.passwords.clone(),
+            history: self.k3s.history.clone(),
+            k3s: self.k3s.version(),
+            accepts_older_patch: self.datastore.reset.accepts_older_patch,
+            node: self.node_names(),
+            settings: self.settings.k3s.clone(),
+            flags: self.datastore.reset.flags.clone(),
+            init: self.k3s.init.kind(),
+            paths: self.k3s.paths.clone(),
+            backup,
+            finder,
+            files,
+        };
+        let init = Arc::clone(&self.k3s.init);
+        self.datastore.reset.begin(&self.wake, async move {
+            let log = job.files.log.clone();
+            if unfinished::finish_reset(job.paths.data_dir.clone(), log.clone()).await? {
+                return Ok(());
+            }
+
+            job.prepare().await?;
+            start(init.as_ref(), &log).await
+        });
+        Ok(Outcome::Begun)
+    }
+
+    /// Keeps k3s on the settings of the backup that this machine has restored, until Muster restarts with them.
+    pub(crate) fn follow_restored_settings(&mut self) -> anyhow::Result<()> {
+        let (paths, flags) = (&self.k3s.paths, &self.datastore.reset.flags);
+        let checker = Checker { paths, env: Env::of_process(), flags, address: None };
+
+        let data = lock(&self.ledger).record().data.clone();
+        match data {
+            Data::Provisional { restores: Some(_), .. } => {
+                self.datastore.reset.settings = read_k3s_settings(&checker)?
+            }
+            Data::Member { .. } => {}
+            _ => self.datastore.reset.settings = None,
+        }
+        Ok(())
+    }
+
+    /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
+    pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
+        let store = self.datastore.backups.finder.clone().and_then(|finder| finder.store);
+        let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
+        self.datastore.reset.restorer = done.as_ref().err().and_then(Taken::by);
+        match done {
+            Ok(()) => {
+                self.datastore.reset.sealed = Some(backup.to_owned());
+                self.wake.notify_one();
+                Outcome::Done
+            }
+            Err(cause) => Outcome::failed(cause),
+        }
+    }
+}
+
+async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
+    let Some(folder) = folder else { return Ok(()) };
+    match store.context("there is no store")?.seal(folder, node).await? {
+        ClaimResult::Ours | ClaimResult::Untold => Ok(()),
+        ClaimResult::By(other) => bail!(Taken(other.name)),
+    }
+}
+
+/// Unpacks a backup into an empty `room`.
+fn unpack(id: &str, file: &Path, key: &BackupKey, room: &Path) -> anyhow::Result<(About, Manifest)> {
+    fs::remove_tree(room)?;
+    fs::create_directory(room, 0o700)?;
+
+    // A backup that needs a later token is intact. An older one in its place would lose data.
+    let has_key = || pack::about(file).is_ok_and(|about| key.of_file(about.token.as_deref(), "").is_some());
+    let cause = match pack::open(file, key, Some(room)) {
+        Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
+        Ok((about, _)) => format!("its file holds {}", about.id),
+        Err(error @ (PackError::Damaged(_) | PackError::Foreign)) => error.to_string(),
+        Err(PackError::Sealed) if has_key() => "it is damaged".to_owned(),
+        Err(error) => return Err(error.into()),
+    };
+    bail!(DamagedBackup { id: id.to_owned(), cause })
+}
+
+impl RestoreJob {
+    async fn prepare(self) -> anyhow::Result<()> {
+        self.take_right().await?;
+
+        let scratch = self.finder.backup_dir.scratch_dir()?;
+        let room = scratch.path().join("open");
+        let (about, manifest) = self.open_intact_copy(scratch.path(), &room).await?;
+        tokio::task::spawn_blocking(move || self.lay_out(&room, about, &manifest)).await?
+    }
+
+    /// Keeps two halves of a partitioned network from both restoring the cluster.
+    async fn take_right(&self) -> anyhow::Result<()> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
+        let Some(folder) = folder else { return Ok(()) };
+        match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
+            ClaimResult::Ours => Ok(()),
+            ClaimResult::Untold if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
+            ClaimResult::Untold => bail!(
+                "this store cannot tell whether another machine does the same. Run muster recover --from \
+                 latest instead"
+            ),
+            ClaimResult::By(other) => bail!(Taken(other.name)),
+        }
+    }
+
+    /// Tries the nearest copy, then each peer's, then the store's.
+    async fn open_intact_copy(&self, scratch: &Path, room: &Path) -> anyhow::Result<(About, Manifest)> {
+        let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
+        let mut sources = self.peers.chunks(1).chain([&[][..]]);
+        loop {
+            let (id, key, room) = (self.backup.clone(), self.finder.key.clone(), room.to_owned());
+            let damage = match tokio::task::spawn_blocking(move || unpack(&id, &file, &key, &room)).await? {
+                Err(error) if error.is::<DamagedBackup>() => error,
+                result => return result,
+            };
+
+            let Some(peers) = sources.next() else { return Err(damage) };
+            if peers.is_empty() && !self.is_stored().await? {
+                return Err(damage);
+            }
+            // A copy that cannot be fetched may be intact.
+            file = self.finder.fetched(&self.backup, peers, scratch).await?;
+        }
+    }
+
+    async fn is_stored(&self) -> anyhow::Result<bool> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        Ok(store.list().await?.iter().any(|stored| stored.id == self.backup))
+    }
+
+    /// Puts the snapshot and k3s's files in place, after removing what an earlier attempt left.
+    fn lay_out(self, room: &Path, about: About, manifest: &Manifest) -> anyhow::Result<()> {
+        let id = &about.id;
+        ensure!(
+            manifest.has_cluster(),
+            "backup {id} is of a cluster in an external database, and holds files alone"
+        );
+        ensure!(
+            manifest.opens_with(&self.history),
+            "backup {id} needs the k3s token that it was made with, and this machine has another"
+        );
+        let is_behind = Release::parse(&self.k3s) < Release::parse(&about.k3s);
+        if step(&about.k3s, &self.k3s).is_err() || is_behind && !self.accepts_older_patch {
+            RESTORED_RELEASE.replace(&self.paths.state_dir, &about.k3s)?;
+            bail!(NeedsRelease(about.k3s));
+        }
+
+        let source = room.join(SNAPSHOT);
+        let mut gone = self.terms.gone_nodes.clone();
+        if self.terms.forgets_members {
+            gone.extend(snapshot::list_members(&source)?);
+        }
+        let is_left_out = |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone.contains(name));
+        let target = restored(&self.paths, &self.backup);
+        let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
+        snapshot::prepare(&source, &target, &is_left_out, &rekey)?;
+        tracing::warn!(id, "the cluster goes back to {}", describe_time(id).unwrap_or_default());
+
+        let is_retry = fs::known_there(&self.files.log).into_result()?.is_some();
+        discard::clear_for_restore(&self.paths, is_retry)?;
+        fs::remove_synced(&self.files.log)?;
+        self.configure_reset(room, &target)?;
+
+        let choice = Choice::Inherited(about.reserves_memory);
+        if let Err(error) = memory_reserve::put(&self.paths, K3sRole::Server, choice) {
+            tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
+        }
+        Ok(())
+    }
+
+    /// Writes the files with which k3s restores the snapshot, under the settings of the backup in `room`.
+    fn configure_reset(&self, room: &Path, snapshot: &Path) -> anyhow::Result<()> {
+        let paths = &self.paths;
+        let server = paths.data_dir.join("server");
+        fs::create_directory(&server, 0o700)?;
+
+        let checker = Checker { paths, env: Env::of_process(), flags: &self.flags, address: None };
+        apply(&checker, revision::FILE.read(&room.join("files")).into_result()?.as_ref())?;
+        let backed_up = read_k3s_settings(&checker)?;
+        let settings = own::with_users_keys(backed_up.as_ref().unwrap_or(&self.settings), paths).0;
+
+        let spec = K3sSpec::founder(&self.node, &settings, paths, &self.passwords)?
+            .with_encryption(encryption::is_wanted(&settings, paths));
+        if spec.encrypts() {
+            key_file::before_restore(paths, snapshot)?;
+        }
+
+        // k3s takes no token from its configuration for a reset on an empty machine.
+        let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
+        place::put(&[WantedFile { path: server.join("token"), content: token, mode: 0o600 }])?;
+        place::put(&reset::files(&spec, paths, &self.files, Some(snapshot), self.init))?;
+        Ok(())
+    }
+}

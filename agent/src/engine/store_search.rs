@@ -1,0 +1,93 @@
+//! Searches the store for the backups of a lost cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::backup::StoreContents;
+use muster_core::config::Settings;
+use muster_core::decide::{Observed, tasks};
+use muster_core::types::Known;
+use muster_k3s::backup::store::{DescriptionCache, Store};
+use muster_k3s::backup::{BackupDir, Finder};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::store::StoreError;
+use tokio::sync::Notify;
+
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+/// How often a machine without a cluster asks the store.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(20);
+
+pub(crate) struct BackupStore {
+    /// None on a machine with a worker token, which cannot decrypt backups.
+    pub(crate) finder: Option<Finder>,
+    /// Why there is no store although one is configured.
+    pub(crate) unfit: Option<String>,
+    search: Probe<Search>,
+}
+
+impl BackupStore {
+    pub(crate) fn new(settings: &Settings, http: &Arc<Http>, wake: &Arc<Notify>) -> Self {
+        let (store, unfit) = match Store::new(settings) {
+            Ok(store) => (store.map(Arc::new), None),
+            Err(cause) => (None, Some(format!("{cause:#}"))),
+        };
+        let backup_dir = BackupDir::new(&settings.state_dir);
+        let finder =
+            settings.backup_key().map(|key| Finder { backup_dir, key, store, http: Arc::clone(http) });
+        Self { finder, unfit, search: Probe::new(wake) }
+    }
+
+    pub(super) fn steer_search(&mut self, seen: &Observed, settings: &Settings) {
+        let Some(store) = self.finder.as_ref().and_then(|finder| finder.store.as_ref()) else { return };
+        self.search.run_if(tasks::searches_store(seen, settings), || Search {
+            store: Arc::clone(store),
+            restores: settings.backups.restores_automatically(),
+            cache: Default::default(),
+        });
+    }
+
+    /// The store's content, while this machine knows no cluster or may have lost it.
+    pub(super) fn read(&self, settings: &Settings) -> Known<Arc<StoreContents>> {
+        let Some(finder) = &self.finder else { return Known::Absent };
+        if settings.k3s.datastore.is_some() {
+            // The database itself tells whether there was a cluster.
+            return Known::Absent;
+        }
+        if let Some(cause) = &self.unfit {
+            return Known::unknown("the store", cause.clone());
+        }
+        if finder.store.is_none() {
+            return Known::Absent;
+        }
+        self.search
+            .get(clock::since_boot())
+            .unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
+    }
+}
+
+/// Asks the store whether a cluster with this name and token existed.
+struct Search {
+    store: Arc<Store>,
+    /// Whether new machines restore a silent cluster automatically.
+    restores: bool,
+    cache: DescriptionCache,
+}
+
+impl Sensor for Search {
+    type Reading = Option<Known<Arc<StoreContents>>>;
+    const MAX_AGE: Duration = Duration::from_secs(60);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        output.publish(Some(match self.store.read_contents(None, &mut self.cache).await {
+            Ok(contents) => Known::Yes(contents.into()),
+            Err(StoreError::Denied(cause)) => {
+                tracing::info!(cause, "this machine may not look for backups in the store");
+                StoreContents::denied(self.restores, cause)
+            }
+            Err(error) => Known::unknown("the store", error.to_string()),
+        }));
+        SEARCH_INTERVAL
+    }
+}

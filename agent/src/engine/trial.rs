@@ -1,0 +1,58 @@
+//! Runs the checks of the local k3s in the background, and remembers across reboots which workloads ran.
+
+use std::collections::BTreeSet;
+
+use muster_core::decide::change::Check;
+use muster_core::decide::{Observed, TrialReading};
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Unread, chain, lock};
+use muster_k3s::service::end_pods::GracePeriods;
+use muster_kube::workloads;
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
+
+use crate::engine::Real;
+use crate::engine::heal::survey::Surveyor;
+
+/// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
+/// at every check, because an operator may delete it.
+pub(crate) const WORKING: StateFile<BTreeSet<String>> = StateFile::json("k3s-working.json", LEARNED_AGAIN);
+
+impl Real {
+    pub(crate) fn read_trial(&mut self) -> TrialReading {
+        let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
+        let working = || WORKING.read(&self.settings.state_dir);
+        let check = self.health.check.poll().map(|check| (check, working()));
+        let (untried, settings_version) =
+            (self.k3s.last_good.untried(), self.k3s.last_good.written.version());
+        TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
+    }
+
+    pub(crate) fn steer_trial(&mut self, seen: &Observed) {
+        if let Some(working) = self.memory.unsaved_workloads.take()
+            && let Err(error) = WORKING.replace(&self.settings.state_dir, &working)
+        {
+            tracing::warn!(error = %chain(&error), "the list of running workloads could not be saved; tried again");
+        }
+        if self.health.check.runs() || !self.memory.wants_check(seen.now) {
+            return;
+        }
+        let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
+        let (surveyor, node) = (Surveyor { role, ..self.surveyor() }, self.node.name.clone());
+        let run_dir = self.settings.run_dir.clone();
+        let stuck_pod = std::sync::Arc::clone(&self.health.stuck_pod);
+        self.health.check.begin(&self.wake, async move {
+            let began = clock::since_boot();
+            let found = match surveyor.reader().required("k3s has not written its certificates") {
+                Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
+                Err(missing) => Err(missing.to_string()),
+            };
+            if let Ok(workloads) = &found {
+                GracePeriods::save(&run_dir, &workloads.grace_seconds);
+                lock(&stuck_pod).clone_from(&workloads.stuck_pod);
+            }
+            let unread = |cause: String| Unread { what: "the workloads".into(), cause: cause.into() };
+            Check { began, found: found.map(|workloads| workloads.running).map_err(unread) }
+        });
+    }
+}

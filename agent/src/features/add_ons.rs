@@ -1,0 +1,157 @@
+//! Reads CoreDNS and Traefik in the background, and changes them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::add_ons::{AddOnStep, AddOns, Mandate, Spreader, find_mandate};
+use muster_kube::add_ons::AddOnObjects;
+use muster_sys::edge::clock;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+const STEADY_INTERVAL: Duration = Duration::from_secs(60);
+const BUSY_INTERVAL: Duration = Duration::from_secs(3);
+/// How long Kubernetes may take to react to a change.
+const BUSY_PERIOD: Duration = Duration::from_secs(45);
+/// The pause before a reading under a new mandate.
+const MANDATE_DELAY: Duration = Duration::from_secs(1);
+/// The healer's loop waits for a change.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+const NO_ADMIN: &str = "there is no admin certificate";
+
+pub(super) struct AddOnDriver {
+    probe: Probe<AddOnSensor>,
+    pace: watch::Sender<Pace>,
+    mandate: Option<Mandate>,
+    spreader: Spreader,
+    /// The objects from which this tick's steps follow.
+    found: Option<Arc<AddOnObjects>>,
+    /// A reading that began earlier leads to no step.
+    valid_from: Duration,
+}
+
+/// When the sensor reads.
+#[derive(Clone, Copy, Default)]
+struct Pace {
+    /// When the mandate or an add-on last changed.
+    changed: Duration,
+    is_draining: bool,
+    /// The pause between this news and the next reading.
+    delay: Duration,
+}
+
+impl Driver for AddOnDriver {
+    type Feature = AddOns;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self {
+            probe: Probe::new(context.wake),
+            pace: watch::Sender::default(),
+            mandate: None,
+            spreader: Spreader::default(),
+            found: None,
+            valid_from: Duration::ZERO,
+        }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> AddOns {
+        let (began, found) = self.probe.get(tick.now);
+        self.found = found.filter(|_| began >= self.valid_from);
+        let cluster = self.found.as_ref().map(|found| found.seen.clone());
+        if let Some(cluster) = &cluster {
+            self.spreader.record_reading(cluster);
+        }
+        AddOns { cluster, spreader: self.spreader.clone() }
+    }
+
+    fn steer(&mut self, seen: View<'_, AddOns>, context: &Context<'_>) {
+        let before = std::mem::replace(&mut self.mandate, find_mandate(seen, context.settings));
+        let Some(mandate) = &self.mandate else {
+            self.spreader = Spreader::default();
+            return self.probe.stop();
+        };
+        if before.as_ref() != Some(mandate) {
+            self.pace.send_replace(Pace {
+                changed: seen.now,
+                is_draining: mandate.is_draining,
+                delay: MANDATE_DELAY,
+            });
+        }
+
+        // The next mandate must not act on a reading that is a minute old.
+        if let Some(found) = &self.found
+            && self.spreader.list_steps(mandate, &found.seen).is_empty()
+        {
+            self.probe.output.amend(|(_, last)| drop(last.take_if(|last| Arc::ptr_eq(last, found))));
+        }
+        self.probe.run_if(true, || AddOnSensor { reader: context.reader(), pace: self.pace.subscribe() });
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<AddOnStep>,
+        _: View<'_, AddOns>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let found = self.found.as_ref().context("the add-ons were not read")?;
+        let writer = controls.reader().into_writer(&step)?;
+        let (api, step) = (writer.kube().required(NO_ADMIN)?, step.get());
+
+        let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(found, step)).await;
+        self.pace.send_modify(|pace| pace.delay = BUSY_INTERVAL);
+        // After a failure the reading stays, and so does the step.
+        result.context("the API did not answer in time")??;
+
+        tracing::info!(?step, "an add-on of k3s was changed");
+        self.spreader.record_success(step, &found.seen);
+        self.valid_from = clock::since_boot();
+        self.pace.send_modify(|pace| pace.changed = self.valid_from);
+        Ok(Outcome::Done)
+    }
+}
+
+struct AddOnSensor {
+    reader: Reader,
+    pace: watch::Receiver<Pace>,
+}
+
+impl AddOnSensor {
+    async fn read_objects(&self) -> anyhow::Result<AddOnObjects> {
+        Ok(self.reader.kube().required(NO_ADMIN)?.read_add_ons().await?)
+    }
+}
+
+impl Sensor for AddOnSensor {
+    /// When the reading began, and what it found.
+    type Reading = (Duration, Option<Arc<AddOnObjects>>);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let (began, pace) = (clock::since_boot(), *self.pace.borrow_and_update());
+        let found = self
+            .read_objects()
+            .await
+            .inspect_err(|error| tracing::debug!("the add-ons were not read: {error:#}"));
+        output.update(|last| {
+            *last = (began, found.ok().map(Arc::new));
+            last.1.is_some()
+        });
+
+        let is_busy = pace.is_draining || clock::since_boot() < pace.changed + BUSY_PERIOD;
+        let interval = if is_busy { BUSY_INTERVAL } else { STEADY_INTERVAL };
+        match timeout(interval, self.pace.changed()).await {
+            Ok(Ok(())) => self.pace.borrow().delay,
+            Ok(Err(_closed)) => STEADY_INTERVAL,
+            Err(_elapsed) => Duration::ZERO,
+        }
+    }
+}

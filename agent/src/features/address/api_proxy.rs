@@ -1,0 +1,166 @@
+//! Proxies clients to all API servers that accept requests. It listens at the floating address while this
+//! machine holds it, and always at a balancer's own address.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use muster_core::k3s::K3sRole;
+use muster_core::types::{Known, lock};
+use muster_kube::KubeReader;
+use muster_sys::edge::http::HttpRequest;
+use muster_sys::edge::task::{Task, spawn};
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinSet;
+
+use super::server_list::ServerListClient;
+use crate::balance::{BY_MUSTER, CheckResult, Pool, Proxy};
+use crate::engine::client::Reader;
+
+/// The interval and the timeout of a server's health check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const API_PORT: u16 = 6443;
+
+#[derive(Clone)]
+pub(crate) struct HealthChecker {
+    pub(crate) who: Reader,
+    /// How a balancer learns of the servers. A server has none.
+    pub(crate) server_list: Option<ServerListClient>,
+    /// The port of the readiness page.
+    pub(crate) page: u16,
+    /// The servers known from gossip.
+    pub(crate) heard: watch::Receiver<BTreeSet<IpAddr>>,
+}
+
+/// Proxies connections until it is ended or dropped.
+pub(crate) struct ApiProxy {
+    task: Task,
+    end: oneshot::Sender<Duration>,
+    failure: Arc<Mutex<Option<String>>>,
+}
+
+impl ApiProxy {
+    /// Listens before this machine has the address. Otherwise k3s would accept clients directly, and nothing
+    /// would disconnect them when the address moves.
+    pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
+        let pool = Arc::new(Pool::default());
+        checker.set(&pool);
+        if checker.server_list.is_none() {
+            // The first clients go to the local API, until the checks know better.
+            pool.record_check(SocketAddr::new(checker.who.own, API_PORT), CheckResult::Ready);
+        }
+        let at = SocketAddr::new(address, API_PORT);
+        let failure = Arc::default();
+        let proxy = listen(at, &pool, &failure);
+        if proxy.is_none() {
+            tracing::warn!(%address, "port 6443 is taken: connections to this address are not spread over the servers");
+        }
+        let (end, ended) = oneshot::channel();
+        let task = spawn(checker.run(at, pool, proxy, Arc::clone(&failure), ended));
+        Self { task: Task(task), end, failure }
+    }
+
+    /// Why the proxy could not listen, if it failed.
+    pub(crate) fn failure(&self) -> Option<String> {
+        lock(&self.failure).clone()
+    }
+
+    /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
+    /// given time to finish.
+    pub(crate) async fn end(mut self, patience: Duration) {
+        // A task that has ended has no connections.
+        let _ = self.end.send(patience);
+        let _ = (&mut self.task.0).await;
+    }
+}
+
+fn listen(at: SocketAddr, pool: &Arc<Pool>, failure: &Mutex<Option<String>>) -> Option<Proxy> {
+    let proxy = Proxy::begin(at, Arc::clone(pool));
+    *lock(failure) = proxy.as_ref().err().map(|error| format!("{at}: {error}"));
+    proxy.ok()
+}
+
+impl HealthChecker {
+    async fn run(
+        self,
+        at: SocketAddr,
+        pool: Arc<Pool>,
+        mut proxy: Option<Proxy>,
+        failure: Arc<Mutex<Option<String>>>,
+        ended: oneshot::Receiver<Duration>,
+    ) {
+        let checks = async {
+            loop {
+                self.round(&pool).await;
+                if proxy.is_none() {
+                    proxy = listen(at, &pool, &failure);
+                }
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+        };
+        let patience = tokio::select! {
+            biased;
+            patience = ended => patience,
+            never = checks => never,
+        };
+        if let Some(proxy) = proxy {
+            proxy.end(patience.unwrap_or_default()).await;
+        }
+    }
+
+    pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
+        let mut servers = self.heard.borrow().clone();
+        match &self.server_list {
+            None => drop(servers.insert(self.who.own)),
+            Some(server_list) => servers = server_list.servers(servers),
+        }
+        servers
+    }
+
+    fn set(&self, pool: &Pool) {
+        let servers: Vec<_> = self.servers().into_iter().map(|ip| SocketAddr::new(ip, API_PORT)).collect();
+        pool.set(&servers);
+    }
+
+    /// Checks every server.
+    async fn round(&self, pool: &Pool) {
+        if let Some(server_list) = &self.server_list {
+            server_list.refresh(&self.servers()).await;
+        }
+        self.set(pool);
+        let mut looks = JoinSet::new();
+        for at in pool.members() {
+            let one = self.clone();
+            looks.spawn(async move { (at, one.check(at).await) });
+        }
+        while let Some(looked) = looks.join_next().await {
+            if let Ok((at, look)) = looked {
+                pool.record_check(at, look);
+            }
+        }
+    }
+
+    async fn check(&self, at: SocketAddr) -> CheckResult {
+        let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
+        let page = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+        match tokio::join!(self.who.http.get(&page), self.takes_requests(at)) {
+            // Machines of version 0.1.0 have no such page.
+            (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
+            (_, true) => CheckResult::Ready,
+            (_, false) => CheckResult::Silent,
+        }
+    }
+
+    pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
+        let Reader { http, paths, .. } = &self.who;
+        if self.server_list.is_some() {
+            // Without a certificate, the only answer to expect from an API is a refusal.
+            let url = format!("https://{at}/readyz");
+            let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
+            return http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403));
+        }
+        let Known::Yes(api) = KubeReader::local(http, K3sRole::Server, paths, at) else { return false };
+        tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
+    }
+}

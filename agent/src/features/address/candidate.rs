@@ -1,0 +1,303 @@
+//! The background task that takes part in the election, and puts its result on the network card.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use muster_core::config::Engine;
+use muster_core::decide::Fault;
+use muster_core::types::lock;
+use muster_features::address::election::{
+    ADDRESS_LIFETIME, Election, Fitness, Hardware, Heard, Holder, Message,
+};
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::lan::{Frame, Lan};
+use muster_sys::edge::clock;
+use tokio::sync::watch;
+
+use super::api_proxy::{ApiProxy, HealthChecker};
+use super::leftover::{self, LONG_LIFETIME};
+use super::programs;
+
+/// The kernel may remove the address this much early.
+const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
+/// How long a voluntary release of the address waits for clients to become idle.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long a machine that could not add the address leaves it to the others.
+const FAILURE_PAUSE: Duration = Duration::from_secs(30);
+const API_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often in a row a balancer must fail to reach an API. One failure may come from an API that was just stopped.
+const MAX_API_FAILURES: u32 = 3;
+
+/// The start of every mark, which tells this cluster's messages from those of others. It proves nothing.
+pub(super) type Tag = [u8; 4];
+
+/// What the loop tells the task.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Mandate {
+    pub(super) fitness: Option<Fitness>,
+    /// Without a cluster, port 6443 must refuse connections. Otherwise no machine could tell that none answers.
+    pub(super) knows_cluster: bool,
+    pub(super) is_alone: bool,
+    pub(super) ending: Option<Ending>,
+}
+
+/// What becomes of the address when the task ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    Keep,
+    Release,
+}
+
+/// What the task tells the loop.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct Reading {
+    pub(super) card: Option<Hardware>,
+    /// The holder, and since when it is known.
+    pub(super) holder: Option<(Holder, Duration)>,
+    pub(super) fault: Option<Fault>,
+}
+
+pub(super) struct Candidate {
+    pub(super) address: IpAddr,
+    pub(super) tag: Tag,
+    /// The cards that gossip knows. Their tag differs while the token changes.
+    pub(super) peer_cards: watch::Receiver<BTreeSet<Hardware>>,
+    pub(super) checker: HealthChecker,
+    pub(super) engine: Engine,
+    /// Why HAProxy or Keepalived fails, if it does.
+    pub(super) programs: Option<Arc<Mutex<Option<Fault>>>>,
+    pub(super) run_dir: PathBuf,
+    pub(super) reading: watch::Sender<Reading>,
+    /// Consecutive failures to reach an API through a balancer's own port.
+    pub(super) api_failures: AtomicU32,
+}
+
+/// The address while it is on the card.
+struct Assigned {
+    /// When the kernel removes the address.
+    ends: Duration,
+    /// None where HAProxy listens at every address.
+    proxy: Option<ApiProxy>,
+}
+
+impl Candidate {
+    pub(super) async fn run(self, mut mandate: watch::Receiver<Mandate>) {
+        if self.checker.server_list.is_none() {
+            return self.take_part(&mut mandate).await;
+        }
+
+        self.api_failures.store(MAX_API_FAILURES, Ordering::Relaxed);
+        self.check_api().await;
+        let checks = async {
+            loop {
+                tokio::time::sleep(API_CHECK_INTERVAL).await;
+                self.check_api().await;
+            }
+        };
+        tokio::select! {
+            () = self.take_part(&mut mandate) => {}
+            never = checks => never,
+        }
+    }
+
+    async fn check_api(&self) {
+        let fits = self.programs.as_ref().is_none_or(|fault| lock(fault).is_none());
+        if fits && self.checker.takes_requests(SocketAddr::new(self.checker.who.own, 6443)).await {
+            self.api_failures.store(0, Ordering::Relaxed);
+        } else {
+            self.api_failures.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Begins again after every failure of the card, until the mandate ends.
+    async fn take_part(&self, mandate: &mut watch::Receiver<Mandate>) {
+        let (address, mut assigned) = (self.address, None);
+        loop {
+            let fault = match NetworkCard::of(address, self.checker.who.own) {
+                Err(error) => Fault::AddressNotAssigned { address, cause: error.to_string() },
+                Ok(card) => match self.elect(card, mandate, &mut assigned).await {
+                    Ok(()) => return,
+                    Err(error) => Fault::AddressNotAnnounced { address, cause: error.to_string() },
+                },
+            };
+            self.report(Some(fault));
+
+            if mandate.borrow().ending.is_some() {
+                return;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn elect(
+        &self,
+        card: NetworkCard,
+        mandates: &mut watch::Receiver<Mandate>,
+        assigned: &mut Option<Assigned>,
+    ) -> io::Result<()> {
+        let lan = Lan::open(card, self.address)?;
+        let (began, is_on_card) = (clock::since_boot(), leftover::is_on_card(self.address));
+        if !is_on_card {
+            *assigned = None;
+        } else if !self.is_delegated() {
+            assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, proxy: None });
+        }
+        let mut election = Election::new(began, lan.card.hardware, self.is_delegated(), is_on_card);
+        let mut paused_until = Duration::ZERO;
+
+        loop {
+            let (now, mandate) = (clock::since_boot(), *mandates.borrow_and_update());
+            assigned.take_if(|assigned| now >= assigned.ends);
+            let fitness = self.complete_fitness(mandate).filter(|_| now >= paused_until);
+            let wants = election.decide(now, fitness, self.is_held(assigned), &self.read(&lan)?);
+
+            if self.is_delegated() {
+                programs::yields(&self.run_dir, !wants);
+            } else if !wants {
+                let patience = if election.has_rival(now) { Duration::ZERO } else { DRAIN_TIMEOUT };
+                self.remove(&lan.card, assigned, patience).await;
+            } else if (assigned.is_none() || now >= election.next_round() || mandate.ending.is_some())
+                && let Err(error) = self.add(&lan.card, assigned, mandate)
+            {
+                paused_until = now + FAILURE_PAUSE;
+                self.report(Some(Fault::AddressNotAssigned {
+                    address: self.address,
+                    cause: error.to_string(),
+                }));
+            }
+
+            let output = election.speak(clock::since_boot(), self.is_held(assigned));
+            if let Some(message) = output.message {
+                let ([a, b, c, d], [kind, rank]) = (self.tag, message.encode());
+                lan.ask([a, b, c, d, kind, rank])?;
+                if output.announces {
+                    lan.announce()?;
+                }
+            }
+            if now >= paused_until {
+                self.report(None);
+            }
+            self.publish(lan.card.hardware, election.holder());
+
+            if mandate.ending.is_some() && !election.is_handing_over(now) {
+                // Clients of the API reconnect, and reach k3s itself.
+                if let Some(proxy) = assigned.take().and_then(|assigned| assigned.proxy) {
+                    proxy.end(DRAIN_TIMEOUT).await;
+                }
+                return Ok(());
+            }
+            tokio::select! {
+                waited = lan.wait() => waited?,
+                changed = mandates.changed() => if changed.is_err() { return Ok(()) },
+                () = tokio::time::sleep(election.next_round().saturating_sub(clock::since_boot())) => {}
+            }
+        }
+    }
+
+    fn is_delegated(&self) -> bool {
+        self.engine == Engine::HaproxyKeepalived
+    }
+
+    fn is_held(&self, assigned: &Option<Assigned>) -> bool {
+        if self.is_delegated() { leftover::is_on_card(self.address) } else { assigned.is_some() }
+    }
+
+    fn complete_fitness(&self, mandate: Mandate) -> Option<Fitness> {
+        let fitness = mandate.fitness.filter(|_| mandate.ending != Some(Ending::Release))?;
+        if self.checker.server_list.is_none() {
+            return Some(fitness);
+        }
+
+        let has_api = self.api_failures.load(Ordering::Relaxed) < MAX_API_FAILURES;
+        Some(Fitness { balances: has_api, has_api, ..fitness })
+    }
+
+    fn read(&self, lan: &Lan) -> io::Result<Vec<Heard>> {
+        let understand = |frame| match frame {
+            Frame::InUse(from) => Some(Heard::InUse(from)),
+            Frame::Question(from, [tag @ .., kind, rank]) => {
+                let is_peer = tag == self.tag || self.peer_cards.borrow().contains(&from);
+                is_peer.then(|| Heard::Message(from, Message::decode([kind, rank])))
+            }
+        };
+        Ok(lan.read()?.into_iter().filter_map(understand).collect())
+    }
+
+    /// Adds the address, or renews its lifetime.
+    fn add(&self, card: &NetworkCard, assigned: &mut Option<Assigned>, mandate: Mandate) -> io::Result<()> {
+        let is_new = assigned.is_none();
+        let proxy = assigned.take().and_then(|assigned| assigned.proxy);
+        let proxy = (mandate.knows_cluster && self.engine == Engine::Muster)
+            .then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
+
+        let lifetime =
+            if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
+        leftover::record(&self.run_dir, self.address);
+        let ends = clock::since_boot() + lifetime - EXPIRY_MARGIN;
+        card.add_address(self.address, lifetime.as_secs() as u32)?;
+
+        if is_new {
+            tracing::info!(address = %self.address, card = %card.name, "this machine holds the floating address now");
+        }
+        *assigned = Some(Assigned { ends, proxy });
+        Ok(())
+    }
+
+    /// Disconnects clients, then removes the address. Afterwards no packet could reach them from it.
+    async fn remove(&self, card: &NetworkCard, assigned: &mut Option<Assigned>, patience: Duration) {
+        let Some(Assigned { proxy, .. }) = assigned.take() else { return };
+        if let Some(proxy) = proxy {
+            proxy.end(patience).await;
+        }
+
+        match card.remove_address(self.address) {
+            Ok(()) => {
+                leftover::forget(&self.run_dir);
+                tracing::info!(address = %self.address, "this machine gave the floating address up");
+            }
+            Err(error) => {
+                tracing::warn!(address = %self.address, %error, "the floating address was not removed")
+            }
+        }
+    }
+
+    fn publish(&self, card: Hardware, holder: Option<Holder>) {
+        self.update(|reading| {
+            let since = match (reading.holder, holder) {
+                (Some((Holder::This, since)), Some(Holder::This)) => since,
+                (
+                    Some((Holder::Peer(old) | Holder::Mute(old), since)),
+                    Some(Holder::Peer(new) | Holder::Mute(new)),
+                ) if old == new => since,
+                _ => clock::since_boot(),
+            };
+            (reading.card, reading.holder) = (Some(card), holder.map(|holder| (holder, since)));
+        });
+    }
+
+    fn report(&self, fault: Option<Fault>) {
+        self.update(|reading| {
+            if let Some(why) = fault.as_ref().filter(|_| reading.fault != fault).map(Fault::why) {
+                tracing::warn!(rule = %why.rule, "{}", why.detail);
+            }
+            reading.fault = fault;
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Reading)) {
+        let has_changed = self.reading.send_if_modified(|reading| {
+            let before = reading.clone();
+            change(reading);
+            *reading != before
+        });
+        if has_changed {
+            self.checker.who.wake.notify_one();
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Lets the init system keep a site reachable when Muster has ended, whether it was stopped or killed.
+//!
+//! Each duty is a file that a machine gets when it first needs it: a drop-in for Muster's unit, or an address that
+//! OpenRC's script reads. The files for a balancer outlast a reboot, because Muster may end before the next check.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::StatusCode;
+use muster_core::types::{Secret, chain};
+use muster_features::address::Duty;
+use muster_k3s::config::place;
+use muster_k3s::config::render::{WantedFile, unit_path};
+use muster_sys::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
+use muster_sys::edge::systemd::InitKind;
+use muster_sys::edge::task::spawn;
+use muster_sys::edge::{exec, fs};
+
+use crate::balance::Ready;
+use crate::engine::context::Context;
+use crate::engine::listen::any_address;
+
+const ADDRESS_DROP_IN: &str = "/run/systemd/system/muster.service.d/keep-address.conf";
+const CHECKS_DROP_IN: &str = "/etc/systemd/system/muster.service.d/answer-checks.conf";
+const OPENRC_CHECKS_FILE: &str = "/var/lib/muster/answer-checks";
+const OPENRC_PID_FILE: &str = "/run/muster-checks.pid";
+const CHECKS_SERVICE: &str = "muster-checks";
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn render(duty: Duty, muster: &Path, run_dir: &Path, own: SocketAddr) -> String {
+    let (muster, run_dir) = (unit_path(muster), unit_path(run_dir));
+    let lines = match duty {
+        Duty::KeepAddress => format!("ExecStopPost=-{muster} keep-address --run-dir {run_dir}\n"),
+        Duty::AnswerChecks => format!(
+            "ExecStopPost=-/usr/bin/env systemd-run --quiet --no-block --collect --unit {CHECKS_SERVICE} \
+                 -p DynamicUser=yes {muster} answer-checks {own}\n\
+                 # An older Muster does not stop that service, and needs its port.\n\
+                 ExecStartPre=-/bin/sh -c '\"$$0\" answer-checks --help >/dev/null 2>&1 || \
+                 systemctl stop {CHECKS_SERVICE}' {muster}\n"
+        ),
+    };
+    format!("# Written by muster.\n[Service]\n{lines}")
+}
+
+/// Writes the file of a duty in the background.
+pub(super) fn arrange(duty: Duty, context: &Context<'_>) {
+    let own = SocketAddr::new(context.node.address, context.settings.gossip_port);
+    let drop_in = render(duty, &context.k3s().paths.muster, &context.settings.run_dir, own);
+    let (path, text) = match (context.k3s().init.kind(), duty) {
+        (InitKind::Systemd, Duty::KeepAddress) => (ADDRESS_DROP_IN, drop_in),
+        (InitKind::Systemd, Duty::AnswerChecks) => (CHECKS_DROP_IN, drop_in),
+        (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{own}\n")),
+        // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
+        (InitKind::OpenRc, Duty::KeepAddress) => return,
+    };
+    let file = WantedFile { path: path.into(), content: Secret::new(text), mode: 0o644 };
+    let init = Arc::clone(&context.k3s().init);
+    spawn(async move {
+        let failure = match place::put(&[file]) {
+            Ok(written) if written.is_empty() => None,
+            Ok(_) => init.reload().await.err().map(|error| chain(&error)),
+            Err(error) => Some(chain(&error)),
+        };
+        if let Some(cause) = failure {
+            tracing::warn!(?duty, "a site may need a running Muster on this machine: {cause}");
+        }
+    });
+}
+
+/// Answers the checks of the web ports by the ports alone. `own` is the node's address with the gossip port.
+pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
+    serve_checks(SocketAddr::new(any_address(own.ip()), own.port()), own.ip())
+}
+
+fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
+    let ready = Ready::default();
+    let handler: Handler = Arc::new(move |request| {
+        // At `/ready`, 503 would mean that the API is about to stop. Elsewhere, 404 would mean that a thing is absent.
+        let is_api_check = request.uri().path() == "/ready";
+        let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
+
+        ready.answer_for_web(request, own).unwrap_or_else(|| now(response(status, "Muster is not running\n")))
+    });
+    HttpServer::start(listen, handler, AT_MOST)
+}
+
+/// Frees the gossip port.
+pub(crate) async fn stop_checks() {
+    // These fail if nothing runs. A port that stays taken is reported.
+    if !fs::known_there(Path::new(CHECKS_DROP_IN)).is_absent() {
+        let _ = exec::run("systemctl", &["stop", CHECKS_SERVICE], STOP_TIMEOUT).await;
+    }
+    if !fs::known_there(Path::new(OPENRC_PID_FILE)).is_absent() {
+        let _ = exec::run("start-stop-daemon", &["--stop", "--pidfile", OPENRC_PID_FILE], STOP_TIMEOUT).await;
+    }
+}
+
+/// Removes all that Muster has left for its absence. Muster must be stopped.
+pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
+    stop_checks().await;
+    fs::remove(Path::new(OPENRC_CHECKS_FILE))?;
+    for drop_in in [ADDRESS_DROP_IN, CHECKS_DROP_IN].map(Path::new) {
+        fs::remove(drop_in)?;
+        // The directory stays if it holds anything else.
+        let _ = fs::remove_directory(fs::directory_of(drop_in));
+    }
+
+    super::leftover::remove_unwanted(run_dir, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_sys::edge::http::testing::ask;
+
+    use super::*;
+
+    #[test]
+    fn the_program_takes_the_commands_of_the_drop_ins() {
+        for (duty, command) in [(Duty::KeepAddress, "keep-address"), (Duty::AnswerChecks, "answer-checks")] {
+            let own = "[fd00::1]:7846".parse().unwrap();
+            let text = render(duty, Path::new("/bin/muster"), Path::new("/run/muster"), own);
+            let line = text.lines().find(|line| line.starts_with("ExecStopPost=")).unwrap();
+
+            let words = line[line.find("/bin/muster").unwrap()..].split(' ');
+            let parsed = crate::cli::command().try_get_matches_from(words).unwrap();
+            assert_eq!(parsed.subcommand_name(), Some(command));
+        }
+    }
+
+    #[test]
+    fn the_scripts_name_the_same_files() {
+        let openrc = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../images/openrc/muster"));
+        let package = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../images/packages/common.sh"));
+
+        assert!(openrc.contains(OPENRC_CHECKS_FILE) && openrc.contains(OPENRC_PID_FILE));
+        assert!(package.contains(CHECKS_DROP_IN));
+    }
+
+    #[tokio::test]
+    async fn other_machines_learn_nothing_false_from_the_answers() {
+        let listen: SocketAddr = "127.0.0.1:0".parse().unwrap();
+        let server = serve_checks(listen, listen.ip());
+
+        for (path, status) in [("/ready?by=muster", " 404 "), ("/arrived", " 503 "), ("/backups/a", " 503 ")]
+        {
+            let answer = ask(server.address().await, &format!("GET {path} HTTP/1.0\r\n\r\n")).await;
+            assert!(answer.contains(status), "{path}: {answer}");
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! Starts, steers and ends the work for the floating address, and a balancer's proxy at its own address.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::config::{Engine, Settings};
+use muster_core::decide::Fault;
+use muster_core::types::{Why, lock};
+use muster_features::address::AddressSeen;
+use muster_features::address::election::{Hardware, Holder};
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::task::spawn;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::api_proxy::{ApiProxy, HealthChecker};
+use super::candidate::{Candidate, Ending, Mandate, Reading, Tag};
+use super::leftover;
+use super::programs::Programs;
+use super::server_list::{ServerListClient, ServerListEndpoint};
+use crate::engine::client::Reader;
+
+/// How long a holder that is about to stop waits for a successor.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// How long the task may take to end.
+const END_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The floating address and its background task.
+pub(crate) struct Floating {
+    address: Option<IpAddr>,
+    tag: Tag,
+    peer_cards: watch::Sender<BTreeSet<Hardware>>,
+    /// The port of the readiness page.
+    page: u16,
+    /// The cluster's servers. Clients are proxied to them.
+    servers: watch::Sender<BTreeSet<IpAddr>>,
+    mandate: watch::Sender<Mandate>,
+    reading: watch::Sender<Reading>,
+    task: Option<JoinHandle<()>>,
+    /// Whether an earlier run has left the address here, and no task looks after it yet.
+    pub(super) has_leftover: bool,
+    /// A balancer's proxy at its own address. It runs whichever machine holds the floating one.
+    own: Option<LocalProxy>,
+    engine: Engine,
+    init: Arc<dyn Init>,
+    run_dir: PathBuf,
+    /// Answers balancers on a server.
+    pub(super) endpoint: Arc<ServerListEndpoint>,
+    /// Asks servers on a balancer.
+    server_list: ServerListClient,
+}
+
+/// The proxy at a balancer's own address.
+enum LocalProxy {
+    Muster(ApiProxy),
+    Others(Programs),
+}
+
+impl Floating {
+    pub(crate) fn new(
+        settings: &Settings,
+        init: &Arc<dyn Init>,
+        endpoint: Arc<ServerListEndpoint>,
+        server_list: ServerListClient,
+    ) -> Self {
+        let address = settings.floating_address;
+        let proof = settings.worker_keys().address.proof("election");
+        let tag = hex::decode(proof).ok().and_then(|bytes| bytes.first_chunk().copied()).unwrap_or_default();
+
+        Self {
+            address,
+            tag,
+            peer_cards: watch::Sender::default(),
+            page: settings.gossip_port,
+            servers: watch::Sender::default(),
+            mandate: watch::Sender::default(),
+            reading: watch::Sender::default(),
+            task: None,
+            has_leftover: address.is_some_and(|address| leftover::exists(&settings.run_dir, address)),
+            own: None,
+            engine: settings.engine,
+            init: Arc::clone(init),
+            run_dir: settings.run_dir.clone(),
+            endpoint,
+            server_list,
+        }
+    }
+
+    /// The servers of the cluster, as this machine knows them.
+    pub(crate) fn servers(&self) -> BTreeSet<IpAddr> {
+        self.servers.borrow().clone()
+    }
+
+    /// Updates the cluster's servers. An empty set keeps the previous ones.
+    pub(crate) fn learn(&self, servers: BTreeSet<IpAddr>) {
+        if !servers.is_empty() {
+            self.servers.send_replace(servers);
+        }
+    }
+
+    /// Whether this machine takes part in the election, or proxies at its own address.
+    pub(crate) fn works(&self) -> bool {
+        let takes_part = self.is_running() && self.mandate.borrow().ending.is_none();
+        takes_part || self.has_leftover || self.address.is_none() && self.own.is_some()
+    }
+
+    fn is_running(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| !task.is_finished())
+    }
+
+    fn read(&self) -> Reading {
+        if self.is_running() { self.reading.borrow().clone() } else { Reading::default() }
+    }
+
+    pub(super) fn seen(&self) -> AddressSeen {
+        AddressSeen { works: self.works(), card: self.read().card }
+    }
+
+    /// The holder and since when it is known, as far as this machine knows.
+    pub(super) fn holder(&self) -> Option<(Holder, Duration)> {
+        self.read().holder
+    }
+
+    pub(super) fn set_peer_cards(&self, cards: BTreeSet<Hardware>) {
+        self.peer_cards.send_replace(cards);
+    }
+
+    pub(super) fn steer(&self, next: Mandate) {
+        self.mandate.send_if_modified(|mandate| {
+            let next = Mandate { ending: mandate.ending, ..next };
+            std::mem::replace(mandate, next) != next
+        });
+    }
+
+    /// Takes part in the election, or releases the address.
+    pub(crate) fn keep(&mut self, may: bool, who: &Reader, balances: bool) {
+        let checker = || HealthChecker {
+            who: who.clone(),
+            server_list: balances.then(|| self.server_list.clone()),
+            page: self.page,
+            heard: self.servers.subscribe(),
+        };
+        let engine = if balances { self.engine } else { Engine::Muster };
+        if balances {
+            match (self.own.take(), may) {
+                (None, true) if engine == Engine::Muster => {
+                    self.own = Some(LocalProxy::Muster(ApiProxy::begin(checker(), who.own)));
+                }
+                (None, true) => {
+                    let floating = self.address.filter(|_| engine == Engine::HaproxyKeepalived);
+                    let programs = Programs::begin(
+                        checker(),
+                        self.server_list.clone(),
+                        floating,
+                        &self.run_dir,
+                        &self.init,
+                    );
+                    self.own = Some(LocalProxy::Others(programs));
+                }
+                (Some(LocalProxy::Others(programs)), false) => programs.end(),
+                (_, false) => {}
+                (own, true) => self.own = own,
+            }
+        }
+
+        let Some(address) = self.address else { return };
+        if !may {
+            return self.mandate.send_modify(|mandate| mandate.ending = Some(Ending::Release));
+        }
+        // A task that is releasing the address must finish before the next one starts.
+        if self.is_running() {
+            return;
+        }
+        let candidate = Candidate {
+            address,
+            tag: self.tag,
+            peer_cards: self.peer_cards.subscribe(),
+            checker: checker(),
+            engine,
+            programs: match &self.own {
+                Some(LocalProxy::Others(programs)) => Some(programs.fault()),
+                _ => None,
+            },
+            run_dir: self.run_dir.clone(),
+            reading: self.reading.clone(),
+            api_failures: 0.into(),
+        };
+        self.has_leftover = false;
+        self.reading.send_replace(Reading::default());
+        self.mandate.send_modify(|mandate| mandate.ending = None);
+        self.task = Some(spawn(candidate.run(self.mandate.subscribe())));
+    }
+
+    /// Offers the address to the other machines before k3s or Muster stops. It stays if none of them is as good.
+    pub(crate) async fn step_aside(&self) {
+        self.mandate
+            .send_modify(|mandate| mandate.fitness.iter_mut().for_each(|fitness| fitness.stays = false));
+
+        if matches!(self.holder(), Some((Holder::This, _))) && !self.mandate.borrow().is_alone {
+            let has_moved =
+                |reading: &Reading| reading.holder.is_some_and(|(holder, _)| holder != Holder::This);
+            let _ = timeout(SUCCESSOR_TIMEOUT, self.reading.subscribe().wait_for(has_moved)).await;
+        }
+    }
+
+    /// Ends the task. An address that no other machine takes stays on the card, if it is of use without Muster.
+    pub(crate) async fn shut_down(&mut self, is_rebooting: bool) {
+        let ending = match &self.own {
+            Some(_) if self.engine == Engine::HaproxyKeepalived => Ending::Keep,
+            Some(_) => Ending::Release,
+            None => {
+                self.step_aside().await;
+                let fitness = self.mandate.borrow().fitness;
+                let is_of_use = fitness.is_some_and(|own| own.runs_k3s || own.is_web_open != Some(false));
+                if is_of_use && !is_rebooting { Ending::Keep } else { Ending::Release }
+            }
+        };
+
+        self.mandate.send_modify(|mandate| mandate.ending = mandate.ending.or(Some(ending)));
+        if let Some(task) = self.task.take() {
+            let _ = timeout(END_TIMEOUT, task).await;
+        }
+    }
+
+    /// Why the address does not work, if it does not.
+    pub(crate) fn why(&self) -> Option<Why> {
+        let own = match &self.own {
+            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(Fault::BalancerPortTaken),
+            Some(LocalProxy::Others(programs)) => lock(&programs.fault()).clone(),
+            None => None,
+        };
+        Some(own.or_else(|| self.read().fault)?.why())
+    }
+}

@@ -1,0 +1,240 @@
+//! Connects the floating address to the loop.
+
+mod api_proxy;
+mod candidate;
+pub(crate) mod fallback;
+mod floating;
+pub(crate) mod leftover;
+mod outside;
+pub(crate) mod programs;
+mod server_list;
+mod traffic;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::decide::Fault;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::gossip::{Ask, Claim, Role, WantedRole};
+use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
+use muster_core::ledger::Data;
+use muster_core::status::{Status, StatusFloating};
+use muster_features::address::election::{Hardware, Holder};
+use muster_features::address::traffic::judge_web_traffic;
+use muster_features::address::{Address, AddressStep, Duty, TrafficSeen, is_alone, judge_fitness};
+use muster_sys::edge::address::floating::address_in_use;
+use muster_sys::edge::address::neighbour::written;
+use muster_sys::edge::clock;
+
+use self::candidate::Mandate;
+use self::floating::Floating;
+use self::outside::NetworkCheck;
+use self::server_list::{ApiMachines, ServerListClient, ServerListEndpoint};
+use self::traffic::WebPortCheck;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::listen::{Route, route};
+use crate::engine::tasks::Probe;
+
+/// How long a holder may be unknown before it counts as a stranger. Gossip needs this time after a start.
+const STRANGER_DELAY: Duration = Duration::from_secs(5);
+
+pub(super) struct AddressDriver {
+    floating: Floating,
+    web_ports: Probe<WebPortCheck>,
+    network: NetworkCheck,
+    open_duties: Vec<Duty>,
+}
+
+impl Driver for AddressDriver {
+    type Feature = Address;
+
+    async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
+        let (settings, init) = (context.settings, &context.k3s().init);
+        programs::stop_unwanted(settings, init).await;
+
+        let endpoint = Arc::new(ServerListEndpoint::new(settings));
+        let server_list = ServerListClient::new(settings, context.http, Arc::clone(&launch.signer));
+        Self {
+            floating: Floating::new(settings, init, endpoint, server_list),
+            web_ports: Probe::new(context.wake),
+            network: NetworkCheck::default(),
+            open_duties: vec![Duty::KeepAddress, Duty::AnswerChecks],
+        }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Address {
+        let (settings, listener) = (context.settings, context.listener());
+        let balances = settings.balances && tick.record.data == Data::None;
+        let is_leaving = context.claim().is_some_and(|claim| claim.asks() == Some(Ask::Leaving));
+
+        Address {
+            floating: (settings.floating_address.is_some() || balances).then(|| self.floating.seen()),
+            traffic: TrafficSeen {
+                is_web_open: self.web_ports.get(tick.now),
+                is_balanced: listener.ready.is_web_balanced(),
+                is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
+            },
+            open_duties: self.open_duties.clone(),
+        }
+    }
+
+    fn steer(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
+        self.steer_election(seen, context);
+        context.listener().ready.set_web(judge_web_traffic(seen));
+
+        // A former server keeps the floating address during a restore, while its web ports work.
+        let is_server = seen.record.role() == Some(Role::Server);
+        let is_wanted = is_server || !context.settings.balances && self.floating.works();
+        self.web_ports.run_if(is_wanted, || WebPortCheck::new(seen.node.address));
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<AddressStep>,
+        _: View<'_, Address>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        match step.into_inner() {
+            AddressStep::Hold { may } => {
+                self.hold_address(may, controls);
+                Ok(Outcome::Done)
+            }
+            AddressStep::ArrangeFallback(duty) => {
+                self.open_duties.retain(|open| *open != duty);
+                fallback::arrange(duty, controls);
+                Ok(Outcome::Begun)
+            }
+        }
+    }
+
+    fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
+        let (now, settings, role) = (clock::since_boot(), context.settings, status.node.role);
+        if role == Role::Server || settings.balances {
+            status.floating_address = self.address_status(now, seen, settings);
+        }
+
+        status.notes.extend(self.floating.why());
+        status.notes.extend(self.find_stranger(now, seen, settings).as_ref().map(Fault::why));
+        if settings.balances || role != Role::Agent && settings.role != WantedRole::Agent {
+            status.notes.extend(self.network.find_fault(now, settings, seen.node.address).map(Fault::why));
+        }
+    }
+
+    fn route(&self, _: &Context<'_>) -> Option<Route> {
+        let endpoint = Arc::clone(&self.floating.endpoint);
+        Some(route(move |request| endpoint.answer(request)))
+    }
+
+    async fn step_aside(&self) {
+        self.floating.step_aside().await;
+    }
+
+    async fn shut_down(&mut self, is_rebooting: bool) {
+        self.floating.shut_down(is_rebooting).await;
+    }
+}
+
+impl AddressDriver {
+    /// Tells the address's background task what this machine offers, and balancers who the servers are.
+    fn steer_election(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
+        let mut servers =
+            BTreeSet::from_iter(seen.kernel.members().iter().filter_map(|member| member.address));
+        // A balancer has no list of members, and neither has a cluster on a database.
+        if servers.is_empty() {
+            servers.extend(
+                seen.live_in_own().filter(|claim| claim.role == Role::Server).map(|claim| claim.address),
+            );
+        }
+        self.floating.learn(servers);
+        self.floating.endpoint.set(seen.kernel.serves().then(|| {
+            let balancers = seen.heard().filter(|claim| claim.balances).map(|claim| claim.address).collect();
+            let servers = self.floating.servers().into_iter().chain([seen.node.address]).collect();
+            ApiMachines { servers, balancers }
+        }));
+
+        self.floating.steer(Mandate {
+            fitness: judge_fitness(seen, context.settings),
+            knows_cluster: seen.record.certificate.is_some(),
+            is_alone: is_alone(seen),
+            ending: None,
+        });
+        self.floating.set_peer_cards(seen.heard().filter_map(|claim| claim.traffic.card).collect());
+        if self.floating.has_leftover {
+            self.hold_address(true, context);
+        }
+    }
+
+    /// Takes part in the election as a server or a balancer, or releases the address.
+    fn hold_address(&mut self, may: bool, context: &Context<'_>) {
+        let balances = context.settings.balances && context.record().data == Data::None;
+        self.floating.keep(may, &context.reader(), balances);
+    }
+
+    fn address_status(
+        &self,
+        now: Duration,
+        seen: View<'_, Address>,
+        settings: &Settings,
+    ) -> Option<StatusFloating> {
+        let address = settings.floating_address?;
+        let named = self
+            .floating
+            .holder()
+            .and_then(|(holder, since)| Some((name_holder(holder, seen, settings)?, since)));
+        let (holder, since) = named.unzip();
+
+        Some(StatusFloating {
+            address,
+            holder,
+            since_seconds: since.map(|at| now.saturating_sub(at).as_secs()),
+        })
+    }
+
+    /// Reports a holder that does not belong to this cluster.
+    fn find_stranger(&self, now: Duration, seen: View<'_, Address>, settings: &Settings) -> Option<Fault> {
+        let (holder @ Holder::Mute(hardware), since) = self.floating.holder()? else { return None };
+        if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
+            return None;
+        }
+
+        let (by, advice) = address_in_use(settings.floating_address?, hardware);
+        Some(Fault::AddressTaken { by, advice })
+    }
+}
+
+fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
+    match holder {
+        Holder::This => Some(seen.node.name.clone()),
+        Holder::Peer(card) => Some(name_card(card, seen, settings).unwrap_or_else(|| written(card))),
+        Holder::Mute(card) => {
+            // An older machine may hold it on a card that its claim does not show.
+            let is_older = |claim: &Claim| {
+                claim.traffic.card.is_none() && (claim.role == Role::Server || claim.balances)
+            };
+            let has_older = seen.peers.live().any(is_older);
+            name_card(card, seen, settings).or_else(|| has_older.then(|| written(card)))
+        }
+    }
+}
+
+fn name_card(card: Hardware, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
+    let hash = settings.token.cluster().and_then(|token| {
+        let key = IdentityHashKey::derive(&settings.cluster, token);
+        IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(card))).mac
+    });
+    let has_card = |claim: &&Claim| match claim.traffic.card {
+        Some(own) => own == card,
+        None => {
+            hash.is_some()
+                && claim.identity_hashes.mac == hash
+                && (claim.role == Role::Server || claim.balances)
+        }
+    };
+
+    seen.peers.live().chain(seen.heard()).find(has_card).map(|claim| claim.name.clone())
+}

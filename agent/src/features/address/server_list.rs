@@ -1,0 +1,223 @@
+//! Tells a balancer who the servers and the other balancers are. A balancer may not read Kubernetes, and with a
+//! worker token it hears gossip only once a minute.
+//!
+//! ```text
+//! client --GET /address?of=ID&word=look&n=RANDOM, a proof of the token, signed by ID--> endpoint
+//!        <--signed by the directory key: the servers and the balancers--
+//! ```
+//!
+//! Balancers up to version 0.5.0 also ask for a Lease here, with other words. They get a refusal and try the next server.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use hyper::{Request, Response, StatusCode};
+use muster_core::config::Settings;
+use muster_core::gossip::{Signer, signed};
+use muster_core::identity::keys::ProofKey;
+use muster_core::types::{NodeId, lock};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::challenge::{Challenges, challenge};
+use muster_sys::edge::http::serve::{Body, response};
+use muster_sys::edge::http::{Credentials, Http, HttpRequest};
+use ring::signature::Ed25519KeyPair;
+use serde::{Deserialize, Serialize};
+
+const PATH: &str = "/address";
+/// How long a server may take to send a challenge.
+const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a server may take to answer. An older one reads a Lease first.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a balancer trusts a list of servers.
+const LIST_LIFETIME: Duration = Duration::from_secs(10);
+
+fn question(of: &NodeId, chance: &str) -> String {
+    format!("{PATH}?of={}&word=look&n={chance}", of.as_str())
+}
+
+fn read_asker(query: &str) -> Option<NodeId> {
+    query.strip_prefix("of=")?.split_once("&word=look&n=")?.0.parse().ok()
+}
+
+/// The context under which a request and its reply are signed. Both sides add random bytes, so it cannot be
+/// replayed.
+fn statement(challenge: &str, question: &str) -> String {
+    format!("address {challenge} {question}")
+}
+
+/// The servers of the cluster, and its balancers.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ApiMachines {
+    #[serde(default)]
+    pub(crate) servers: BTreeSet<IpAddr>,
+    #[serde(default)]
+    pub(crate) balancers: BTreeSet<IpAddr>,
+}
+
+impl ApiMachines {
+    /// Older balancers need the fields of a Lease, too.
+    fn reply(&self) -> String {
+        let Self { servers, balancers } = self;
+        serde_json::json!({ "holder": "", "acts_ms": 0, "free": false, "servers": servers, "balancers": balancers })
+            .to_string()
+    }
+}
+
+/// Answers balancers, while this server serves.
+pub(crate) struct ServerListEndpoint {
+    cluster: String,
+    key: ProofKey,
+    /// None on a machine with a worker token: it is never a server.
+    signer: Option<Signer>,
+    challenges: Challenges,
+    machines: Mutex<Option<ApiMachines>>,
+}
+
+impl ServerListEndpoint {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        let pair = settings
+            .cluster_keys()
+            .and_then(|keys| Ed25519KeyPair::from_seed_unchecked(keys.directory.expose()).ok());
+        Self {
+            cluster: settings.cluster.clone(),
+            key: settings.worker_keys().address,
+            signer: pair.map(Signer::new),
+            challenges: Challenges::default(),
+            machines: Mutex::default(),
+        }
+    }
+
+    /// Sets the known machines; `None` unless this machine is a working server.
+    pub(crate) fn set(&self, machines: Option<ApiMachines>) {
+        *lock(&self.machines) = machines;
+    }
+
+    /// Answers a balancer; `None` for any other request.
+    pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
+        if request.uri().path() != PATH {
+            return None;
+        }
+        let (Some(signer), Some(of)) = (&self.signer, request.uri().query().and_then(read_asker)) else {
+            return Some(response(StatusCode::NOT_FOUND, "there is no such question\n"));
+        };
+
+        let question = request.uri().path_and_query().map_or("", |text| text.as_str());
+        let met = self.challenges.verify(request, |challenge, proof| {
+            let message = statement(challenge, question);
+            proof.split_once(':').is_some_and(|(proof, signed)| {
+                self.key.proves(&message, proof)
+                    && signed::open(&self.cluster, &message, signed).is_ok_and(|(by, _)| by == of)
+            })
+        });
+        let Some(challenge) = met else { return Some(self.challenges.issue()) };
+
+        let Some(reply) = lock(&self.machines).as_ref().map(ApiMachines::reply) else {
+            return Some(response(StatusCode::SERVICE_UNAVAILABLE, "this machine is not a running server\n"));
+        };
+        Some(Response::new(Body::from(signer.sign(&self.cluster, &statement(&challenge, question), &reply))))
+    }
+}
+
+/// Asks the servers, on a balancer.
+#[derive(Clone)]
+pub(crate) struct ServerListClient {
+    http: Arc<Http>,
+    cluster: String,
+    key: ProofKey,
+    directory: NodeId,
+    /// The port of the servers' endpoint.
+    port: u16,
+    signer: Arc<Signer>,
+    /// The last list of machines from a server, and when it came.
+    last_list: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
+}
+
+impl ServerListClient {
+    pub(crate) fn new(settings: &Settings, http: &Arc<Http>, signer: Arc<Signer>) -> Self {
+        let keys = settings.worker_keys();
+        Self {
+            http: Arc::clone(http),
+            cluster: settings.cluster.clone(),
+            key: keys.address,
+            directory: keys.directory,
+            port: settings.gossip_port,
+            signer,
+            last_list: Arc::default(),
+        }
+    }
+
+    /// The servers from a recent reply, or else from gossip.
+    pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+        match &*lock(&self.last_list) {
+            Some((at, listed)) if clock::since_boot().saturating_sub(*at) < LIST_LIFETIME => {
+                listed.servers.clone()
+            }
+            Some((_, listed)) => heard.union(&listed.servers).copied().collect(),
+            None => heard,
+        }
+    }
+
+    /// The balancers that a server listed.
+    pub(crate) fn balancers(&self) -> BTreeSet<IpAddr> {
+        lock(&self.last_list).as_ref().map(|(_, listed)| listed.balancers.clone()).unwrap_or_default()
+    }
+
+    /// Asks for the servers unless the list is fresh.
+    pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
+        let is_fresh = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_LIFETIME / 5;
+        if lock(&self.last_list).as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
+            return;
+        }
+        for server in servers {
+            if self.ask(*server).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    async fn ask(&self, server: IpAddr) -> anyhow::Result<()> {
+        let question = question(self.signer.node_id(), &hex::encode(clock::random::<16>()?));
+        let url = format!("http://{}{question}", SocketAddr::new(server, self.port));
+        let challenge = challenge(&self.http, &url, CHALLENGE_TIMEOUT).await?;
+        let message = statement(&challenge, &question);
+        let signed = self.signer.sign(&self.cluster, &message, "");
+        let proof = format!("Muster {challenge}:{}:{signed}", self.key.proof(&message));
+        let credentials = Credentials::Proof(&proof);
+        let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, 4_096) };
+
+        let sent = clock::since_boot();
+        let answer = self.http.get(&ask).await?;
+        ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
+        let text = String::from_utf8_lossy(&answer.body);
+        let signed =
+            signed::open(&self.cluster, &message, &text).ok().filter(|(by, _)| *by == self.directory);
+        let (_, reply) = signed.with_context(|| format!("{server} gives an answer that no server signed"))?;
+        let mut machines: ApiMachines = serde_json::from_str(reply)?;
+
+        let mut known = lock(&self.last_list);
+        // A server that was just started does not know every balancer yet.
+        machines.balancers.extend(known.take().into_iter().flat_map(|(_, earlier)| earlier.balancers));
+        *known = Some((sent, machines));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_question_for_the_list_is_answered() {
+        let of = muster_core::founding::testing::id(1);
+        let asked = question(&of, "ab");
+        let query = asked.split_once('?').unwrap().1;
+        assert_eq!(read_asker(query), Some(of));
+
+        for other in ["", "of=x&word=look&n=1", "word=look&n=1", &query.replace("look", "take")] {
+            assert_eq!(read_asker(other), None, "{other}");
+        }
+    }
+}

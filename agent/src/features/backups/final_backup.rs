@@ -1,0 +1,114 @@
+//! Makes the backups of a server that ends. They have a job of their own, so that no drill or copy delays them.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::founding::Certificate;
+use muster_core::types::Rule;
+use muster_features::backups::final_backup::Stage;
+use muster_features::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalStep};
+use muster_k3s::backup::Reason;
+use muster_sys::edge::clock;
+
+use super::worker::Worker;
+use crate::engine::context::Controls;
+use crate::engine::tasks::Job;
+
+#[derive(Default)]
+pub(super) struct FinalBackup {
+    job: Job<Attempt>,
+    /// The stage to which the work so far belongs.
+    stage: Option<Stage>,
+    /// A backup whose upload has failed. It is not made again.
+    unstored: Option<String>,
+    seen: FinalBackupSeen,
+}
+
+enum Attempt {
+    Stored,
+    Failed { cause: anyhow::Error, unstored: Option<String> },
+}
+
+impl FinalBackup {
+    pub(super) fn read(&mut self) -> FinalBackupSeen {
+        match self.job.poll() {
+            Some(Attempt::Stored) => {
+                self.seen = FinalBackupSeen {
+                    has_snapshot: true,
+                    has_database: self.stage == Some(Stage::Stopped),
+                    ..Default::default()
+                };
+            }
+            Some(Attempt::Failed { cause, unstored }) => {
+                tracing::warn!(rule = %Rule::FinalBackup, "{cause:#}");
+                self.seen.failure =
+                    Some(FailedAttempt { at: clock::since_boot(), cause: format!("{cause:#}") });
+                self.unstored = unstored;
+            }
+            None => {}
+        }
+        FinalBackupSeen { is_busy: self.job.runs(), ..self.seen.clone() }
+    }
+
+    /// A backup from an earlier stage may lack writes.
+    pub(super) fn discard_outdated_work(&mut self, seen: View<'_, Backups>) {
+        let stage = Stage::of(seen);
+        if !stage.zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier)) {
+            *self = Self { stage, ..Self::default() };
+        }
+    }
+
+    pub(super) async fn perform(
+        &mut self,
+        step: FinalStep,
+        worker: Option<Arc<Worker>>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        if step == FinalStep::StopK3s {
+            return Ok(controls.stop_server().await);
+        }
+
+        let work = FinalWork {
+            worker: worker.context("this machine makes no backups")?,
+            certificate: controls.record().certificate.context("there is no cluster")?,
+            k3s: controls.k3s().version(),
+            step,
+        };
+        self.job.begin(controls.wake, work.attempt(self.unstored.take()));
+        Ok(Outcome::Begun)
+    }
+}
+
+struct FinalWork {
+    worker: Arc<Worker>,
+    certificate: Arc<Certificate>,
+    k3s: String,
+    step: FinalStep,
+}
+
+impl FinalWork {
+    async fn attempt(self, unstored: Option<String>) -> Attempt {
+        let made = match unstored {
+            Some(id) => Ok(id),
+            None => self.make_backup().await,
+        };
+        let id = match made {
+            Ok(id) => id,
+            Err(cause) => return Attempt::Failed { cause, unstored: None },
+        };
+
+        match self.worker.store_backup(&id, &self.certificate).await {
+            Ok(()) => Attempt::Stored,
+            Err(cause) => Attempt::Failed { cause, unstored: Some(id) },
+        }
+    }
+
+    async fn make_backup(&self) -> anyhow::Result<String> {
+        let Worker { maker, finder, .. } = &*self.worker;
+        let maker =
+            if self.step == FinalStep::StoreDatabase { maker.for_stopped_etcd() } else { maker.clone() };
+        Ok(maker.make(&finder.http, &self.certificate, &self.k3s, Reason::Schedule).await?.id)
+    }
+}

@@ -1,0 +1,346 @@
+//! Reads this machine's backups, and starts the steps on them.
+
+mod final_backup;
+mod heartbeat;
+mod sources;
+mod store_check;
+mod worker;
+
+use std::sync::Arc;
+
+use muster_config::sources::revision;
+use muster_config::{Env, HELD_BY_K3S};
+use muster_core::config::Settings;
+use muster_core::config::revisions::Stage;
+use muster_core::decide::Fault;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
+use muster_core::ledger::Record;
+use muster_core::status::{Status, StatusBackup};
+use muster_core::types::{ClusterId, Known, Why};
+use muster_features::backups::{BackupStep, Backups, BackupsSeen, RoutineStep, writes_heartbeat};
+use muster_k3s::backup::store::Store;
+use muster_k3s::backup::{BackupDir, BackupMaker, drill, exchange};
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::AnyStateFile;
+use muster_sys::edge::systemd::Init;
+use tokio::sync::{Notify, watch};
+
+use self::heartbeat::{FormerStore, HeartbeatWriter, Serving};
+use self::store_check::StoreChecker;
+use self::worker::{Finished, Worker};
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::listen::Route;
+use crate::engine::store_search::BackupStore;
+use crate::engine::tasks::{Job, Probe};
+
+pub(super) struct BackupDriver {
+    /// None on a machine with a worker token, which cannot decrypt backups.
+    worker: Option<Arc<Worker>>,
+    /// Why there is no store although one is configured.
+    unfit: Option<String>,
+    job: Job<Finished>,
+    final_backup: final_backup::FinalBackup,
+    sources: Probe<sources::SourceCheck>,
+    heartbeat: Probe<HeartbeatWriter>,
+    serving: watch::Sender<Serving>,
+    former_stores: Vec<FormerStore>,
+    store_check: Probe<StoreChecker>,
+    seen: BackupsSeen,
+    /// The directory's file names when it was last read for this cluster, and when it was last pruned.
+    listed: Option<(ClusterId, Vec<String>)>,
+    pruned: Vec<String>,
+}
+
+impl Driver for BackupDriver {
+    type Feature = Backups;
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&drill::LAST];
+
+    async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
+        let (settings, k3s) = (context.settings, context.k3s());
+        let mut driver = Self::new(settings, &context.node.name, context.store, &k3s.init, context.wake);
+
+        // New machines look in the store of their files, which may also be that of the revision before.
+        let stored = revision::FILE.read(&settings.state_dir);
+        let stored = stored.assume_absent("the configuration does not load with a damaged file");
+        let before = stored.map(|copy| (Env::of_process().with_revision(copy.before), false));
+        for (env, is_in_files) in [(Env::of_process().without_cluster(), true)].into_iter().chain(before) {
+            if let Ok(earlier) = muster_k3s::settings::load(&k3s.paths.root, &env, launch.flags) {
+                driver.add_former_store(&earlier.settings, is_in_files);
+            }
+        }
+        driver
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Backups {
+        Backups { here: self.read_directory(tick.record) }
+    }
+
+    fn steer(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {
+        self.final_backup.discard_outdated_work(seen);
+        self.note_last_change(seen);
+        self.run_heartbeat(seen);
+        let Some(worker) = &self.worker else { return };
+        let Some(store) = &worker.finder.store else { return };
+        let restores = worker.settings.backups.restores_automatically();
+
+        if let Some(wanted) = &worker.settings.backups.store {
+            let may_serve = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
+            let is_copy = |fault: &Fault| matches!(fault, Fault::StoreShared { is_copy: true, .. });
+            let may_write = !self.heartbeat.output.peek(|faults| faults.iter().any(is_copy));
+            self.store_check.run_if(may_serve && may_write, || StoreChecker::new(store, wanted));
+        }
+
+        let release = &seen.restart.release;
+        // A change of the release stops the check, so that it begins again with the new one.
+        let is_steady = release.runs.is_some() && release.next.is_none();
+        self.sources.run_if(restores && seen.kernel.serves() && is_steady, || sources::SourceCheck {
+            worker: Arc::clone(worker),
+            release: release.runs.clone().unwrap_or_default(),
+            has_failed: false,
+        });
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<BackupStep>,
+        _: View<'_, Backups>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        match step.into_inner() {
+            BackupStep::Routine(step) => Ok(self.begin(step, controls)),
+            BackupStep::Final(step) => self.final_backup.perform(step, self.worker.clone(), controls).await,
+        }
+    }
+
+    fn show(&mut self, seen: View<'_, Backups>, context: &Context<'_>, status: &mut Status) {
+        status.backup = self.status(seen, context.claim());
+        status.notes.extend(self.warnings(context));
+    }
+
+    fn route(&self, context: &Context<'_>) -> Option<Route> {
+        let settings = context.settings;
+        let answer = exchange::answers(BackupDir::new(&settings.state_dir), settings.backup_key());
+        Some(Box::new(move |request| {
+            request.uri().path().starts_with(exchange::PATH).then(|| answer(request))
+        }))
+    }
+}
+
+impl BackupDriver {
+    fn new(
+        settings: &Settings,
+        name: &str,
+        store: &BackupStore,
+        init: &Arc<dyn Init>,
+        wake: &Arc<Notify>,
+    ) -> Self {
+        let worker = store.finder.clone().zip(BackupMaker::new(settings, name)).map(|(finder, maker)| {
+            Worker { settings: settings.clone(), maker, finder, init: Arc::clone(init) }
+        });
+        Self {
+            worker: worker.map(Arc::new),
+            unfit: store.unfit.clone(),
+            job: Job::default(),
+            final_backup: Default::default(),
+            sources: Probe::new(wake),
+            heartbeat: Probe::new(wake),
+            serving: watch::Sender::default(),
+            former_stores: Vec::new(),
+            store_check: Probe::new(wake),
+            seen: BackupsSeen { started_unix: clock::wall_seconds(), ..BackupsSeen::default() },
+            listed: None,
+            pruned: Vec::new(),
+        }
+    }
+
+    fn run_heartbeat(&mut self, seen: View<'_, Backups>) {
+        let Some(worker) = &self.worker else { return };
+        let has_store = worker.finder.store.is_some() || !self.former_stores.is_empty();
+
+        let writes = has_store && self.unfit.is_none() && writes_heartbeat(seen);
+        if writes {
+            let serving = seen.kernel.build_roster(&worker.settings).zip(seen.record.certificate.clone());
+            self.serving.send_if_modified(|last| std::mem::replace(last, serving) != *last);
+        }
+        self.heartbeat.run_if(writes, || HeartbeatWriter {
+            store: worker.finder.store.clone(),
+            former: self.former_stores.clone(),
+            restores: worker.settings.backups.restores_automatically(),
+            serving: self.serving.subscribe(),
+            started: clock::since_boot(),
+            cache: Default::default(),
+        });
+    }
+
+    /// Notes the store of settings that are no longer in force, if it is another one.
+    fn add_former_store(&mut self, settings: &Settings, is_in_files: bool) {
+        let Some(worker) = &self.worker else { return };
+        let Ok(Some(store)) = Store::new(settings) else { return };
+
+        let mut known = worker.finder.store.iter().chain(self.former_stores.iter().map(|one| &one.store));
+        if known.all(|other| other.name() != store.name()) {
+            self.former_stores.push(FormerStore { store: Arc::new(store), is_in_files });
+        }
+    }
+
+    fn note_last_change(&mut self, seen: View<'_, Backups>) {
+        let stamp = seen.condition.revision.claim.as_ref().and_then(|claim| claim.stamp.as_ref());
+        let done = stamp.filter(|stamp| stamp.stage == Stage::Done).map(|stamp| stamp.number);
+        if done != self.seen.last_change.map(|(number, _)| number) {
+            self.seen.last_change = done.map(|number| (number, seen.now));
+        }
+    }
+
+    /// Starts a step in the background.
+    fn begin(&mut self, step: RoutineStep, context: &Context<'_>) -> Outcome {
+        // This tick's commit may have ended the cluster.
+        let Some(certificate) = context.record().certificate else { return Outcome::AlreadySo };
+        let k3s = context.k3s().version();
+        if let Some(worker) = self.worker.clone()
+            && self.job.begin(context.wake, async move { worker.run(step, &certificate, &k3s).await })
+        {
+            self.seen.began = clock::since_boot();
+        }
+        Outcome::Begun
+    }
+
+    fn collect_result(&mut self) {
+        let (seen, now) = (&mut self.seen, clock::since_boot());
+        match self.job.poll() {
+            Some(Finished::Pruned(names)) => self.pruned = names,
+            Some(Finished::MadeOrCopied(failed)) => {
+                let before = seen.attempted.map_or(0, |(_, failures)| failures);
+                let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
+                (seen.attempted, seen.causes.not_made) = (Some((now, failures)), failed);
+            }
+            Some(Finished::Tested { failure, was_starved }) => {
+                seen.record_test(clock::wall_seconds(), failure, was_starved);
+            }
+            Some(Finished::Uploaded(id, failed)) => {
+                seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
+                (seen.upload_failed, seen.causes.not_uploaded) =
+                    (failed.is_some().then_some((now, id)), failed);
+            }
+            None => {}
+        }
+    }
+
+    /// The reading for a tick; `None` when backups are off.
+    fn read_directory(&mut self, record: &Record) -> Option<BackupsSeen> {
+        // The result comes first: a step that has ended must show in the directory, or it would be repeated.
+        self.collect_result();
+        let worker = self.worker.as_ref().filter(|worker| worker.settings.backups.on)?;
+        let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
+        // `muster backup now` writes there, too.
+        let names = backup_dir.names();
+        seen.changed = names != self.pruned;
+        // Without a certificate the last backup stays in the claim, so that others can restore it.
+        let listed = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
+        // While the directory cannot be listed, the last reading stands.
+        if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed)
+            && let Known::Yes(found) = backup_dir.list()
+        {
+            let newest_first = found.iter().rev().map(|(about, _)| about);
+            let mut ours = newest_first.filter(|about| about.cluster_id == certificate.cluster_id).peekable();
+            seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
+            seen.own.settings = ours.clone().filter_map(|about| about.settings).max();
+            seen.own.data = ours.peek().map(|about| {
+                BackupData { cluster: about.cluster_id.clone(), version: about.version() }.into()
+            });
+            let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
+            seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
+            self.listed = listed;
+        }
+        seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
+        // A person may have tested one, too.
+        let last =
+            drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
+        let passed = last.filter(|drilled| drilled.failed.is_none());
+        (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
+        (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
+        seen.store_check = self.store_check.output.peek(Clone::clone);
+        seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.read());
+        Some(seen.clone())
+    }
+
+    /// The newest backup of the cluster that is known, and who has it. `own` is this machine's claim.
+    fn status(&self, seen: View<'_, Backups>, own: Option<&Claim>) -> Option<StatusBackup> {
+        self.worker.as_ref()?;
+        let cluster = &seen.record.certificate.as_ref()?.cluster_id;
+        let held = seen.peers.live().chain(own).filter(|claim| claim.is_of(cluster));
+        let held: Vec<(i64, &BackupClaim, &str)> = held
+            .filter_map(|claim| {
+                let backup = claim.backup.as_ref()?;
+                Some((muster_core::backup::made_at(&backup.newest)?, backup, claim.name.as_str()))
+            })
+            .collect();
+        // Muster 0.4.0 does not say what its backup holds. Only the times can then be compared.
+        let has_versions = held.iter().all(|(_, backup, _)| backup.data.is_some());
+        let version =
+            |backup: &BackupClaim| backup.data.as_ref().filter(|_| has_versions).map(|data| data.version);
+        let (_, taken_unix, id) =
+            held.iter().map(|(at, backup, _)| (version(backup), *at, backup.newest.as_str())).max()?;
+        let of_it = || held.iter().filter(|(_, backup, _)| backup.newest == id);
+        let mut on: Vec<String> = of_it().map(|(_, _, name)| (*name).to_owned()).collect();
+        on.sort();
+        let stored = of_it().any(|(_, backup, _)| backup.stored);
+        let drilled_unix = held.iter().filter_map(|(_, backup, _)| backup.drilled).max();
+        Some(StatusBackup { id: id.to_owned(), taken_unix, on, stored, drilled_unix })
+    }
+
+    /// Why backups fail, if they do.
+    fn warnings(&self, context: &Context<'_>) -> Vec<Why> {
+        let Some(worker) = &self.worker else { return Vec::new() };
+        let is_port_of_k3s = HELD_BY_K3S.contains(&worker.settings.gossip_port);
+        let unshared = context.listener().failure();
+        let faults = [
+            self.sources.output.peek(Clone::clone),
+            self.unfit.clone().map(Fault::StoreUnusable),
+            unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
+        ];
+        let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
+        let lack =
+            checked.and_then(|((_, check), store)| check.warning(store).or_else(|| check.remark(store)));
+        lack.into_iter()
+            .chain(self.heartbeat.output.peek(|faults| Vec::from_iter(faults.iter().map(Fault::why))))
+            .chain(faults.iter().flatten().map(Fault::why))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::founding::testing::certificate;
+    use muster_k3s::backup::pack::testing::{about, backup};
+    use muster_k3s::backup::rule;
+    use muster_sys::edge::fs;
+    use muster_sys::edge::systemd::Systemd;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_directory_that_cannot_be_listed_is_not_empty() {
+        let state = tempfile::tempdir().unwrap();
+        let settings = Settings { state_dir: state.path().to_owned(), ..settings(&[]) };
+        let init: Arc<dyn Init> = Arc::new(Systemd);
+        let store = BackupStore::new(&settings, &Arc::default(), &Arc::default());
+        let mut backups = BackupDriver::new(&settings, "node1", &store, &init, &Arc::default());
+        let mut record = Record::new("lab");
+        record.certificate = Some(certificate(1));
+        let (id, directory) = (rule::name(1_797_714_000, [0; 3]), state.path().join("backups"));
+        fs::create_directory(&directory, 0o700).unwrap();
+        backup(&BackupDir::new(state.path()).path(&id).unwrap(), &about(&id, 1_797_714_000), "a-token", 8);
+        let mut newest = || backups.read_directory(&record).unwrap().own.newest;
+        assert_eq!(newest(), id);
+        fs::remove_tree(&directory).unwrap();
+        fs::write_atomic(&directory, b"", 0o600).unwrap();
+        assert_eq!(newest(), id);
+        fs::remove(&directory).unwrap();
+        assert_eq!(newest(), "");
+    }
+}

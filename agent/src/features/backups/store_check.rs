@@ -1,0 +1,48 @@
+//! Checks the store when the service starts, so that nobody relies on one that does not work.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::backup::StoreCheck;
+use muster_core::config::StoreSettings;
+use muster_features::backups::BackupsSeen;
+use muster_k3s::backup::store::Store;
+use muster_sys::edge::clock;
+
+use crate::engine::tasks::{Output, Sensor};
+
+const INTERVAL: Duration = Duration::from_secs(86_400);
+/// It doubles with each failure. A new role may need minutes before a cloud accepts it.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+pub(super) struct StoreChecker {
+    store: Arc<Store>,
+    settings: StoreSettings,
+    retry_delay: Duration,
+}
+
+impl StoreChecker {
+    pub(super) fn new(store: &Arc<Store>, settings: &StoreSettings) -> Self {
+        Self { store: Arc::clone(store), settings: settings.clone(), retry_delay: FIRST_RETRY_DELAY }
+    }
+}
+
+impl Sensor for StoreChecker {
+    /// The last result, and when it was found.
+    type Reading = Option<(Duration, StoreCheck)>;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let check = self.store.check().await;
+        let warning = check.warning(&self.settings);
+        output.publish(Some((clock::since_boot(), check)));
+
+        let Some(why) = warning else {
+            self.retry_delay = FIRST_RETRY_DELAY;
+            return INTERVAL;
+        };
+        tracing::warn!(rule = %why.rule, "{}", why.detail);
+        let delay = self.retry_delay;
+        self.retry_delay = BackupsSeen::RETRY_DELAY.min(2 * delay);
+        delay
+    }
+}

@@ -1,0 +1,174 @@
+//! Carries out one backup step. It may take minutes.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow, bail};
+use muster_core::backup::Standing;
+use muster_core::config::Settings;
+use muster_core::founding::Certificate;
+use muster_core::types::{ClusterId, Rule};
+use muster_features::backups::RoutineStep;
+use muster_k3s::backup::dir::proven;
+use muster_k3s::backup::{BackupMaker, Finder, Reason, drill, exchange, pack};
+use muster_k3s::service::logtext;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, fs};
+
+pub(super) struct Worker {
+    pub(super) settings: Settings,
+    pub(super) maker: BackupMaker,
+    pub(super) finder: Finder,
+    pub(super) init: Arc<dyn Init>,
+}
+
+/// The result of a step, with its failure if there is one.
+pub(super) enum Finished {
+    /// The names of the files that are left.
+    Pruned(Vec<String>),
+    MadeOrCopied(Option<(String, Option<Rule>)>),
+    Tested {
+        failure: Option<String>,
+        was_starved: bool,
+    },
+    Uploaded(String, Option<String>),
+}
+
+/// etcd's gateway reaches its own member through k3s's proxy, if there is one. No retry cures that.
+fn not_made(cause: &anyhow::Error) -> (String, Option<Rule>) {
+    let cause = logged(Rule::BackupFailed, format!("{cause:#}"));
+    let rule = logtext::read(&cause).pop().map(|finding| finding.hazard.rule);
+    (cause, rule.filter(|rule| *rule == Rule::K3sProxy))
+}
+
+fn logged(rule: Rule, cause: String) -> String {
+    tracing::warn!(%rule, "{cause}");
+    cause
+}
+
+impl Worker {
+    /// `k3s` is the release that runs here.
+    pub(super) async fn run(&self, step: RoutineStep, certificate: &Certificate, k3s: &str) -> Finished {
+        let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
+        let made_or_copied =
+            |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(not_made));
+        match step {
+            RoutineStep::Prune { keep } => {
+                backup_dir.prune(&certificate.ca_hash, clock::wall_seconds(), keep.as_deref());
+                Finished::Pruned(backup_dir.names())
+            }
+            RoutineStep::Make => {
+                let made = self.maker.make(&self.finder.http, certificate, k3s, Reason::Schedule).await;
+                let made =
+                    made.map(|about| tracing::info!(id = about.id, revision = about.revision, "backup made"));
+                made_or_copied(made.context("no backup could be made"))
+            }
+            RoutineStep::Copy { id, from } => {
+                let copied = self.copy(&id, &from, cluster).await;
+                made_or_copied(copied.with_context(|| format!("backup {id} could not be copied here")))
+            }
+            RoutineStep::Test { id, from } => self.test(&id, &from).await,
+            RoutineStep::Upload { id, keep } => {
+                let failed = self.upload(&id, certificate, keep.as_deref()).await.err();
+                Finished::Uploaded(
+                    id,
+                    failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
+                )
+            }
+        }
+    }
+
+    fn places(&self, from: &[IpAddr]) -> Vec<SocketAddr> {
+        from.iter().map(|address| SocketAddr::new(*address, self.settings.gossip_port)).collect()
+    }
+
+    async fn copy(&self, id: &str, from: &[IpAddr], cluster: &ClusterId) -> anyhow::Result<()> {
+        let mut failed = anyhow!("no machine that answers has it");
+        for at in self.places(from) {
+            match self.copy_from(at, id, cluster).await {
+                Ok(()) => {
+                    tracing::info!(id, "backup copied from another machine");
+                    return Ok(());
+                }
+                Err(cause) => failed = cause,
+            }
+        }
+        Err(failed)
+    }
+
+    async fn copy_from(&self, at: SocketAddr, id: &str, cluster: &ClusterId) -> anyhow::Result<()> {
+        let Finder { backup_dir, key, http, .. } = self.finder.clone();
+        let scratch = backup_dir.scratch_dir()?;
+        let file = scratch.path().join("backup");
+        exchange::fetch(&http, at, id, &key, &backup_dir, fs::create_new(&file)?).await?;
+        let (id, cluster) = (id.to_owned(), cluster.clone());
+        let keep = move || -> anyhow::Result<()> {
+            proven(&file, &id, &cluster, &key)?;
+            backup_dir.put(&id, &file)?;
+            drop(scratch);
+            Ok(())
+        };
+        tokio::task::spawn_blocking(keep).await?
+    }
+
+    async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {
+        let result =
+            drill::run(&self.settings, &self.finder, id, &self.places(from), self.init.as_ref()).await;
+        let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::Starved>());
+
+        let failure = match result {
+            Ok(drill::DrillResult { failed: Some(cause), .. }) => Some(logged(
+                Rule::DrillFailed,
+                format!("backup {id} could not be restored in a test: {cause}"),
+            )),
+            Ok(drilled) => {
+                tracing::info!(
+                    id,
+                    objects = drilled.objects,
+                    seconds = drilled.seconds,
+                    "a backup was tested"
+                );
+                None
+            }
+            // Another machine may have the room for it.
+            Err(cause) => {
+                tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
+                was_starved
+                    .then(|| format!("a test has failed again, so backup {id} may be bad, or {cause:#}"))
+            }
+        };
+        Finished::Tested { failure, was_starved }
+    }
+
+    async fn upload(&self, id: &str, own: &Certificate, keep: Option<&str>) -> anyhow::Result<()> {
+        self.store_backup(id, own).await?;
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        Ok(store.prune(&own.ca_hash, clock::wall_seconds(), keep).await?)
+    }
+
+    pub(super) async fn store_backup(&self, id: &str, own: &Certificate) -> anyhow::Result<()> {
+        let store = self.finder.store.as_ref().context("there is no store")?;
+        let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
+        if let Standing::Copy { owner } = folder.find_standing(own) {
+            bail!("the folder belongs to cluster {}", owner.short());
+        }
+
+        let path = self.finder.backup_dir.path(id).context("it has no name")?;
+        store.keep(&pack::about(&path)?, &path).await?;
+        self.finder.backup_dir.note_stored(id)?;
+        tracing::info!(id, "backup put into the store");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_that_a_proxy_refuses_names_the_way_out() {
+        let refused = anyhow!("etcd answers 503: Error while dialing: failed to do connect handshake");
+        assert_eq!(not_made(&refused).1, Some(Rule::K3sProxy));
+        assert_eq!(not_made(&anyhow!("no space left on device")).1, None);
+    }
+}

@@ -1,0 +1,215 @@
+//! Watches the size of the local etcd, and carries out the steps that free space.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::status::{KindSize, Status};
+use muster_core::types::{Known, brief, mebibytes};
+use muster_features::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
+use muster_host::disk_free;
+use muster_k3s::backup::sizes::find_largest_kinds;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::vitals::etcd_metrics;
+use muster_sys::edge::clock;
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Job, Output, Probe, Sensor};
+
+const USUAL_INTERVAL: Duration = Duration::from_secs(10);
+/// Under the alarm, k3s may run for only a few seconds at a time.
+const URGENT_INTERVAL: Duration = Duration::from_secs(2);
+/// The quota changes only when etcd restarts, and the metrics that have it are large.
+const QUOTA_INTERVAL: Duration = Duration::from_secs(600);
+const DATABASE: &str = "server/db/etcd/member/snap/db";
+
+#[derive(Clone, Default, PartialEq)]
+struct Reading {
+    usage: Option<Usage>,
+    alarms: Vec<Alarm>,
+}
+
+struct SpaceSensor {
+    reader: Reader,
+    quota: u64,
+    quota_due: Duration,
+}
+
+impl SpaceSensor {
+    async fn ask_etcd(&mut self) -> Option<Reading> {
+        let now = clock::since_boot();
+        if now >= self.quota_due {
+            let metrics = etcd_metrics(&self.reader.http, self.reader.loopback).await;
+            self.quota = metrics.yes()?.quota.filter(|quota| *quota > 0)?;
+            self.quota_due = now + QUOTA_INTERVAL;
+        }
+
+        let etcd = connect(&self.reader).ok()?;
+        let status = etcd.read_space(self.quota).await.ok()?;
+        let alarms = etcd.name_alarms(&status.full_members).await.ok()?;
+        Some(Reading { usage: Some(status.usage), alarms })
+    }
+}
+
+impl Sensor for SpaceSensor {
+    type Reading = Reading;
+
+    async fn read(&mut self, output: &Output<Reading>) -> Duration {
+        let reading = self.ask_etcd().await.unwrap_or_default();
+        if reading.alarms.is_empty() && reading.usage.is_some_and(|usage| !usage.is_nearly_full()) {
+            output.amend(|last| *last = reading);
+            return USUAL_INTERVAL;
+        }
+
+        let is_urgent = reading.usage.is_none() || !reading.alarms.is_empty();
+        self.quota_due = Duration::ZERO;
+        output.publish(reading);
+        if is_urgent { URGENT_INTERVAL } else { USUAL_INTERVAL }
+    }
+}
+
+struct StepResult {
+    usage: Usage,
+    largest: Option<Vec<KindSize>>,
+}
+
+pub(super) struct SpaceDriver {
+    probe: Probe<SpaceSensor>,
+    job: Job<anyhow::Result<StepResult>>,
+    seen: EtcdSpace,
+    largest: Vec<KindSize>,
+    failure: Option<anyhow::Error>,
+}
+
+impl Driver for SpaceDriver {
+    type Feature = EtcdSpace;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self {
+            probe: Probe::new(context.wake),
+            job: Job::default(),
+            seen: EtcdSpace::default(),
+            largest: Vec::new(),
+            failure: None,
+        }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> EtcdSpace {
+        self.collect_result(tick.now);
+
+        let Reading { usage, alarms } = self.probe.get(tick.now);
+        if usage.is_some_and(|usage| !usage.has_much_data()) {
+            self.largest.clear();
+        }
+        if alarms.is_empty() && usage.is_some_and(|usage| !usage.is_nearly_full()) {
+            self.failure = None;
+        }
+        self.seen.record_reading(tick.now, usage, alarms);
+        self.seen.clone()
+    }
+
+    fn steer(&mut self, seen: View<'_, EtcdSpace>, context: &Context<'_>) {
+        let sensor = || SpaceSensor { reader: context.reader(), quota: 0, quota_due: Duration::ZERO };
+        self.probe.run_if(is_watched(seen), sensor);
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<SpaceStep>,
+        _: View<'_, EtcdSpace>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let step = step.into_inner();
+        if let Some(usage) = self.seen.usage
+            && self.job.begin(controls.wake, run_step(step, controls.reader(), usage.quota))
+        {
+            self.seen.running = Some(step);
+            // The claim must show it at once.
+            controls.wake.notify_one();
+        }
+        Ok(Outcome::Begun)
+    }
+
+    fn show(&mut self, seen: View<'_, EtcdSpace>, _: &Context<'_>, status: &mut Status) {
+        // These figures are newer than those of the vitals, and are known even while k3s cannot start.
+        if let Some(usage) = self.seen.usage {
+            let etcd = status.vitals.etcd.get_or_insert_default();
+            etcd.bytes = Some(usage.file);
+            etcd.in_use_bytes = Some(usage.in_use);
+            etcd.quota_bytes = Some(usage.quota);
+            etcd.alarms.retain(|alarm| alarm != "NOSPACE");
+            etcd.alarms.extend(self.seen.has_alarm().then(|| "NOSPACE".to_owned()));
+        }
+
+        let Some(etcd) = &mut status.vitals.etcd else { return };
+        etcd.frees_space = is_enabled(seen) && self.failure.is_none() && self.largest.is_empty();
+        etcd.not_freed = self.failure.as_ref().map(|error| brief(&format!("{error:#}")));
+        etcd.largest.clone_from(&self.largest);
+    }
+}
+
+impl SpaceDriver {
+    fn collect_result(&mut self, now: Duration) {
+        let result = self.job.poll();
+        if self.job.runs() || self.seen.running.is_none() {
+            return;
+        }
+
+        // A reading from before the step would repeat it.
+        self.probe.stop();
+        match result.unwrap_or_else(|| Err(anyhow!("the attempt ended without a result"))) {
+            Ok(StepResult { usage, largest }) => {
+                self.seen.record_success(now, usage);
+                self.failure = None;
+                if let Some(largest) = largest {
+                    self.largest = largest;
+                }
+            }
+            Err(error) => {
+                tracing::warn!("etcd's space could not be freed: {error:#}");
+                self.seen.record_failure(now);
+                self.failure = Some(error);
+            }
+        }
+    }
+}
+
+fn connect(reader: &Reader) -> anyhow::Result<EtcdApi<'_>> {
+    let etcd = EtcdApi::local(&reader.http, &reader.paths);
+    etcd.into_result()?.context("this server has no certificates for etcd")
+}
+
+async fn run_step(step: SpaceStep, reader: Reader, quota: u64) -> anyhow::Result<StepResult> {
+    let etcd = connect(&reader)?;
+    let database = reader.paths.data_dir.join(DATABASE);
+    let mut largest = None;
+
+    match step {
+        SpaceStep::Compact => etcd.compact().await?,
+        SpaceStep::Defragment => {
+            etcd.compact().await?;
+            // etcd writes a second file before it deletes the first.
+            let needed = etcd.read_space(quota).await?.usage.in_use;
+            if let Known::Yes(free_mib) = disk_free(&database) {
+                ensure!(
+                    free_mib > needed >> 20,
+                    "defragmentation needs {} of free disk space",
+                    mebibytes(needed)
+                );
+            }
+            etcd.defragment().await?;
+        }
+        SpaceStep::Disarm { member } => etcd.clear_alarm(member).await?,
+        SpaceStep::Measure => {
+            let kinds = tokio::task::spawn_blocking(move || find_largest_kinds(&database)).await?;
+            // A page that etcd has just reused is no damage.
+            largest = Some(kinds.ok().context("the objects in the database could not be counted")?);
+        }
+    }
+
+    Ok(StepResult { usage: etcd.read_space(quota).await?.usage, largest })
+}

@@ -1,0 +1,129 @@
+//! Lists the cluster's local claims in the background, and carries out a server's steps on them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::types::labels::LOCAL_CLAIMS;
+use muster_core::types::{Known, chain};
+use muster_features::local_volumes::{self, ClaimList, LocalVolumes, VolumeStep};
+use muster_kube::local_volumes::read_named_claims;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const URGENT_INTERVAL: Duration = Duration::from_secs(4);
+
+pub(super) struct VolumeDriver {
+    probe: Probe<Lister>,
+    is_urgent: watch::Sender<bool>,
+    silent_machines: usize,
+}
+
+impl Driver for VolumeDriver {
+    type Feature = LocalVolumes;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { probe: Probe::new(context.wake), is_urgent: watch::Sender::default(), silent_machines: 0 }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> LocalVolumes {
+        let node = context.k3s().node();
+        LocalVolumes {
+            list: self
+                .probe
+                .get(tick.now)
+                .map(|list| Arc::new(add_machines(ClaimList::clone(&list), context))),
+            is_unconfirmed: node.yes().is_some_and(|node| !node.annotations.contains_key(LOCAL_CLAIMS)),
+            named_here: node.map(read_named_claims),
+        }
+    }
+
+    fn steer(&mut self, seen: View<'_, LocalVolumes>, context: &Context<'_>) {
+        let is_urgent = local_volumes::is_urgent(seen);
+        // A new volume must be tied to its instance before another one takes the name.
+        let silent =
+            seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
+        let has_lost_one = std::mem::replace(&mut self.silent_machines, silent) < silent;
+        self.is_urgent
+            .send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent || has_lost_one);
+
+        let lister = || Lister { reader: context.reader(), is_urgent: self.is_urgent.subscribe() };
+        self.probe.run_if(seen.kernel.serves(), lister);
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<VolumeStep>,
+        _: View<'_, LocalVolumes>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        // The next step needs a new list.
+        self.probe.stop();
+        controls.wake.notify_one();
+
+        let writer = controls.reader().into_writer(&step)?;
+        let api = writer.kube().required("this server has no admin certificate yet")?;
+        match step.into_inner() {
+            VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
+            VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
+            VolumeStep::Free { claim, volume, .. } => {
+                let claims = add_machines(api.list_local_claims().await?, controls).claims;
+                if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster())
+                {
+                    return Ok(Outcome::Refused(format!(
+                        "{claim} is not expendable any more, or its machine is back"
+                    )));
+                }
+                api.free_claim(&volume).await?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn supply(&self, seen: View<'_, LocalVolumes>, supplies: &mut Supplies) {
+        supplies.local_claims = local_volumes::list_own_claims(seen).to_vec();
+    }
+}
+
+fn add_machines(list: ClaimList, context: &Context<'_>) -> ClaimList {
+    list.with_machines(&Vec::from_iter(context.peers().live().chain(context.claim())))
+}
+
+struct Lister {
+    reader: Reader,
+    is_urgent: watch::Receiver<bool>,
+}
+
+impl Sensor for Lister {
+    type Reading = Option<Arc<ClaimList>>;
+    const MAX_AGE: Duration = Duration::from_secs(150);
+    /// Kubernetes needs a moment for the step after which this task begins again.
+    const DELAY: Duration = Duration::from_secs(1);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let is_recent = *self.is_urgent.borrow_and_update();
+        if let Known::Yes(api) = self.reader.kube() {
+            match api.list_local_claims().await {
+                Ok(list) => output.publish(Some(Arc::new(ClaimList { is_recent, ..list }))),
+                Err(error) => {
+                    tracing::warn!(error = %chain(&error), "the volumes were not listed");
+                    output.amend(|last| drop(last.take_if(|list| list.is_recent)));
+                }
+            }
+        }
+
+        let interval = if is_recent { URGENT_INTERVAL } else { INTERVAL };
+        match timeout(interval, self.is_urgent.changed()).await {
+            Ok(Err(_closed)) => INTERVAL,
+            Ok(Ok(())) | Err(_) => Duration::ZERO,
+        }
+    }
+}

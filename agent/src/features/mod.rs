@@ -1,0 +1,42 @@
+//! The effects of the features. Each module is the driver of the feature with its name in `muster-features`, and
+//! imports no other.
+
+mod add_ons;
+pub(crate) mod address;
+mod backups;
+mod etcd_space;
+mod k3s_upgrade;
+mod local_volumes;
+pub(crate) mod muster_upgrade;
+mod passwords;
+mod pod_tests;
+mod pruning;
+pub(crate) mod reboots;
+mod revisions;
+mod secrets_key;
+mod stranded_pods;
+mod token;
+
+use crate::engine::DriverList;
+
+pub fn list() -> DriverList {
+    DriverList::new(muster_features::list())
+        .with::<revisions::RevisionDriver>()
+        .with::<k3s_upgrade::UpgradeDriver>()
+        .with::<secrets_key::KeysDriver>()
+        .with::<passwords::PasswordDriver>()
+        .with::<etcd_space::SpaceDriver>()
+        .with::<muster_upgrade::MusterDriver>()
+        .with::<reboots::RebootDriver>()
+        .with::<backups::BackupDriver>()
+        .with::<address::AddressDriver>()
+        .with::<token::TokenDriver>()
+        .with::<local_volumes::VolumeDriver>()
+        .with::<add_ons::AddOnDriver>()
+        .with::<stranded_pods::StrandedPodDriver>()
+        .with::<pod_tests::PodTestDriver>()
+        .with::<pruning::PruningDriver>()
+}
+
+#[cfg(test)]
+mod tests;

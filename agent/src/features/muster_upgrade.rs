@@ -1,0 +1,259 @@
+//! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the
+//! servers. Plain HTTP is enough, because a signed claim has the checksum.
+
+use std::cmp::Ordering;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use hyper::{Request, Response};
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::ledger::Record;
+use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha256, chain};
+use muster_features::muster_upgrade::{Installed, MusterStep, MusterUpgrade, after_fetching};
+use muster_k3s::release::Arch;
+use muster_k3s::{PACKAGED, is_read_only, program};
+use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::http::serve::Body;
+use muster_sys::edge::http::{Http, HttpRequest};
+use muster_sys::edge::{clock, fs};
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::listen::{Route, route};
+use crate::engine::requests::{self, RequestFile};
+use crate::engine::tasks::Job;
+
+/// The largest program, in bytes.
+pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;
+const DIRECTORY: &str = "programs";
+const TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+impl requests::Request for MusterProgress {
+    const FILE: StateFile<Self> =
+        StateFile::json("muster-upgrade.json", "delete the file: this machine asks the servers again");
+}
+
+#[derive(Default)]
+pub(super) struct MusterDriver {
+    job: Job<MusterProgress>,
+    retry_at: Duration,
+    /// The agent must end, so that its next start tries the new program.
+    begins_trial: bool,
+}
+
+/// None where the text is no checksum: it may come from the network.
+fn path(state_dir: &Path, sum: &str) -> Option<PathBuf> {
+    Some(state_dir.join(DIRECTORY).join(Sha256::parse(sum)?.as_str()))
+}
+
+fn sum_of(bytes: &[u8]) -> String {
+    hex::encode(ring::digest::digest(&ring::digest::SHA256, bytes))
+}
+
+fn own_sum(release: &MusterRelease) -> Option<&String> {
+    release.sums.get(&Arch::here()?.to_string())
+}
+
+/// Saves a program, and returns its checksum.
+pub(crate) fn store(state_dir: &Path, bytes: &[u8]) -> Result<String, fs::FsError> {
+    let (directory, sum) = (state_dir.join(DIRECTORY), sum_of(bytes));
+    fs::create_directory(&directory, 0o700)?;
+    fs::write_atomic(&directory.join(&sum), bytes, 0o600).map(|()| sum)
+}
+
+fn read_checked(path: &Path, sum: &str) -> Option<Vec<u8>> {
+    fs::read(path).ok()?.filter(|bytes| sum_of(bytes) == sum)
+}
+
+/// The program of a release for this machine, if it is here and undamaged.
+pub(crate) fn stored(state_dir: &Path, release: &MusterRelease) -> Option<Vec<u8>> {
+    let sum = own_sum(release)?;
+    read_checked(&path(state_dir, sum)?, sum)
+}
+
+fn answer<T>(state_dir: &Path, request: &Request<T>) -> Option<Response<Body>> {
+    let file = path(state_dir, request.uri().path().strip_prefix("/programs/")?)?;
+    Some(Response::new(Body::from(tokio::fs::File::from_std(std::fs::File::open(file).ok()?))))
+}
+
+/// How far this machine is with the newest release of its cluster.
+pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgress> {
+    record.certificate.as_ref()?;
+    let own: MusterProgress = requests::current(state_dir, record).ok()??;
+    let is_done = has_caught_up(own.stage, own.release.compared_to_own());
+    Some(if is_done { own.release.at(MusterStage::Done, "") } else { own })
+}
+
+/// Whether a package, an image or an operator has made the upgrade needless. `release` compares it with the
+/// running program.
+fn has_caught_up(stage: MusterStage, release: Ordering) -> bool {
+    match stage {
+        MusterStage::Skipped => release.is_le(),
+        MusterStage::Ready | MusterStage::Failed => release.is_lt(),
+        MusterStage::Fetching | MusterStage::Trial | MusterStage::Done | MusterStage::Unknown => false,
+    }
+}
+
+impl Driver for MusterDriver {
+    type Feature = MusterUpgrade;
+    const REQUESTS: &[RequestFile] = &[RequestFile::of::<MusterProgress>()];
+
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self::default()
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> MusterUpgrade {
+        MusterUpgrade { progress: progress(&context.settings.state_dir, tick.record) }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<MusterStep>,
+        _: View<'_, MusterUpgrade>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        Ok(match step.into_inner() {
+            MusterStep::Fetch { release, from } => self.fetch_muster(controls, *release, &from),
+            MusterStep::Try => self.try_muster(controls),
+        })
+    }
+
+    fn route(&self, context: &Context<'_>) -> Option<Route> {
+        let state_dir = context.settings.state_dir.clone();
+        Some(route(move |request| answer(&state_dir, request)))
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.begins_trial
+    }
+}
+
+impl MusterDriver {
+    fn fetch_muster(&mut self, context: &Context<'_>, release: MusterRelease, from: &[IpAddr]) -> Outcome {
+        // The file may say that this release has failed here.
+        if let Known::Unknown(unread) = requests::read::<MusterProgress>(&context.settings.state_dir) {
+            return Outcome::Refused(unread.to_string());
+        }
+        let now = clock::since_boot();
+        if let Some(result) = self.job.poll().filter(|result| result.release == release) {
+            self.retry_at = now + RETRY_DELAY;
+            return save_progress(context, &result);
+        }
+        if now >= self.retry_at {
+            let from = from.iter().map(|address| SocketAddr::new(*address, context.settings.gossip_port));
+            let download = Download {
+                http: Arc::clone(context.http),
+                state_dir: context.settings.state_dir.clone(),
+                from: from.collect(),
+            };
+            self.job.begin(context.wake, download.run(release));
+        }
+        Outcome::Begun
+    }
+
+    fn try_muster(&mut self, context: &Context<'_>) -> Outcome {
+        let own =
+            requests::read::<MusterProgress>(&context.settings.state_dir).assume_absent("no trial begins");
+        let Some(own) = own.filter(|own| own.stage == MusterStage::Ready) else { return Outcome::AlreadySo };
+        let outcome = save_progress(context, &own.release.at(MusterStage::Trial, ""));
+        self.begins_trial = outcome == Outcome::Done;
+        outcome
+    }
+}
+
+fn save_progress(context: &Context<'_>, progress: &MusterProgress) -> Outcome {
+    let saved = requests::save(&context.settings.state_dir, progress);
+    saved.map_or_else(Outcome::failed, |()| Outcome::Done)
+}
+
+struct Download {
+    http: Arc<Http>,
+    state_dir: PathBuf,
+    from: Vec<SocketAddr>,
+}
+
+impl Download {
+    /// Fetches the programs for all processors, because this machine may become a server that others fetch
+    /// from.
+    async fn run(self, release: MusterRelease) -> MusterProgress {
+        let directory = self.state_dir.join(DIRECTORY);
+        for name in &fs::known_names(&directory).assume_absent("older programs then stay").unwrap_or_default()
+        {
+            if release.sums.values().all(|sum| sum != name)
+                && let Err(error) = fs::remove(&directory.join(name))
+            {
+                tracing::debug!(error = %chain(&error), "an older program was not deleted");
+            }
+        }
+        let mut failure = None;
+        for sum in release.sums.values() {
+            let fetched = self.fetch(sum).await;
+            failure = failure.or(fetched.err().filter(|_| own_sum(&release) == Some(sum)));
+        }
+        let running = std::env::current_exe().unwrap_or_default();
+        let installed = match own_sum(&release) {
+            None => Installed::OtherProcessor,
+            Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
+            _ if running == Path::new(PACKAGED) => Installed::ByPackage,
+            _ if is_read_only(&running) => Installed::ReadOnly,
+            _ if running != program("muster") => Installed::ByHand,
+            _ => Installed::ByUp,
+        };
+        after_fetching(release, installed, failure.map(|cause| format!("{cause:#}")).as_deref())
+    }
+
+    async fn fetch(&self, sum: &str) -> anyhow::Result<()> {
+        let file = path(&self.state_dir, sum).context("its checksum is not a SHA-256")?;
+        if read_checked(&file, sum).is_some() {
+            return Ok(());
+        }
+        let mut cause = anyhow!("no server has it");
+        for server in &self.from {
+            let url = format!("http://{server}/{DIRECTORY}/{sum}");
+            let request = HttpRequest::anonymous(&url, TIMEOUT, MAX_PROGRAM_BYTES);
+            cause = match self.http.get(&request).await {
+                Ok(answer) if sum_of(&answer.body) == sum => {
+                    return Ok(store(&self.state_dir, &answer.body).map(drop)?);
+                }
+                Ok(_) => anyhow!("{server} has no file with its checksum"),
+                Err(error) => error.into(),
+            };
+        }
+        Err(cause)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_later_program_that_was_installed_by_hand_ends_the_upgrade() {
+        for stage in [MusterStage::Failed, MusterStage::Ready] {
+            assert!(has_caught_up(stage, Ordering::Less));
+            assert!(!has_caught_up(stage, Ordering::Equal), "another build may have the same version");
+            assert!(!has_caught_up(stage, Ordering::Greater));
+        }
+    }
+
+    #[test]
+    fn only_stored_programs_are_served_and_a_damaged_one_is_never_used() {
+        let state = tempfile::tempdir().unwrap();
+        let sum = store(state.path(), b"a program").unwrap();
+        fs::write_atomic(&state.path().join("ledger.json"), b"a key", 0o600).unwrap();
+        let serves = |path: &str| answer(state.path(), &Request::get(path).body(()).unwrap()).is_some();
+        assert!(serves(&format!("/programs/{sum}")));
+        assert!(!serves("/programs/../ledger.json") && !serves("/programs/"));
+
+        let file = path(state.path(), &sum).unwrap();
+        assert!(read_checked(&file, &sum).is_some());
+        fs::write_atomic(&file, b"another program", 0o600).unwrap();
+        assert_eq!(read_checked(&file, &sum), None);
+    }
+}

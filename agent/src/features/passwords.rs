@@ -1,0 +1,93 @@
+//! Reads and changes k3s's passwords.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::types::Known;
+use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, to_configure};
+use muster_k3s::config::spec;
+use muster_k3s::etcd::{EtcdApi, bootstrap};
+use muster_sys::edge::clock;
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+
+/// The pause between two readings during a change. etcd writes its database file every 100 ms, and k3s reads
+/// that file at its start. So an entry that two readings have shown outlasts a power cut.
+const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The ids of the bootstrap entries in the local etcd.
+#[derive(Default)]
+pub(super) struct PasswordDriver {
+    read_at: Option<Duration>,
+    last: Option<BTreeSet<String>>,
+    /// The ids that both of the last two readings had.
+    lasting: Option<BTreeSet<String>>,
+}
+
+impl Driver for PasswordDriver {
+    type Feature = Passwords;
+
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self::default()
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Passwords {
+        let k3s = context.k3s();
+        if !k3s.history.has_changed() {
+            return Passwords::default();
+        }
+        let settled = self.lasting == self.last && self.last == Some([k3s.history.newest().id()].into());
+        let interval = if settled { IDLE_INTERVAL } else { CHANGE_INTERVAL };
+        if !tick.k3s.votes() {
+            *self = Self::default();
+        } else if self.read_at.is_none_or(|at| tick.now.saturating_sub(at) >= interval) {
+            let etcd = EtcdApi::local(context.http, &k3s.paths);
+            let entries = async { etcd.yes()?.bootstrap_entries().await.ok() }.await;
+            let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
+            let lasting = ids.as_ref().zip(self.last.as_ref()).map(|(ids, before)| ids & before);
+            *self = Self { read_at: Some(clock::since_boot()), last: ids, lasting };
+        }
+        let ids = Some(PasswordsSeen {
+            known: k3s.history.all().map(spec::Passwords::id).collect(),
+            configured: k3s.history.configured(&k3s.paths).map(spec::Passwords::id),
+            running: k3s.history.running(&k3s.paths).map(spec::Passwords::id),
+            stored: self.lasting.clone(),
+        });
+        Passwords { ids }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<PasswordStep>,
+        _: View<'_, Passwords>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let k3s = controls.k3s();
+        let Known::Yes(etcd) = EtcdApi::local(controls.http, &k3s.paths) else {
+            anyhow::bail!("this server's certificates for etcd cannot be read");
+        };
+        let wanted = k3s.history.newest();
+        let entries = etcd.bootstrap_entries().await?;
+        let old = k3s.history.all().skip(1).map(spec::Passwords::id).filter(|id| entries.contains_key(id));
+        let old: Vec<String> = old.collect();
+        match step.get() {
+            PasswordStep::AddPassword if !entries.contains_key(&wanted.id()) => {
+                let value = bootstrap::entry_for(wanted, &entries, &k3s.history)?;
+                etcd.add_bootstrap_entry(&wanted.id(), &value).await.map(|()| Outcome::Done)
+            }
+            PasswordStep::RemoveOldPasswords if !old.is_empty() => {
+                etcd.remove_bootstrap_entries(&old, &wanted.id()).await.map(|()| Outcome::Done)
+            }
+            _ => Ok(Outcome::AlreadySo),
+        }
+    }
+
+    fn supply(&self, seen: View<'_, Passwords>, supplies: &mut Supplies) {
+        supplies.passwords = to_configure(seen).map(str::to_owned);
+    }
+}

@@ -1,0 +1,163 @@
+//! Takes the readings of this machine's pod test, and steers the tests that this server runs.
+
+mod prober;
+mod tester;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::k3s::K3sRole;
+use muster_features::pod_tests::network::list_peers;
+use muster_features::pod_tests::{
+    Assignment, LogClues, MARK, PodAnswer, PodReading, PodTests, list_assignments,
+};
+use muster_k3s::config::containerd;
+use muster_k3s::service::proxy;
+use muster_k3s::service::repeated_error::find_repeated_error;
+use muster_kube::test_pod::is_fault_taint;
+use muster_sys::edge::systemd::Init;
+use muster_sys::edge::{clock, task};
+use tokio::sync::{Semaphore, watch};
+
+use self::prober::Prober;
+use self::tester::Tester;
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+/// The most agents that a server tests at a time.
+const MOST_TESTS: usize = 16;
+const LOG_LINES: usize = 1_500;
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) struct PodTestDriver {
+    /// A test cleans up and ends when its receiver is dropped.
+    running: BTreeMap<Assignment, watch::Receiver<Option<PodAnswer>>>,
+    slots: Arc<Semaphore>,
+    log: Probe<LogReader>,
+    network: Probe<Prober>,
+    peers: watch::Sender<Vec<String>>,
+}
+
+struct LogReader {
+    init: Arc<dyn Init>,
+    role: K3sRole,
+}
+
+impl Sensor for LogReader {
+    type Reading = LogClues;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let log = self.init.tail(self.role.service(), LOG_LINES).await;
+        // The gate's line comes first, and soon leaves the tail.
+        let was_proxied = output.peek(|last| last.is_proxied);
+
+        output.publish(LogClues {
+            repeated_error: log.yes().and_then(|log| find_repeated_error(log)),
+            is_proxied: was_proxied || log.yes().is_some_and(|log| proxy::is_logged(log)),
+        });
+        LOG_INTERVAL
+    }
+}
+
+impl Driver for PodTestDriver {
+    type Feature = PodTests;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self {
+            running: BTreeMap::new(),
+            slots: Arc::new(Semaphore::new(MOST_TESTS)),
+            log: Probe::new(context.wake),
+            network: Probe::new(context.wake),
+            peers: watch::Sender::default(),
+        }
+    }
+
+    async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> PodTests {
+        PodTests::new(self.read_own_test(context), self.running.keys().cloned().collect())
+    }
+
+    fn steer(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
+        let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
+        let fails = seen.own.test.failed_part.is_some();
+        self.log.run_if(fails, || LogReader { init: Arc::clone(&context.k3s().init), role });
+        self.steer_prober(seen, context, role);
+
+        let wanted = list_assignments(seen);
+        self.running.retain(|assignment, _| wanted.contains(assignment));
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<Assignment>,
+        _: View<'_, PodTests>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let assignment = step.get();
+        let (answers, receiver) = watch::channel(None);
+        let tester = Tester {
+            writer: controls.reader().into_writer(&step)?,
+            wake: Arc::clone(controls.wake),
+            assignment: assignment.clone(),
+            is_own: assignment.node == controls.node.name,
+            is_enabled: controls.settings.healing.tests_pods,
+            slots: Arc::clone(&self.slots),
+            answers,
+        };
+
+        task::spawn(tester.run());
+        self.running.insert(step.into_inner(), receiver);
+        Ok(Outcome::Begun)
+    }
+}
+
+impl PodTestDriver {
+    fn read_own_test(&self, context: &Context<'_>) -> PodReading {
+        if !context.settings.healing.tests_pods {
+            return PodReading::default();
+        }
+        let node = context.k3s().node().yes().copied();
+
+        let answer = match self.running.iter().find(|(assignment, _)| assignment.node == context.node.name) {
+            Some((_, own)) => own.borrow().clone(),
+            None => node.and_then(|node| serde_json::from_str(node.annotations.get(MARK)?).ok()),
+        };
+        let taint = node.and_then(|node| node.taints.iter().find(|key| is_fault_taint(key)));
+        let backend = &context.settings.k3s.flannel_backend;
+
+        PodReading {
+            runtime: containerd::read_runtime(&context.k3s().paths),
+            answer,
+            suspect: taint.cloned().or_else(|| context.health.stuck_pod()),
+            log: self.log.get(clock::since_boot()),
+            flannel_backend: (backend != "none").then(|| backend.clone()),
+            round: self.network.get(clock::since_boot()),
+            now_unix: clock::wall_seconds(),
+        }
+    }
+
+    fn steer_prober(&mut self, seen: View<'_, PodTests>, context: &Context<'_>, role: K3sRole) {
+        if !seen.own.test.network.is_probed {
+            return self.network.stop();
+        }
+
+        let reader = Reader { role, ..context.reader() };
+        let PodTestDriver { network, peers, .. } = self;
+        peers.send_if_modified(|last| std::mem::replace(last, list_peers(seen.shared())) != *last);
+
+        network.run_if(true, || Prober {
+            reader,
+            init: context.k3s().init.kind(),
+            node: context.node.name.clone(),
+            cluster_domain: context.settings.k3s.cluster_domain.clone(),
+            peers: peers.subscribe(),
+            targets: None,
+            failed_rounds: 0,
+        });
+    }
+}

@@ -1,0 +1,129 @@
+//! Probes the pods' network from this machine, round after round.
+
+use std::time::Duration;
+
+use muster_features::pod_tests::network::{ProbeResult, Round, Target};
+use muster_k3s::service::network_probe::{self, NetworkProbe};
+use muster_k3s::service::pod_network::find_namespace;
+use muster_kube::network_targets::{NetworkTargets, SourcePod};
+use muster_sys::edge::systemd::InitKind;
+use muster_sys::edge::{clock, task};
+use tokio::sync::watch;
+
+use crate::engine::client::Reader;
+use crate::engine::tasks::{Output, Sensor};
+
+const STEADY_INTERVAL: Duration = Duration::from_secs(60);
+/// After a failure, the interval grows by this step with each round.
+const RETRY_STEP: Duration = Duration::from_secs(2);
+const LONGEST_RETRY_INTERVAL: Duration = Duration::from_secs(20);
+/// For how long targets that answer are used without asking the API.
+const TARGETS_LIFETIME: Duration = Duration::from_secs(600);
+
+pub(super) struct Prober {
+    pub(super) reader: Reader,
+    pub(super) init: InitKind,
+    pub(super) node: String,
+    pub(super) cluster_domain: String,
+    pub(super) peers: watch::Receiver<Vec<String>>,
+    pub(super) targets: Option<(Duration, NetworkTargets)>,
+    pub(super) failed_rounds: u32,
+}
+
+impl Prober {
+    async fn find_targets(&mut self, now: Duration) -> anyhow::Result<NetworkTargets> {
+        let has_same_peers = !self.peers.has_changed()?;
+        if let Some((read, targets)) = &self.targets
+            && has_same_peers
+            && now < *read + TARGETS_LIFETIME
+        {
+            return Ok(targets.clone());
+        }
+
+        let peers = self.peers.borrow_and_update().clone();
+        let api = self.reader.kube().required("k3s has not written its certificates")?;
+        let controller = api.as_network_controller(&self.reader.paths).required("k3s has no controller")?;
+        let targets = api.find_network_targets(&controller, &self.node, &peers).await?;
+
+        // On a new machine, and in a new cluster, more pods are about to start.
+        let has = |wanted: Target| targets.addresses.iter().any(|(target, _)| *target == wanted);
+        let is_complete = has(Target::Dns) && peers.into_iter().all(|peer| has(Target::Machine(peer)));
+        self.targets = is_complete.then(|| (now, targets.clone()));
+        Ok(targets)
+    }
+
+    /// Returns the pod that has sent the probes, and the error of each.
+    async fn send(
+        &self,
+        sources: &[SourcePod],
+        probes: Vec<NetworkProbe>,
+    ) -> (Option<String>, Vec<Option<String>>) {
+        let paths = &self.reader.paths;
+        let source = sources.iter().find_map(|pod| Some((pod, find_namespace(&paths.root, &pod.uid)?)));
+
+        if let Some((pod, namespace)) = source {
+            match network_probe::send_from_pod(&paths.muster, self.init, &namespace, &probes).await {
+                Ok(errors) => return (Some(pod.name.clone()), errors),
+                Err(error) => tracing::debug!("the pods' network is probed from the machine: {error:#}"),
+            }
+        }
+        (None, task::blocking(move || network_probe::send_all(&probes)).await)
+    }
+
+    async fn play_round(&mut self) -> anyhow::Result<Round> {
+        let began = clock::since_boot();
+        let NetworkTargets { sources, addresses, policies } = self.find_targets(began).await?;
+
+        let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
+        let probes = addresses.iter().map(|(target, address)| match target {
+            Target::Service => NetworkProbe::Connect(*address),
+            Target::Machine(_) => NetworkProbe::Reach(*address),
+            Target::Dns => NetworkProbe::Resolve { server: *address, name: name.clone() },
+        });
+        let probes: Vec<NetworkProbe> = probes.collect();
+        let (source, errors) = self.send(&sources, probes).await;
+
+        let results = addresses.into_iter().zip(errors).map(|((target, address), error)| ProbeResult {
+            target,
+            address,
+            error,
+        });
+        Ok(Round { began, source, policies, results: results.collect() })
+    }
+}
+
+impl Sensor for Prober {
+    type Reading = Option<Round>;
+    const MAX_AGE: Duration = Duration::from_secs(150);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let has_passed = match self.play_round().await {
+            Ok(round) => {
+                let failure = round.list_failures().next().cloned();
+                let is_same = |last: &Round| last.source == round.source && last.results == round.results;
+                if !output.peek(|last| last.as_ref().is_some_and(is_same)) {
+                    let probes = round.results.len();
+                    tracing::info!(source = ?round.source, probes, ?failure, "the pods' network was probed");
+                }
+                // The next round uses the pods that exist then.
+                if round.source.is_none() {
+                    self.targets = None;
+                }
+                output.publish(Some(round));
+                failure.is_none()
+            }
+            Err(error) => {
+                tracing::debug!("the pods' network was not probed: {error:#}");
+                false
+            }
+        };
+
+        if has_passed {
+            self.failed_rounds = 0;
+            return STEADY_INTERVAL;
+        }
+        self.targets = None;
+        self.failed_rounds = self.failed_rounds.saturating_add(1);
+        RETRY_STEP.saturating_mul(self.failed_rounds).min(LONGEST_RETRY_INTERVAL)
+    }
+}

@@ -1,0 +1,145 @@
+//! Runs one machine's pod test until that machine withdraws its request, and then removes every trace of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::feature::PodResult;
+use muster_core::types::brief;
+use muster_features::pod_tests::{Assignment, Part, PodAnswer};
+use muster_kube::test_pod::{Progress, TestPod};
+use muster_sys::edge::clock;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::sleep;
+
+use crate::engine::client::Writer;
+
+/// How long an obstacle may last. A healthy start has some, such as a network that is not up yet. A stuck pod
+/// takes up to 35 s to open a test, and its report is due after 90 s.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
+const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
+/// After this time a new pod takes over, which has no back-off, and other machines get their turn.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
+const FAST_INTERVAL: Duration = Duration::from_secs(1);
+const SLOW_INTERVAL: Duration = Duration::from_secs(5);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(20);
+const CLEANUP_ATTEMPTS: usize = 12;
+
+pub(super) struct Tester {
+    pub(super) writer: Writer,
+    pub(super) wake: Arc<Notify>,
+    pub(super) assignment: Assignment,
+    /// Whether this server tests itself.
+    pub(super) is_own: bool,
+    pub(super) is_enabled: bool,
+    pub(super) slots: Arc<Semaphore>,
+    pub(super) answers: watch::Sender<Option<PodAnswer>>,
+}
+
+impl Tester {
+    pub(super) async fn run(self) {
+        tokio::select! {
+            () = self.answers.closed() => {}
+            () = self.test_and_answer() => {}
+        }
+
+        for _ in 0..CLEANUP_ATTEMPTS {
+            if self.clean_up().await.is_ok() {
+                return;
+            }
+            sleep(SLOW_INTERVAL).await;
+        }
+        tracing::warn!(node = %self.assignment.node, "a test pod may stay until that machine's next test");
+    }
+
+    fn connect(&self) -> anyhow::Result<TestPod<'_>> {
+        let api = self.writer.kube().required("there is no admin certificate")?;
+        Ok(TestPod { api, assignment: &self.assignment })
+    }
+
+    async fn test_and_answer(&self) {
+        let result = loop {
+            match self.make_attempt().await {
+                Ok(Some(result)) => break result,
+                Ok(None) => {}
+                Err(error) => tracing::debug!("the pod test is repeated: {error:#}"),
+            }
+            sleep(FAST_INTERVAL).await;
+        };
+
+        // The clean-up of an earlier test may remove the answer.
+        loop {
+            self.send_answer(result.clone(), Part::default()).await;
+            sleep(REPEAT_INTERVAL).await;
+        }
+    }
+
+    /// Follows one pod. Returns the result if it is final.
+    async fn make_attempt(&self) -> anyhow::Result<Option<PodResult>> {
+        if !self.is_enabled {
+            return Ok(Some(PodResult::Skipped));
+        }
+        let _slot = if self.is_own { None } else { Some(self.slots.acquire().await?) };
+        let pod = self.connect()?;
+        let began = clock::since_boot();
+        let mut reported = None;
+
+        let result = loop {
+            let progress = pod.advance().await;
+            let lasted = clock::since_boot().saturating_sub(began);
+            let failure = match progress {
+                Ok(Progress::Passed) => break Some(PodResult::Passed),
+                Ok(Progress::Skipped(reason)) => {
+                    tracing::info!(node = %self.assignment.node, "the pod test is skipped: {}", brief(&reason));
+                    break Some(PodResult::Skipped);
+                }
+                Ok(Progress::Blocked(part, cause)) if lasted >= BLOCKED_TIMEOUT => {
+                    Some((part, brief(&cause)))
+                }
+                Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
+                    Some((Part::Start, step.to_owned()))
+                }
+                Ok(_) | Err(_) => None,
+            };
+
+            if let Some((part, cause)) = failure.filter(|(_, cause)| reported.as_ref() != Some(cause))
+                && self.send_answer(PodResult::Failed(cause.clone()), part).await
+            {
+                tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
+                reported = Some(cause);
+            }
+            if lasted >= ATTEMPT_TIMEOUT {
+                break None;
+            }
+            sleep((lasted / 8).clamp(FAST_INTERVAL, SLOW_INTERVAL)).await;
+        };
+
+        // Before the answer: while the request is open, another server would clean up after a crash.
+        pod.delete().await?;
+        Ok(result)
+    }
+
+    /// Returns whether the machine can read the answer.
+    async fn send_answer(&self, result: PodResult, part: Part) -> bool {
+        let answer = PodAnswer { since: self.assignment.since, result, part };
+        if self.is_own {
+            self.answers.send_replace(Some(answer));
+            self.wake.notify_one();
+            return true;
+        }
+
+        let written = async { anyhow::Ok(self.connect()?.write_answer(Some(&answer)).await?) }.await;
+        written
+            .inspect_err(|error| tracing::warn!(node = %self.assignment.node, ?answer, "{error:#}"))
+            .is_ok()
+    }
+
+    async fn clean_up(&self) -> anyhow::Result<()> {
+        let pod = self.connect()?;
+        pod.delete().await?;
+
+        if !self.is_own {
+            pod.write_answer(None).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Bounds the data that rejoins, repairs and recoveries leave on the disk. `decide/redundant.rs` says which of it
+//! may go, and a mark in each such directory remembers that. A directory without the mark stays.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::ledger::Lineage;
+use muster_core::types::Known;
+use muster_features::pruning::{Prune, Pruning, find_deletable};
+use muster_k3s::Paths;
+use muster_k3s::data::discard::resolved;
+use muster_k3s::data::reset::kept_snapshots;
+use muster_sys::edge::fs::mounts::Mounts;
+use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::marker::{MARK, Mark, list_discarded};
+use crate::engine::tasks::{Job, Output, Probe, Sensor};
+
+/// How long the newest redundant data stays, for a person who looks for the cause.
+const KEEP_SECONDS: i64 = 30 * 86_400;
+const KEPT_RECOVERIES: u64 = 2;
+const INTERVAL: Duration = Duration::from_secs(3_600);
+/// The prefix of the snapshots that k3s takes and prunes by itself.
+const SCHEDULED: &str = "etcd-snapshot-";
+/// The entries of `server/db` that every server has.
+const USUAL_IN_DB: [&str; 5] = ["etcd", "etcd-tmp", "snapshots", ".metadata", MARK];
+
+fn names(directory: &Path) -> anyhow::Result<Vec<String>> {
+    Ok(fs::known_names(directory).into_result()?.unwrap_or_default())
+}
+
+/// Whether it has something that other servers may lack: a snapshot that a person took, an earlier database, or
+/// the key of a root CA.
+fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
+    // A database on a disk of its own is moved aside there.
+    let is_database = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
+    let db = if is_database { directory.to_owned() } else { directory.join("server/db") };
+    let is_root_ca = |name: &String| name.starts_with("root-ca") || name.starts_with("intermediate-ca");
+
+    Ok(names(&db)?.iter().any(|name| !USUAL_IN_DB.contains(&name.as_str()))
+        || names(&db.join("snapshots"))?.iter().any(|name| !name.starts_with(SCHEDULED))
+        || names(&directory.join("server/tls"))?.iter().any(is_root_ca))
+}
+
+/// Deletes everything but the keys for Secrets, which are small and may have differed from those of the others.
+fn delete_directory(directory: &Path) -> anyhow::Result<()> {
+    let server = directory.join("server");
+    let has_keys = names(&server.join("cred"))?.iter().any(|name| name.starts_with("encryption-config"));
+    delete_entries(&server, if has_keys { &["cred"] } else { &[] })?;
+    delete_entries(directory, if has_keys { &[MARK, "server"] } else { &[MARK] })?;
+
+    // The mark goes last, so that the next round finishes after a crash.
+    fs::remove(&directory.join(MARK))?;
+    if !has_keys {
+        fs::remove_directory(directory)?;
+    }
+    Ok(())
+}
+
+fn delete_entries(directory: &Path, except: &[&str]) -> anyhow::Result<()> {
+    if !fs::known_link(directory).is_absent() {
+        return Ok(());
+    }
+
+    for name in names(directory)?.iter().filter(|name| !except.contains(&name.as_str())) {
+        let path = directory.join(name);
+        match fs::known_entry(&path).into_result()? {
+            Some(entry) if entry.is_dir() => fs::remove_tree(&path)?,
+            _ => fs::remove(&path)?,
+        }
+    }
+    Ok(())
+}
+
+#[derive(Clone)]
+struct Pruner {
+    paths: Paths,
+    lineage: Lineage,
+}
+
+impl Pruner {
+    fn find_discarded(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<Vec<PathBuf>> {
+        let mut redundant = Vec::new();
+        for directory in list_discarded(&self.paths.data_dir)? {
+            if let Known::Yes(mark) = fs::known_json::<Mark>(&directory.join(MARK))
+                && mark.lineage == self.lineage
+            {
+                redundant.push((mark.moved_unix, directory));
+            }
+        }
+
+        let newest = redundant.iter().map(|(moved, _)| *moved).max();
+        let mut due = Vec::new();
+        for (moved, directory) in redundant {
+            let is_kept = Some(moved) == newest && now_unix - moved < KEEP_SECONDS;
+            let has_mount = mounts.points().any(|point| point.starts_with(&directory));
+            if !is_kept && !has_mount && !has_unique_files(&directory, &self.paths)? {
+                due.push(directory);
+            }
+        }
+        Ok(due)
+    }
+
+    /// The logs of all but the last recoveries, with their numbers.
+    fn find_recoveries(&self) -> anyhow::Result<Vec<(u64, PathBuf)>> {
+        let old = 1..=self.lineage.recovery.saturating_sub(KEPT_RECOVERIES);
+        let find = |name: String| {
+            let number = name.strip_prefix("recovery-")?.split_once('-')?.0.parse::<u64>().ok()?;
+            old.contains(&number).then(|| (number, self.paths.state_dir.join(name)))
+        };
+
+        Ok(names(&self.paths.state_dir)?.into_iter().filter_map(find).collect())
+    }
+
+    /// Deletes a recovery's log, and its copies of k3s's scheduled snapshots.
+    fn delete_recovery(&self, number: u64, log: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+        let Some(data) = resolved(&self.paths.data_dir)? else { return Ok(()) };
+
+        let copies = kept_snapshots(&data, number, mounts.begins(&data));
+        for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED)) {
+            fs::remove(&copies.join(snapshot))?;
+        }
+        // They stay if they are not empty.
+        let _ = copies.ancestors().take(2).try_for_each(fs::remove_directory);
+        Ok(fs::remove(log)?)
+    }
+
+    fn find_due(&self, mounts: &Mounts, now_unix: i64) -> anyhow::Result<Vec<PathBuf>> {
+        let logs = self.find_recoveries()?.into_iter().map(|(_, log)| log);
+
+        Ok(self.find_discarded(mounts, now_unix)?.into_iter().chain(logs).collect())
+    }
+
+    /// Deletes those of the `admitted` paths that are still due.
+    fn delete(&self, admitted: &[PathBuf], mounts: &Mounts, now_unix: i64) -> anyhow::Result<()> {
+        for directory in self.find_discarded(mounts, now_unix)?.iter().filter(|path| admitted.contains(path))
+        {
+            delete_directory(directory)?;
+            tracing::info!(path = %directory.display(), "deleted old data that the cluster also holds");
+        }
+
+        for (number, log) in self.find_recoveries()?.iter().filter(|(_, log)| admitted.contains(log)) {
+            self.delete_recovery(*number, log, mounts)?;
+        }
+        Ok(())
+    }
+}
+
+fn read_mounts() -> anyhow::Result<Mounts> {
+    Mounts::now().into_result()?.context("the kernel lists no file systems")
+}
+
+impl Sensor for Pruner {
+    type Reading = Option<Prune>;
+    const DELAY: Duration = Duration::from_secs(60);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let pruner = self.clone();
+        match spawn_blocking(move || pruner.find_due(&read_mounts()?, clock::wall_seconds())).await {
+            Ok(Ok(paths)) => {
+                output.publish((!paths.is_empty()).then(|| Prune { lineage: self.lineage.clone(), paths }));
+            }
+            Ok(Err(error)) => tracing::warn!("old data could not be listed: {error:#}"),
+            Err(_panic) => {}
+        }
+        INTERVAL
+    }
+}
+
+/// Finds redundant data in the background, and deletes it when a plan says so.
+pub(super) struct PruningDriver {
+    probe: Probe<Pruner>,
+    /// The lineage for which the probe runs.
+    lineage: Option<Lineage>,
+    deletion: Job<()>,
+}
+
+impl Driver for PruningDriver {
+    type Feature = Pruning;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { probe: Probe::new(context.wake), lineage: None, deletion: Job::default() }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Pruning {
+        self.deletion.poll();
+        Pruning { due: self.probe.get(tick.now).filter(|_| !self.deletion.runs()) }
+    }
+
+    fn steer(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {
+        let lineage = find_deletable(seen);
+        if lineage != self.lineage {
+            self.probe.stop();
+            self.lineage.clone_from(&lineage);
+        }
+        if let Some(lineage) = lineage {
+            self.probe.run_if(true, || Pruner { paths: context.k3s().paths.clone(), lineage });
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<Prune>,
+        _: View<'_, Pruning>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        // After a failure, the probe's next round finds the data again.
+        self.probe.output.amend(|reading| *reading = None);
+
+        let data = step.into_inner();
+        let pruner = Pruner { paths: controls.k3s().paths.clone(), lineage: data.lineage };
+        let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
+        self.deletion.begin(controls.wake, async {
+            if let Ok(Err(error)) = spawn_blocking(delete).await {
+                tracing::warn!("old data could not be deleted: {error:#}");
+            }
+        });
+        Ok(Outcome::Begun)
+    }
+}
+
+#[cfg(test)]
+mod tests;

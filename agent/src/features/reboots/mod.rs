@@ -1,0 +1,91 @@
+//! Reads whether this machine needs a reboot, and reboots it.
+
+mod reboot_order;
+pub(crate) mod recent_reboots;
+
+use std::path::Path;
+use std::time::Duration;
+
+use muster_core::config;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::gossip::Role;
+use muster_features::reboots::{Reboot, Reboots};
+use muster_sys::edge::fs::state::AnyStateFile;
+use muster_sys::edge::systemd::{InitKind, inhibitor};
+use muster_sys::edge::{clock, exec, fs};
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+
+/// Debian and Ubuntu create the first when an update needs a reboot, SUSE the second. A reboot clears both.
+const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
+
+pub(super) struct RebootDriver {
+    /// Whether `muster reboot` names this machine, by the last reading of its Node.
+    is_ordered: bool,
+}
+
+impl Driver for RebootDriver {
+    type Feature = Reboots;
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&recent_reboots::FILE];
+
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { is_ordered: false }
+    }
+
+    async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> Reboots {
+        if let Some(node) = context.k3s().node().yes() {
+            self.is_ordered = reboot_order::is_given(node);
+        }
+        let is_set =
+            |flag: &&str| fs::known_there(Path::new(flag)).assume_absent("nothing reboots").is_some();
+        let setting = context.settings.healing.reboots;
+        let is_needed =
+            self.is_ordered || setting != config::Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
+
+        Reboots {
+            is_needed,
+            forced: setting == config::Reboots::Forced,
+            inhibitor: is_needed.then(|| inhibitor::of_reboot(Path::new("/"))).flatten(),
+            past_reboots: is_needed
+                .then(|| recent_reboots::read(&context.settings.state_dir, clock::wall_seconds())),
+            ..Reboots::default()
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<Reboot>,
+        _: View<'_, Reboots>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        if controls.listener().is_rebooting() {
+            return Ok(Outcome::Begun);
+        }
+
+        if !controls.has_traffic_left() {
+            // etcd drops writes while its leader changes. In the shutdown, that would happen just as all
+            // clients of the floating address reconnect.
+            if step.get().role == Role::Server {
+                controls.pass_leadership_on().await;
+            }
+            return Ok(Outcome::Begun);
+        }
+
+        // Before version 257, systemd lets root reboot in spite of an inhibitor.
+        if let Some(obstacle) = inhibitor::of_reboot(Path::new("/")) {
+            return Ok(Outcome::Refused(obstacle));
+        }
+        recent_reboots::record(&controls.settings.state_dir, clock::wall_seconds())?;
+        controls.step_aside().await;
+        let (program, args): (_, &[_]) = match controls.k3s().init.kind() {
+            InitKind::Systemd => ("systemctl", &["reboot"]),
+            InitKind::OpenRc => ("reboot", &[]),
+        };
+        exec::run(program, args, Duration::from_secs(30)).await?;
+        controls.note_reboot();
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,366 @@
+//! Fetches, saves and applies the cluster's settings, in the order of `RevisionKeeper`. Only the agent
+//! writes `revisions.json`.
+
+use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_config::compare::digests;
+use muster_config::files::file_kinds::{FileKind, REGISTRIES};
+use muster_config::sources::revision::FILE;
+use muster_config::{Env, Flags, Loaded};
+use muster_core::config::compared::list_other_parts;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
+use muster_core::decide::admission::Admitted;
+use muster_core::decide::{Fault, shared_settings};
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::Data;
+use muster_core::status::Status;
+use muster_core::types::{Known, Why, brief};
+use muster_features::revisions::receipt::{Machine, Overview};
+use muster_features::revisions::{
+    Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
+};
+use muster_k3s::Paths;
+use muster_k3s::config::cluster_files;
+use muster_k3s::source_check::find_image_release;
+use muster_sys::edge::fs::state::{AnyStateFile, LEARNED_AGAIN, StateFile};
+use muster_sys::edge::{clock, fs};
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+use crate::engine::listen::{Route, route};
+use crate::engine::tasks::Job;
+use crate::revisions::check::Checker;
+use crate::revisions::exchange::Exchange;
+use crate::revisions::local_files::{self, LocalFile};
+use crate::revisions::named_files::list_missing;
+use crate::revisions::{OVERVIEW, REQUEST};
+
+const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
+const FETCH_INTERVAL: Duration = Duration::from_secs(1);
+const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
+/// A claim is small.
+const MOST_IGNORED_KEYS: usize = 4;
+
+/// This machine's files.
+struct Disk<'a> {
+    paths: &'a Paths,
+    flags: &'a Flags,
+    seen: View<'a>,
+}
+
+impl RevisionStore for Disk<'_> {
+    type Error = anyhow::Error;
+
+    fn save(&mut self, copy: Option<&Revisions>) -> anyhow::Result<()> {
+        match copy {
+            Some(copy) => FILE.replace(&self.paths.state_dir, copy)?,
+            None => fs::remove_synced(&FILE.path(&self.paths.state_dir))?,
+        }
+        tracing::info!(stamp = ?copy.map(|copy| &copy.stamp), "the cluster's settings");
+        Ok(())
+    }
+
+    fn is_saved(&self) -> bool {
+        FILE.read(&self.paths.state_dir).yes().is_some()
+    }
+
+    fn save_applied(&mut self, applied: &Applied) -> anyhow::Result<()> {
+        Ok(APPLIED.replace(&self.paths.state_dir, applied)?)
+    }
+
+    fn place_files(&mut self, revision: &Revision) -> anyhow::Result<()> {
+        let record = &self.seen.record;
+        let is_server = record.role() == Some(Role::Server) || matches!(record.data, Data::Recovering { .. });
+
+        // A spare has the servers' other files already. Its kubelet would run their pods.
+        let mut files = revision.files.clone();
+        files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
+        cluster_files::put(self.paths, &files)
+    }
+
+    fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String> {
+        let address = Some(self.seen.node.address);
+        let checker = Checker { paths: self.paths, env: Env::of_process(), flags: self.flags, address };
+
+        let checked = if is_proposal {
+            checker.check_proposal(revision, self.seen.record)
+        } else {
+            checker.check_usable(revision)
+        };
+        checked.err().map(|cause| brief(&format!("{cause:#}")))
+    }
+}
+
+pub(super) struct RevisionDriver {
+    exchange: Arc<Exchange>,
+    keeper: RevisionKeeper,
+    flags: Flags,
+    /// The settings with which the agent has started, and the files of the revision in force.
+    loaded: Arc<Loaded>,
+    local_files: Vec<LocalFile>,
+    missing_file: Option<Fault>,
+    compared_at: Option<Duration>,
+    job: Job<anyhow::Result<Revisions>>,
+    /// When a copy was last requested, and how many were.
+    asked: (Duration, usize),
+    /// Reads the release in this machine's image, once.
+    image_job: Option<Job<Option<String>>>,
+    overview: Option<Overview>,
+    fault: Option<Fault>,
+    /// Whether a step has run since the last observation.
+    has_stepped: bool,
+}
+
+impl Driver for RevisionDriver {
+    type Feature = ClusterSettings;
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&APPLIED, &cluster_files::REPLACED, &cluster_files::PLACED];
+
+    async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
+        let settings = context.settings;
+        let (state, exchange) = (&settings.state_dir, Exchange::new(settings));
+        let stored = FILE.read(state).assume_absent("the configuration does not load with a damaged file");
+        let applied = APPLIED.read(state).assume_absent("the change is then tried again").unwrap_or_default();
+        let mut keeper = RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none());
+        keeper.running = launch.loaded.revision.values.clone();
+        keeper.claim.overrides = brief(&launch.loaded.overrides.join(", "));
+        Self {
+            exchange: Arc::new(exchange),
+            keeper,
+            flags: launch.flags.clone(),
+            loaded: Arc::new(launch.loaded.clone()),
+            local_files: Vec::new(),
+            missing_file: None,
+            compared_at: None,
+            job: Job::default(),
+            asked: Default::default(),
+            image_job: None,
+            overview: None,
+            fault: None,
+            has_stepped: false,
+        }
+    }
+
+    async fn read(&mut self, _: Tick<'_>, _: &Context<'_>) -> ClusterSettings {
+        ClusterSettings { revision: self.keeper.seen() }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<RevisionStep>,
+        seen: View<'_, ClusterSettings>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let result = match step.get() {
+            RevisionStep::Follow => self.follow_revisions(controls, seen.shared()),
+            RevisionStep::RemoveFiles => cluster_files::put(&controls.k3s().paths, &Default::default()),
+        };
+        // A failure blocks nothing, so it is a note in the status.
+        self.fault = result.err().map(|cause| Fault::RevisionNotApplied(format!("{cause:#}")));
+        self.has_stepped = true;
+        self.announce(seen, controls);
+        Ok(Outcome::AlreadySo)
+    }
+
+    fn supply(&self, _: View<'_, ClusterSettings>, supplies: &mut Supplies) {
+        supplies.settings = Some(Arc::clone(&self.loaded));
+    }
+
+    fn show(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>, status: &mut Status) {
+        // Another tool's k3s gets no step, and commands still read the overview.
+        if !std::mem::take(&mut self.has_stepped) {
+            self.fault = None;
+            self.announce(seen, context);
+        }
+        status.revision = self.keeper.last_change();
+        status.notes.extend(self.why(seen.shared()));
+    }
+
+    fn route(&self, _: &Context<'_>) -> Option<Route> {
+        let exchange = Arc::clone(&self.exchange);
+        Some(route(move |request| exchange.answer(request)))
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.keeper.is_outdated(clock::since_boot())
+    }
+}
+
+impl RevisionDriver {
+    fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
+        let state = &context.settings.state_dir;
+        let disk = &mut Disk { paths: &context.k3s().paths, flags: &self.flags, seen };
+        if let Known::Yes(copy) = REQUEST.read(state) {
+            let stamp = copy.stamp.clone();
+            self.keeper.take_request(seen, disk, copy)?;
+            // After a restore this is the only copy. A command has ended with the refusal.
+            if stamp.stage == Stage::Rolling || self.keeper.claim.refuses != Some(stamp) {
+                fs::remove(&REQUEST.path(state))?;
+            }
+        }
+        match self.job.poll() {
+            Some(Ok(copy)) => self.keeper.take(seen, disk, copy)?,
+            Some(Err(cause)) => tracing::debug!("the cluster's settings were not fetched: {cause:#}"),
+            None => {}
+        }
+        let sources = self.keeper.sources(seen);
+        if !sources.is_empty() && !self.job.runs() && seen.now >= self.asked.0 + FETCH_INTERVAL {
+            self.asked = (seen.now, self.asked.1 + 1);
+            let from = SocketAddr::new(sources[self.asked.1 % sources.len()], context.settings.gossip_port);
+            let (exchange, http) = (Arc::clone(&self.exchange), Arc::clone(context.http));
+            self.job.begin(context.wake, async move { exchange.fetch(&http, from).await });
+        }
+        self.keeper.advance(seen, disk)?;
+
+        let read_for = self.loaded.revision.number;
+        let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != read_for);
+        if has_changed || self.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
+            self.read_files(&context.k3s().paths, seen.record.is_member_server());
+            self.compared_at = Some(seen.now);
+        }
+        Ok(())
+    }
+
+    fn read_image_release(&mut self, context: &Context<'_>) {
+        if context.settings.k3s.version_named {
+            return;
+        }
+
+        let job = self.image_job.get_or_insert_with(|| {
+            let settings = context.settings.k3s.clone();
+            let mut job = Job::default();
+            job.begin(context.wake, async move { find_image_release(&settings).await });
+            job
+        });
+        if let Some(release) = job.poll() {
+            self.keeper.claim.image_release = release;
+        }
+    }
+
+    /// Brings the overview and the next claim up to date.
+    fn announce(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>) {
+        if seen.record.is_member_server() {
+            self.read_image_release(context);
+            self.write_overview(seen.shared(), &context.settings.run_dir);
+        }
+        if seen.own.revision.claim.as_ref() != Some(&self.keeper.claim) {
+            context.wake.notify_one();
+        }
+    }
+
+    fn why(&self, seen: View<'_>) -> Option<Why> {
+        let warning = self.fault.as_ref().map(Fault::why).or_else(|| self.keeper.find_warning(seen));
+        warning.or_else(|| Some(self.missing_file.as_ref()?.why())).or_else(|| self.report_lacking(seen))
+    }
+
+    fn report_lacking(&self, seen: View<'_>) -> Option<Why> {
+        if !seen.record.is_member_server() {
+            return None;
+        }
+
+        let other = self.overview.as_ref()?.machines.iter().find(|machine| !machine.lacks.is_empty())?;
+        Some(Fault::FilesDiffer { machine: other.name.clone(), paths: other.lacks.clone() }.why())
+    }
+
+    fn list_lacking(&self, other: &Claim) -> Vec<String> {
+        // Another copy may carry other files.
+        let theirs = other
+            .restart
+            .revision
+            .as_ref()
+            .filter(|its| its.stamp == self.keeper.claim.stamp)
+            .and_then(|its| its.files.as_ref());
+        let may_be_server = other.eligible || other.role == Role::Server;
+        theirs
+            .map(|theirs| local_files::list_lacking(&self.local_files, theirs, may_be_server))
+            .unwrap_or_default()
+    }
+
+    /// Reads what the machines compare with each other.
+    fn read_files(&mut self, paths: &Paths, is_server: bool) {
+        let loaded = &mut self.loaded;
+        if let Some(in_force) =
+            self.keeper.stored().map(Revisions::in_force).filter(|now| **now != loaded.revision)
+        {
+            Arc::make_mut(loaded).revision = in_force.clone();
+        }
+
+        let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
+        let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();
+        self.keeper.claim.digests = digests(&loaded.shown, &registries);
+
+        let stored = self.keeper.stored().filter(|_| is_server);
+        self.keeper.claim.ignored_keys =
+            stored.map(|stored| list_ignored_keys(paths, loaded, stored)).unwrap_or_default();
+
+        self.local_files = local_files::list_local(paths, loaded);
+        self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
+
+        let missing = list_missing(paths, loaded).into_iter().next();
+        self.missing_file = missing.map(|file| Fault::FileMissing { setting: file.setting, path: file.path });
+    }
+
+    fn write_overview(&mut self, seen: View<'_>, run_dir: &Path) {
+        let (name, revision) = (seen.node.name.clone(), Some(self.keeper.claim.clone()));
+        let others = shared_settings::members(seen).map(|claim| Machine {
+            name: claim.name.clone(),
+            role: claim.role,
+            // A command prints these texts of another machine.
+            revision: claim.restart.revision.as_deref().map(|its| RevisionClaim {
+                cause: brief(&its.cause),
+                overrides: brief(&its.overrides),
+                ..its.clone()
+            }),
+            differs: [
+                progress::differences(seen, claim),
+                list_other_parts(
+                    &self.keeper.claim.digests,
+                    claim.restart.revision.as_ref().map_or("", |its| &its.digests),
+                    claim.token.worker,
+                )
+                .into_iter()
+                .map(str::to_owned)
+                .collect(),
+            ]
+            .concat(),
+            lacks: self.list_lacking(claim),
+        });
+        let own = Machine { name, role: Role::Server, revision, differs: Vec::new(), lacks: Vec::new() };
+        let awaited = self.keeper.stored().map(|copy| rollout::list_awaited(seen, copy)).unwrap_or_default();
+        let overview = Overview {
+            refused: self.keeper.refused.clone(),
+            awaited: awaited.into_iter().map(brief).collect(),
+            machines: [own].into_iter().chain(others).collect(),
+        };
+        let write = |bytes: Vec<u8>| fs::write_volatile(&OVERVIEW.path(run_dir), &bytes, 0o600).is_ok();
+        if self.overview.as_ref() != Some(&overview) && serde_json::to_vec(&overview).is_ok_and(write) {
+            self.overview = Some(overview);
+        }
+    }
+}
+
+/// The keys of the revision that override a file which was written after they were set.
+fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
+    let is_ignored = |name: &&String| {
+        let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
+        let Some(change) = changes.find(|change| change.names.contains(name)).or(stored.history.first())
+        else {
+            return false;
+        };
+
+        let lines =
+            loaded.overridden.iter().filter(|line| line.is_by_revision && line.key == plain_key(name));
+        let mut files = lines.filter_map(|line| {
+            fs::known_metadata(&paths.root.join(line.path.strip_prefix("/").ok()?))
+                .assume_absent("it only gives a warning")
+        });
+        files.any(|file| file.mtime() > change.at_unix)
+    };
+    stored.in_force().values.keys().filter(is_ignored).take(MOST_IGNORED_KEYS).cloned().collect()
+}

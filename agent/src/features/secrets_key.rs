@@ -1,0 +1,125 @@
+//! Reads the keys for Secrets, and has k3s take the steps towards a new one.
+
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::types::KeyStep;
+use muster_features::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
+use muster_k3s::config::own;
+use muster_k3s::config::started::Started;
+use muster_k3s::etcd::EtcdApi;
+use muster_k3s::loopback;
+use muster_k3s::secrets::encryption::{self, EncryptionApi};
+use muster_k3s::secrets::key_file;
+use muster_sys::edge::clock;
+use muster_sys::edge::fs::state::StateFile;
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::requests::{self, RequestFile};
+
+/// How long a step towards a new key takes to show on the Nodes.
+const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
+
+impl requests::Request for KeysRequest {
+    const FILE: StateFile<Self> =
+        StateFile::json("secrets.json", "run the command again: muster secrets rotate");
+}
+
+#[derive(Default)]
+pub(super) struct KeysDriver {
+    keys: KeysSeen,
+    /// The probe of k3s with which the keys were read.
+    probed_at: Option<Duration>,
+    /// The time and the outcome of the last step towards a new key.
+    key_step: Option<(Duration, Outcome)>,
+}
+
+impl Driver for KeysDriver {
+    type Feature = SecretsKey;
+    const REQUESTS: &[RequestFile] = &[RequestFile::of::<KeysRequest>()];
+
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self::default()
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> SecretsKey {
+        let probed_at = context.k3s().probed_at();
+        if probed_at.is_none() || probed_at != self.probed_at {
+            (self.keys, self.probed_at) = (read_keys(context), probed_at);
+        }
+        let request = requests::current(&context.settings.state_dir, tick.record).ok().flatten();
+        SecretsKey { keys: self.keys.clone(), request, ..SecretsKey::default() }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<KeysStep>,
+        _: View<'_, SecretsKey>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let state_dir = &controls.settings.state_dir;
+        match step.into_inner() {
+            KeysStep::Change(step) => return Ok(self.change_keys(controls, step).await),
+            KeysStep::Drive(request) => requests::save(state_dir, &request)?,
+            KeysStep::Finish => requests::finish::<KeysRequest>(state_dir),
+        }
+        Ok(Outcome::Done)
+    }
+}
+
+impl KeysDriver {
+    async fn change_keys(&mut self, controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
+        match &self.key_step {
+            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_RETRY_DELAY => {}
+            Some((_, Outcome::Done)) => return Outcome::Begun,
+            Some((_, failed)) => return failed.clone(),
+            None => {}
+        }
+        match is_changing_passwords(controls).await {
+            Ok(false) => {}
+            Ok(true) => return Outcome::Refused("k3s's passwords are being changed first".to_owned()),
+            Err(cause) => {
+                return Outcome::Refused(format!(
+                    "it is unknown whether k3s's passwords are being changed: {cause:#}"
+                ));
+            }
+        }
+        let loopback = loopback(&controls.settings.k3s.service_cidr);
+        let api = EncryptionApi {
+            http: controls.http,
+            paths: &controls.k3s().paths,
+            loopback,
+            password: &controls.k3s().history.in_use(&controls.k3s().paths).server,
+        };
+        let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
+        self.key_step = Some((clock::since_boot(), outcome.clone()));
+        controls.forget_k3s();
+        outcome
+    }
+}
+
+fn read_keys(context: &Context<'_>) -> KeysSeen {
+    let k3s = context.k3s();
+    let settings = own::with_users_keys(&context.settings.k3s, &k3s.paths).0;
+    KeysSeen {
+        count: key_file::count(&k3s.paths).assume_absent("no step is taken without a count"),
+        wanted: encryption::is_wanted(&settings, &k3s.paths),
+        obstacle: encryption::obstacle(&settings, &k3s.paths, &k3s.version()),
+        on_disk: k3s.on_disk.0.as_ref().and_then(Started::keys),
+        at_start: Started::read(&k3s.paths).as_ref().and_then(Started::keys),
+    }
+}
+
+/// Whether etcd has more than one bootstrap entry now. This server may not have the new token yet.
+async fn is_changing_passwords(context: &Context<'_>) -> anyhow::Result<bool> {
+    // The passwords of a cluster in an external database never change.
+    if context.settings.k3s.datastore.is_some() {
+        return Ok(false);
+    }
+    let etcd = EtcdApi::local(context.http, &context.k3s().paths)
+        .required("this server has no certificates for etcd")?;
+    Ok(etcd.bootstrap_entries().await?.len() > 1)
+}

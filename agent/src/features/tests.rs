@@ -1,0 +1,38 @@
+use muster_sys::manual::sources;
+
+/// Fails if the code of a file below this path has one of the words. Tests may use them.
+fn forbid(path: &str, words: &[&str]) {
+    let mut files = sources();
+    files.retain(|file| file.to_string_lossy().contains(path) && !file.ends_with("tests.rs"));
+    assert!(!files.is_empty(), "nothing is below {path}");
+
+    for file in files {
+        let text = std::fs::read_to_string(&file).unwrap();
+        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+        for word in words {
+            assert!(!code.contains(word), "{} has `{word}`", file.display());
+        }
+    }
+}
+
+#[test]
+fn every_feature_has_one_driver() {
+    assert_eq!(Vec::from_iter(super::list().names()), Vec::from_iter(muster_features::list().names()));
+}
+
+#[test]
+fn the_engine_imports_no_feature() {
+    forbid("agent/src/engine/", &["muster_features", "crate::features"]);
+}
+
+#[test]
+fn a_driver_reaches_neither_the_kernel_nor_another_feature() {
+    let list = super::list();
+    for name in list.names() {
+        let path = format!("agent/src/features/{name}");
+        forbid(&path, &["KubeApi", "Real", "Observed", "Plan", "crate::features", "super::super"]);
+        for other in list.names().filter(|other| *other != name) {
+            forbid(&path, &[&format!("muster_features::{other}"), &format!("super::{other}")]);
+        }
+    }
+}

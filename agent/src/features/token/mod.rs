@@ -1,0 +1,204 @@
+//! The new token on this machine: its file, and asking a server for it.
+
+mod handover;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use muster_config::token::next_token_file;
+use muster_core::config::next_token::NextToken;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_core::gossip::{Signer, TokenClaim};
+use muster_core::identity::{GroupToken, successor};
+use muster_core::types::{NodeId, Secret};
+use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, trusted};
+use muster_sys::edge::fs::state::AnyStateFile;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::{clock, fs};
+use tokio::sync::Notify;
+
+use self::handover::{Handover, TokenClient};
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+use crate::engine::listen::{Route, route};
+use crate::engine::tasks::Job;
+
+/// How long machines that were off get the new token.
+const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// The interval between two requests for the token.
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// This machine's part in a change of the token.
+pub(super) struct TokenDriver {
+    state_dir: PathBuf,
+    cluster: String,
+
+    /// The token under which this agent has started; none with a worker token.
+    began: Option<Secret>,
+    next: Option<NextToken>,
+    /// The file's modification time when it was last read.
+    read: Option<SystemTime>,
+    job: Job<anyhow::Result<NextToken>>,
+    asked: Duration,
+    turn: usize,
+    http: Arc<Http>,
+    signer: Arc<Signer>,
+    handover: Arc<Handover>,
+    received: Option<NextToken>,
+    /// When this agent restarts to derive everything from the new token.
+    restarts: Option<Duration>,
+}
+
+impl Driver for TokenDriver {
+    type Feature = Token;
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&next_token_file::FILE];
+
+    async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
+        let (settings, signer) = (context.settings, Arc::clone(&launch.signer));
+        Self {
+            state_dir: settings.state_dir.clone(),
+            cluster: settings.cluster.clone(),
+
+            began: settings.token.cluster().cloned(),
+            next: None,
+            read: None,
+            job: Job::default(),
+            asked: Duration::ZERO,
+            turn: 0,
+            http: Arc::clone(context.http),
+            handover: Arc::new(Handover::new(&settings.cluster, &signer)),
+            signer,
+            received: None,
+            restarts: None,
+        }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Token {
+        let tokens = tick.record.certificate.as_ref().and_then(|_| self.observe(tick.now));
+        Token { tokens, claim: self.claim() }
+    }
+
+    fn steer(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
+        if let Some(next) = self.next.as_ref().filter(|_| seen.own.tokens.is_some()) {
+            let age = clock::wall_seconds().saturating_sub(next.made_unix);
+            self.handover.offer((age < HANDOVER_PERIOD.as_secs() as i64).then(|| next.clone()));
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<TokenStep>,
+        _: View<'_, Token>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let next = match step.into_inner() {
+            TokenStep::Ask(servers) => {
+                self.ask(&servers, trusted(&controls.record()), controls.wake);
+                None
+            }
+            TokenStep::RestartAfter(wait) => {
+                self.restarts = Some(clock::since_boot() + wait);
+                None
+            }
+            TokenStep::Accept => self.received.take(),
+            TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
+            TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
+        };
+        // `muster token rotate` may have written the file since the decision.
+        match next.filter(|_| self.modified_at() == self.read) {
+            Some(next) => self.save(next, controls.wake),
+            None => Ok(Outcome::Begun),
+        }
+    }
+
+    fn supply(&self, seen: View<'_, Token>, supplies: &mut Supplies) {
+        supplies.token = self.next.as_ref().map(|next| next.tokens().0).or_else(|| self.began.clone());
+        supplies.gossip_tokens =
+            self.next.as_ref().filter(|_| seen.own.tokens.is_some()).map(NextToken::tokens);
+    }
+
+    fn route(&self, _: &Context<'_>) -> Option<Route> {
+        let handover = Arc::clone(&self.handover);
+        Some(route(move |request| handover.answer(request)))
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.restarts.is_some_and(|at| clock::since_boot() >= at)
+    }
+}
+
+impl TokenDriver {
+    fn observe(&mut self, now: Duration) -> Option<TokenSeen> {
+        let began = self.began.clone()?;
+        let written = self.modified_at();
+        if written != self.read {
+            self.read = written;
+            // A damaged file is reported, and the last token stays in use.
+            if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
+                self.next = next.filter(|next| next.follows(&began));
+            }
+        }
+        self.received = None;
+        match self.job.poll() {
+            Some(Ok(given)) if given.follows(&began) => self.received = Some(given),
+            Some(Ok(_)) => tracing::warn!("a server offers a token that does not follow this machine's"),
+            Some(Err(cause)) => tracing::debug!(%cause, "the new token has not been received yet"),
+            None => {}
+        }
+        let public = |next: &NextToken| TokenChange {
+            id: self.id(&next.token),
+            stage: next.stage,
+            members: next.members.clone(),
+            leaked: next.leaked,
+        };
+        let succeeds = |given| self.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
+        Some(TokenSeen {
+            began: self.id(&began),
+            next: self.next.as_ref().map(public),
+            received: self.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
+            may_ask: !self.job.runs() && now.saturating_sub(self.asked) >= ASK_INTERVAL,
+            restarts: self.restarts.is_some(),
+        })
+    }
+
+    fn modified_at(&self) -> Option<SystemTime> {
+        let file = fs::known_metadata(&next_token_file::FILE.path(&self.state_dir));
+        file.assume_absent("it only says when to read the file again")?.modified().ok()
+    }
+
+    fn ask(&mut self, servers: &[SocketAddr], trusted: BTreeSet<NodeId>, wake: &Arc<Notify>) {
+        self.asked = clock::since_boot();
+        self.turn = self.turn.wrapping_add(1);
+        let at = servers[self.turn % servers.len()];
+        let (http, signer) = (Arc::clone(&self.http), Arc::clone(&self.signer));
+        let client = TokenClient { http, cluster: self.cluster.clone(), signer, trusted };
+        self.job.begin(wake, async move { client.ask(at).await });
+    }
+
+    /// A step counts once it is on the disk.
+    fn save(&mut self, next: NextToken, wake: &Notify) -> anyhow::Result<Outcome> {
+        next_token_file::FILE.write(&self.state_dir, &next)?;
+        if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
+            tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
+        }
+        self.next = Some(next);
+        wake.notify_one();
+        Ok(Outcome::Done)
+    }
+
+    fn id(&self, token: &Secret) -> String {
+        GroupToken::Cluster(token.clone()).id(&self.cluster)
+    }
+
+    /// The part of the claim about the token.
+    fn claim(&self) -> TokenClaim {
+        let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
+        let unchanged = || TokenClaim { uses: Some(self.id(began)), ..TokenClaim::default() };
+        self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
+    }
+}
