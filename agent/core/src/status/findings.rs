@@ -12,7 +12,7 @@ use super::headline::{Cluster, Silent};
 use crate::gossip::Role;
 use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
-use crate::types::{Phase, ResolvedBy, Rule, Why, brief, listed, span};
+use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, listed, span};
 
 /// After how many intervals a missing backup is a finding. After the first one, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
@@ -102,14 +102,11 @@ fn needs_person(rule: &str) -> bool {
     ResolvedBy::of(rule) == ResolvedBy::Person
 }
 
-fn who_fixes_note(why: &Why) -> FixedBy {
-    if why.rule == Rule::SettingsChanging {
-        FixedBy::Muster
-    } else if why.is_any(&[Rule::FilesDiffer, Rule::SettingsMixed, Rule::StoreMoved, Rule::StoreWriteOnly]) {
-        // The difference may be meant.
-        FixedBy::Nobody
-    } else {
-        FixedBy::You
+fn who_fixes(why: &Why) -> FixedBy {
+    match Severity::of(&why.rule) {
+        Severity::Alert | Severity::Urgent => FixedBy::You,
+        Severity::Progress => FixedBy::Muster,
+        Severity::Remark => FixedBy::Nobody,
     }
 }
 
@@ -125,43 +122,20 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
-    let lasting = [
-        Rule::NodeOfOldName,
-        Rule::RebootHeld,
-        Rule::LeaveRefused,
-        Rule::MachineUnwell,
-        Rule::K3sUpgradeHalted,
-        Rule::K3sSettingsFailed,
-        Rule::AdoptionBlocked,
-        Rule::AdoptionFailed,
-    ];
-    let waits = |why: &Why| needs_person(&why.rule) || why.rule == Rule::K3sUnavailable;
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
-    let lasting = others.filter(|why| why.is_any(&lasting) || status.phase == Phase::Serving && waits(why));
+    let lasting = others.filter(|why| match Severity::of(&why.rule) {
+        Severity::Urgent => true,
+        Severity::Alert => status.phase == Phase::Serving,
+        Severity::Progress | Severity::Remark => false,
+    });
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
-    found.extend(status.notes.iter().map(|why| finding(who_fixes_note(why), None, why.clone())));
+    found.extend(status.notes.iter().map(|why| finding(who_fixes(why), None, why.clone())));
     // While k3s does not serve here, a row that stops k3s is the likely cause.
     let stops = |why: &Why| {
         let row = why.rule.strip_prefix("host.").and_then(row);
         status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
     };
-    // k3s keeps running with these, at least until its next start.
-    let later = [
-        Rule::K3sTokenRotated,
-        Rule::K3sCaReplaced,
-        Rule::ClusterKeeps,
-        Rule::K3sChangeHeld,
-        Rule::K3sFileContradicts,
-        Rule::K3sFileUnreadable,
-        Rule::StateFileUnreadable,
-        Rule::K3sUpgradeHalted,
-        Rule::K3sImagesMissing,
-        Rule::SeedsGone,
-        Rule::PauseIgnored,
-        Rule::WorkloadDown,
-        Rule::VolumeStranded,
-    ];
-    let by = |why: &Why| if stops(why) || why.is_any(&later) { FixedBy::You } else { FixedBy::Nobody };
+    let by = |why: &Why| if stops(why) { FixedBy::You } else { who_fixes(why) };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));
 }
 

@@ -49,7 +49,7 @@ pub use pause::Pause;
 pub use phase::Phase;
 pub use plain::{plain, plain_with_places};
 pub use recovery::{LogEnd, Recovery};
-pub use rule::{Limit, ResolvedBy, Rule, SECTIONS, Section};
+pub use rule::{Limit, ResolvedBy, Rule, SECTIONS, Section, Severity};
 pub use secret::Secret;
 pub use sha256::Sha256;
 pub use supervisor::{SUPERVISOR_PORT, server_url};

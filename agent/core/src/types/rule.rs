@@ -39,12 +39,36 @@ pub enum Limit {
     Steady,
 }
 
+/// How much a rule weighs in `muster health`, wherever a status has it. Unless the table names one, a rule that
+/// lasts until a person acts is an alert, and any other is a remark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Severity {
+    Remark,
+    /// Muster is at work.
+    Progress,
+    /// A person must act. Among the reasons of a machine that does not serve, only the blocking one is reported.
+    Alert,
+    /// An alert that is reported next to that reason, too.
+    Urgent,
+}
+
+impl Severity {
+    /// Looks up the rule by name. One from another version may need a person.
+    pub fn of(name: &str) -> Self {
+        let Some(rule) = Rule::named(name) else {
+            return if name.starts_with("host.") { Self::Remark } else { Self::Alert };
+        };
+        let usual = if rule.resolved_by() == ResolvedBy::Person { Self::Alert } else { Self::Remark };
+        rule.named_severity().unwrap_or(usual)
+    }
+}
+
 const STEPS: &[&str] = &["what happened", "what Muster does", "what you do"];
 const REFUSAL: &[&str] = &["why k3s must not start"];
 const ERROR: &[&str] = &["what it means", "what to do"];
 
 macro_rules! rules {
-    ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident $(($limit:ident))?: $($text:literal)|+;)+ })+) => {
+    ($($title:literal $columns:ident { $($rule:ident $name:literal $by:ident $(($limit:ident))? $([$severity:ident])?: $($text:literal)|+;)+ })+) => {
         /// A rule. The rules of host checks, `host.<row>`, are built from the row's name; a few of them are
         /// also listed here.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,6 +94,10 @@ macro_rules! rules {
             /// The limit that the table names.
             pub(super) const fn named_limit(self) -> Option<Limit> {
                 match self { $($(Self::$rule => [$(Some(Limit::$limit),)? None][0],)+)+ }
+            }
+
+            pub(super) const fn named_severity(self) -> Option<Severity> {
+                match self { $($(Self::$rule => [$(Some(Severity::$severity),)? None][0],)+)+ }
             }
 
             /// Its description: one text for each column of its section.

@@ -435,3 +435,18 @@ fn a_machine_whose_name_is_taken_is_named_by_its_address() {
 
     assert_eq!(findings(&status, &context())[0].why.next, "run muster why on 10.0.0.5");
 }
+
+#[test]
+fn a_rule_weighs_the_same_wherever_the_status_has_it() {
+    for rule in crate::types::SECTIONS.iter().flat_map(|section| section.rules) {
+        let mut statuses = [well(), well(), well()];
+        let why = Why::new(*rule, "", "");
+        statuses[0].host.push(why.clone());
+        statuses[1].notes.push(why.clone());
+        statuses[2].why.extend([Why::new(Rule::Serving, "", ""), why]);
+
+        let alerts = statuses.map(|status| person_needed(&status).is_some());
+        assert_eq!(alerts, [alerts[0]; 3], "{rule}");
+        assert!(alerts[0] || rule.resolved_by() != ResolvedBy::Person, "{rule} lasts until a person acts");
+    }
+}

@@ -1,8 +1,8 @@
 //! The table of every rule: its name, and its texts for `muster why --explain`, muster-rules(7) and
 //! `docs/troubleshooting.md`. The texts are Markdown with links as from a page in docs. The word after the
-//! name is a [`ResolvedBy`], and may have a [`Limit`] in parentheses.
+//! name is a [`ResolvedBy`], and may have a [`Limit`] in parentheses and a [`Severity`] in brackets.
 
-use super::{ERROR, Limit, REFUSAL, ResolvedBy, STEPS, Section};
+use super::{ERROR, Limit, REFUSAL, ResolvedBy, STEPS, Section, Severity};
 
 rules! {
     "Before anything runs" STEPS {
@@ -14,19 +14,19 @@ rules! {
             "the configuration has an error, or there is no usable token. `muster why` names each file and line"
             | "reads the files again when they change"
             | "correct the lines that are named";
-        ConfigurationChanged "configuration-changed" Either:
+        ConfigurationChanged "configuration-changed" Either [Alert]:
             "the settings were changed after Muster started, or now have an error. Muster still uses the old ones"
             | "checks again every few seconds"
             | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
-        ClusterKeeps "cluster-keeps" Either:
+        ClusterKeeps "cluster-keeps" Either [Alert]:
             "the settings have other networks, another domain or another datastore than the running cluster, or lack its `secrets-encryption`. A cluster keeps these for life"
             | "keeps running with what the cluster has"
             | "put back the values that `muster why` names";
-        ConfigurationDoubtful "configuration-doubtful" Either:
+        ConfigurationDoubtful "configuration-doubtful" Either [Alert]:
             "a setting is probably a mistake. This machine cannot create a cluster, so it accepts the setting"
             | "nothing, because the cluster may depend on it"
             | "run `muster config check`, and read each line before you change anything";
-        ConfigurationUnprotected "configuration-unprotected" Either:
+        ConfigurationUnprotected "configuration-unprotected" Either [Alert]:
             "users other than root can change a file or directory of the settings. New machines refuse such files; this one has run before"
             | "keeps running"
             | "run the commands that `muster why` names";
@@ -150,7 +150,7 @@ rules! {
             "k3s is being downloaded"
             | "continues"
             | "";
-        K3sUnavailable "k3s-unavailable" Either:
+        K3sUnavailable "k3s-unavailable" Either [Alert]:
             "no source has the right k3s: the file is missing, its checksum is wrong, or it is for another version or architecture. `muster why` names the failure of each source"
             | "tries all sources again"
             | "set `k3s.version` to the release that `muster why` names. Or put the right file and its checksum file there, or correct `k3s.sources`";
@@ -158,11 +158,11 @@ rules! {
             "a different release of k3s is downloaded, and is not running yet"
             | "restarts k3s with it: one server at a time, then the agents"
             | "with one or two servers: the command that `muster why` names";
-        K3sUpgradeHalted "k3s-upgrade-halted" Either:
+        K3sUpgradeHalted "k3s-upgrade-halted" Either [Urgent]:
             "a machine did not become ready with another release of k3s, or what ran before did not run again"
             | "puts the previous release back on that machine, where etcd allows it. No other machine begins"
             | "find the cause there: `muster log -v`, `journalctl -u k3s`. Then `muster upgrade k3s` with the same release, or another one";
-        K3sImagesMissing "k3s-images-missing" Either:
+        K3sImagesMissing "k3s-images-missing" Either [Alert]:
             "this machine takes k3s's images from an archive, and no source has the archive of the next release"
             | "tries all sources again. No server starts that release meanwhile"
             | "put the archive next to the release's binary, and list it in the checksum file there";
@@ -170,7 +170,7 @@ rules! {
             "the cluster was upgraded, this machine's archive of images names no release or an older one, and no source has the new archive"
             | "joins anyway, and tries all sources again every 10 minutes"
             | "put the archive next to the release's binary. If this machine's archive is the right one, add the release to its file name";
-        MachineUnwell "machine-unwell" Either:
+        MachineUnwell "machine-unwell" Either [Urgent]:
             "a machine's Node may be Ready, but Secrets cannot be read through that server, or a workload of the system has not run since k3s restarted there"
             | "lets no other machine begin a planned restart. If the release or the settings are new, goes back after 5 minutes"
             | "see [after a restart](maintenance.md#after-a-restart)";
@@ -190,11 +190,11 @@ rules! {
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"
             | "repair or delete it. For the cause: `kubectl get pods -A`";
-        K3sSettingsFailed "k3s-settings-failed" Person:
+        K3sSettingsFailed "k3s-settings-failed" Person [Urgent]:
             "k3s did not work on this machine after its settings were changed"
             | "gives k3s the last settings that worked. No other machine begins a planned restart"
             | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
-        SettingsChanging "settings-changing" Muster(Rollout):
+        SettingsChanging "settings-changing" Muster(Rollout) [Progress]:
             "a change of the cluster's settings is on its way"
             | "applies it one machine at a time, and takes it back if one is not well"
             | "nothing. To see how far it is: `muster config diff`";
@@ -700,7 +700,7 @@ rules! {
             "etcd lists a dead member that has no Node"
             | "removes it, if the other members allow it"
             | "nothing; if etcd has no address for it, [remove it by hand](recovery.md#a-dead-member-that-etcd-cannot-name)";
-        NodeOfOldName "node-of-old-name" Either:
+        NodeOfOldName "node-of-old-name" Either [Urgent]:
             "a machine was renamed, and Kubernetes still has the Node of its old name"
             | "keeps that Node: volumes may be bound to it"
             | "if no volume is bound to it: `kubectl delete node NAME`";
@@ -780,7 +780,7 @@ rules! {
             "`muster reboot` names this machine, or its system needs a reboot and `host.reboots` leaves that to Muster"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
             | "in a cluster that is meant to have one or two servers: reboot the servers yourself";
-        RebootHeld "reboot-held" Either:
+        RebootHeld "reboot-held" Either [Urgent]:
             "a machine needs a reboot, and a pod cannot move: a disruption budget holds it, or it has no controller"
             | "lets pods run there again, and retries after 5 minutes, later once an hour"
             | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
@@ -936,7 +936,7 @@ rules! {
             "a request of `muster leave`, `founding annul`, `recover` or `fold` is damaged, or a newer version wrote it"
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
-        LeaveRefused "leave-refused" Either:
+        LeaveRefused "leave-refused" Either [Urgent]:
             "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` takes the request back";
@@ -974,11 +974,11 @@ rules! {
             "k3s is being taken over, or is moving from sqlite to etcd"
             | "restarts k3s once, in this machine's turn. If k3s does not work then, the old files are put back"
             | "nothing";
-        AdoptionBlocked "adoption-blocked" Person:
+        AdoptionBlocked "adoption-blocked" Person [Urgent]:
             "k3s would not run as before with Muster's unit and settings"
             | "keeps watching. If this is a server, the machines that are left wait"
             | "see [adopt.md](adopt.md#if-a-machine-is-not-taken-over)";
-        AdoptionFailed "adoption-failed" Person:
+        AdoptionFailed "adoption-failed" Person [Urgent]:
             "k3s did not work after it was taken over, or its move from sqlite broke off"
             | "has put the old files back. If this is a server, the machines that are left wait"
             | "remove the cause, and run the command that `muster why` names";
@@ -1036,11 +1036,11 @@ rules! {
             "one of your files for k3s is not valid YAML, or cannot be read. `muster why` names the file and the line"
             | "does not restart k3s into it; k3s keeps its settings"
             | "correct the file before k3s restarts. `muster config check` tests it";
-        K3sTokenRotated "k3s-token-rotated" Either:
+        K3sTokenRotated "k3s-token-rotated" Either [Alert]:
             "`k3s token rotate` changed the servers' token, and Muster has the old one. k3s runs until its next start, and then fails"
             | "keeps running"
             | "do not restart k3s or a server. Follow the steps that `muster why` shows";
-        K3sCaReplaced "k3s-ca-replaced" Either:
+        K3sCaReplaced "k3s-ca-replaced" Either [Alert]:
             "`k3s certificate rotate-ca` installed a CA that the cluster's old CA has not signed. k3s runs until its next start, and then fails"
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
@@ -1453,15 +1453,15 @@ rules! {
             "a background task of Muster ended with an error in the program"
             | "starts healing, backups and gossip again, and reports it for a day"
             | "report the bug, with `journalctl -u muster`. Then run `systemctl restart muster`";
-        DecisionLogUnwritable "decision-log-unwritable" Either:
+        DecisionLogUnwritable "decision-log-unwritable" Either [Alert]:
             "a decision could not be written to the [decision log](monitoring.md#the-decision-log)"
             | "keeps running, and notes the gap later"
             | "make room on the disk, or make it writable";
-        UnitOfAnotherVersion "unit-of-another-version" Either:
+        UnitOfAnotherVersion "unit-of-another-version" Either [Alert]:
             "`/etc/systemd/system/muster.service` is from another version of Muster"
             | "keeps running"
             | "`muster up`. If a package brought its own unit: delete this one, and restart `muster`";
-        K3sSourcesStale "k3s-sources-stale" Either:
+        K3sSourcesStale "k3s-sources-stale" Either [Alert]:
             "none of `k3s.sources` has the running k3s. An automatic restore needs it after the loss of all machines"
             | "keeps running, and checks again every 10 minutes"
             | "put the release into one of the sources, on the servers and in your image";
@@ -1473,15 +1473,15 @@ rules! {
             "in the last day, the kernel ended a process or k3s died because [memory](host.md#memory) ran out"
             | "reports it"
             | "give pods a memory limit, or use a larger machine. `muster doctor` says if k3s has no reserve";
-        SeedsGone "seeds-gone" Either:
+        SeedsGone "seeds-gone" Either [Alert]:
             "no machine has had the address of a listed founder or seed for an hour, and no other discovery is set. A new machine with this configuration cannot find the cluster"
             | "keeps running: members remember each other"
             | "add a current server or a DNS name to `seeds`, in your image or user-data and with `muster config set`";
-        DiscardedData "discarded-data" Either:
+        DiscardedData "discarded-data" Either [Alert]:
             "data that was moved aside takes more than 1 GiB, and more than the database in use"
             | "keeps running"
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
-        FloatingAddressTaken "floating-address-taken" Either:
+        FloatingAddressTaken "floating-address-taken" Either [Alert]:
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
             | "asks again every second, and takes the address when it is free"
             | "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that machine, or set another one with `muster config set`";
@@ -1489,19 +1489,19 @@ rules! {
             "the [address of the API](api-address.md) is in none of this machine's networks"
             | "keeps running, and holds the address"
             | "set a free address in the machines' network. If your router does deliver this one, add its URL to `api.addresses`";
-        FloatingAddressFailed "floating-address-failed" Either:
+        FloatingAddressFailed "floating-address-failed" Either [Alert]:
             "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
             | "keeps running; another server may hold the address"
             | "use an address in the network of the nodes. If the unit is from another version: `muster up`";
-        BalancerPortTaken "balancer-port-taken" Either:
+        BalancerPortTaken "balancer-port-taken" Either [Alert]:
             "another program uses TCP 6443 on a [balancer](api-address.md)"
             | "tries again every second. Until then this machine does not forward to the API"
             | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
-        BalancerFileKept "balancer-file-kept" Either:
+        BalancerFileKept "balancer-file-kept" Either [Alert]:
             "the configuration of HAProxy or Keepalived on a [balancer](api-address.md) was written by somebody else and serves something"
             | "leaves it alone"
             | r#"move what it serves to another machine, and remove the file. Or set `balancer.engine = "muster"`, and stop that program"#;
-        BalancerProgramFailed "balancer-program-failed" Either:
+        BalancerProgramFailed "balancer-program-failed" Either [Alert]:
             "HAProxy or Keepalived is not installed, or does not start; `muster why` names the cause"
             | "tries again every 10 seconds"
             | "fix the cause. `journalctl -u haproxy` and `-u keepalived` say more";
@@ -1509,15 +1509,15 @@ rules! {
             r#"`role = "balancer"` was set on a machine that runs k3s"#
             | "keeps running k3s"
             | "`muster leave --yes`. When the machine has left: `muster leave --cancel`, and it returns as a balancer";
-        BackupFailed "backup-failed" Either:
+        BackupFailed "backup-failed" Either [Alert]:
             "this machine could not make or copy a [backup](backups.md); `muster why` names the cause"
             | "tries again every 5 minutes; another server makes one meanwhile"
             | "make room on the disk, and open TCP 7846 between the machines";
-        BackupNotStored "backup-not-stored" Either:
+        BackupNotStored "backup-not-stored" Either [Alert]:
             "the [store](backups.md#a-store) refuses backups, or lacks the newest one; `muster why` quotes the store's answer"
             | "tries again every 5 minutes; other machines have copies"
             | "`muster backup check` names what the store or the credentials lack";
-        StoreLimited "store-limited" Either:
+        StoreLimited "store-limited" Either [Alert]:
             "the [store](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
             | "checks it again within 5 minutes"
             | "`muster backup check` names what the store or the credentials lack";
@@ -1537,19 +1537,19 @@ rules! {
             "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its termination"
             | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"
             | "fix the cause that `muster why` names";
-        DrillFailed "drill-failed" Either:
+        DrillFailed "drill-failed" Either [Alert]:
             "a backup could not be restored in a [test](backups.md#drills)"
             | "tries another one tomorrow"
             | "`muster backup now`, then `muster backup drill latest`. If that fails, too: `journalctl -u muster-drill`";
-        BackupNotShared "backup-not-shared" Either:
+        BackupNotShared "backup-not-shared" Either [Alert]:
             "another program, or k3s itself, uses the port on which backups are copied"
             | "tries again every 10 seconds"
             | "set `gossip-port` to another number on all machines within a few minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
-        MonitorNotReached "monitor-not-reached" Either:
+        MonitorNotReached "monitor-not-reached" Either [Alert]:
             "this server cannot report to the [monitor](monitoring.md#alerts-without-prometheus)"
             | "tries again every minute"
             | "check the URL in `monitor-url-file`, and that the servers reach it";
-        MetricsNotServed "metrics-not-served" Either:
+        MetricsNotServed "metrics-not-served" Either [Alert]:
             "the address of the [metrics](monitoring.md#metrics) cannot be used"
             | "tries again every 10 seconds"
             | "free the port, or set `metrics-listen`";
