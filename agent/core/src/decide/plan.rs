@@ -164,6 +164,16 @@ pub enum Act {
     },
 }
 
+impl Act {
+    /// Whether it is the kernel's own step, or stands in for one.
+    pub(crate) fn is_on_kernels_path(&self) -> bool {
+        match self {
+            Self::Feature(step) => step.needs_kernel,
+            _ => true,
+        }
+    }
+}
+
 /// The decision of one tick.
 #[derive(Debug, Clone, PartialEq)]
 #[must_use]

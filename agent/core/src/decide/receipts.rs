@@ -48,7 +48,8 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
         return State::Refused(Blocker::new(Cause::Machine, cause));
     }
 
-    let has_failed = report.done.iter().any(|(_, outcome)| outcome.failure().is_some());
+    let has_failed =
+        report.done.iter().any(|(act, outcome)| act.is_on_kernels_path() && outcome.failure().is_some());
     if plan.asks == Some(Ask::Leaving) && !has_failed {
         return State::Running;
     }

@@ -7,8 +7,8 @@ use crate::decide::{Act, Observed, Outcome, Plan};
 use crate::ledger::Record;
 use crate::types::{Rule, Why};
 
-/// Takes the steps of a plan in their order. A failure is added to its reasons, and stops the later steps
-/// of the plan: k3s must not start without its configuration.
+/// Takes the steps of a plan in their order. A failure is added to its reasons, and stops the later steps of the same
+/// owner: k3s must not start without its configuration.
 pub(super) async fn run_steps<W: World>(
     world: &mut W,
     seen: &Observed,
@@ -17,8 +17,8 @@ pub(super) async fn run_steps<W: World>(
     let mut done = Vec::new();
     let mut failed: Vec<Act> = Vec::new();
     for act in std::mem::take(&mut plan.acts) {
-        if !failed.is_empty() {
-            break;
+        if failed.iter().any(|earlier| depends_on(&act, earlier)) {
+            continue;
         }
 
         let outcome = match find_paused(world, seen, &act) {
@@ -34,11 +34,21 @@ pub(super) async fn run_steps<W: World>(
             }
         };
         if let Some(cause) = outcome.failure() {
-            plan.why.insert(0, Why::new(rule_of(&act), cause.to_owned(), "tried again"));
+            // The first reason says what blocks this machine.
+            let place = if act.is_on_kernels_path() { 0 } else { plan.why.len() };
+            plan.why.insert(place, Why::new(rule_of(&act), cause.to_owned(), "tried again"));
         }
         done.push((act, outcome));
     }
     done
+}
+
+fn depends_on(act: &Act, earlier: &Act) -> bool {
+    match (act, earlier) {
+        (Act::Feature(step), Act::Feature(earlier)) => step.feature == earlier.feature,
+        (_, Act::Feature(_)) => false,
+        _ => act.is_on_kernels_path(),
+    }
 }
 
 fn find_paused<W: World>(world: &mut W, seen: &Observed, act: &Act) -> Option<String> {

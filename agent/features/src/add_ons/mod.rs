@@ -234,3 +234,6 @@ impl Spreader {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

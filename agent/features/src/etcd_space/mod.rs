@@ -276,3 +276,6 @@ pub fn is_watched(seen: View<'_, EtcdSpace>) -> bool {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

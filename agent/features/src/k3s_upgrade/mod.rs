@@ -198,3 +198,6 @@ fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, 
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

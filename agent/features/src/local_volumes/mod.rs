@@ -381,3 +381,6 @@ fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

@@ -39,3 +39,6 @@ pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Lineage> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

@@ -307,3 +307,6 @@ impl PastReboots {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

@@ -39,3 +39,6 @@ impl Feature for ClusterSettings {
         condition.revision = self.revision.clone();
     }
 }
+
+#[cfg(test)]
+pub(crate) mod fake;

@@ -72,3 +72,6 @@ fn report(seen: View<'_, StrandedPods>) -> Option<Why> {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;

@@ -214,3 +214,6 @@ fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+pub(crate) mod fake;
