@@ -4,7 +4,7 @@ use muster_core::decide::{Observed, Readings};
 
 use super::tests::{as_deployed, doubled};
 use super::*;
-use crate::tests::fake::Need::{Answers, Lease, Own};
+use crate::tests::fake::Need::{Answers, Lease, Nodes, Own};
 use crate::tests::fake::{Expected, Fake, OwnFact};
 
 pub struct State {
@@ -19,7 +19,7 @@ impl Fake for State {
         Expected::new("MarkAsNew", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("Double", &[Own("cluster"), Lease, Answers]),
         Expected::new("MoveValues", &[Own("cluster"), Lease, Answers]),
-        Expected::new("Move {", &[Own("cluster"), Lease, Answers]),
+        Expected::new("Move {", &[Own("cluster"), Nodes, Lease, Answers]),
         Expected::new("AddBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("RemoveBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("RemoveStopDelay", &[Own("cluster"), Lease, Answers]),

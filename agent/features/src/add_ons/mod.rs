@@ -47,6 +47,7 @@ pub struct Mandate {
     pub was_adopted: bool,
     /// Whether pods may be started and stopped. Budgets follow the cluster in a pause, too.
     pub may_change_pods: bool,
+    /// Also while the Nodes cannot be read.
     pub is_draining: bool,
     pub ready_peers: usize,
 }
@@ -59,7 +60,8 @@ pub fn find_mandate(seen: View<'_, AddOns>, settings: &Settings) -> Option<Manda
         setting: settings.healing.spreading,
         was_adopted: seen.record.adoption.is_some(),
         may_change_pods: seen.kernel.waits(Operation::Heal).is_none(),
-        is_draining: seen.listed_nodes().any(|node| node.cordoned && node.is_ready()),
+        is_draining: seen.nodes.is_unknown()
+            || seen.listed_nodes().any(|node| node.cordoned && node.is_ready()),
         ready_peers: seen.live_in_own().filter(|claim| claim.ready == Some(true)).count(),
     })
 }
