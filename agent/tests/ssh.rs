@@ -189,8 +189,7 @@ fn only_a_status_that_needs_a_person_explains_how_to_run_commands() {
         status.written_unix = written_unix;
         status.wanted.backup_seconds = 0;
         status.backup = None;
-        status.peers[0].phase = Phase::Degraded;
-        status.peers[0].why = "k3s-starting".to_owned();
+        status.why[0].next = "for details: muster why".into();
         fs::write(workstation.path("machine/status.json"), serde_json::to_vec(&status).unwrap()).unwrap();
 
         let (_, output, errors) = workstation.run(&["status"]);

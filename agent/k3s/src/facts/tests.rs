@@ -200,7 +200,8 @@ fn a_ready_condition_from_before_the_boot_does_not_count() {
 
 #[test]
 fn a_ready_condition_from_before_this_start_of_k3s_does_not_count() {
-    let node = serde_json::json!({ "metadata": { "name": "node1" }, "status": { "conditions": [
+    let metadata = serde_json::json!({ "name": "node1", "uid": "1", "resourceVersion": "1" });
+    let node = serde_json::json!({ "metadata": metadata, "status": { "conditions": [
         { "type": "Ready", "status": "True", "lastHeartbeatTime": "1970-01-01T00:01:40Z" },
     ] } });
     let counts = |age, now| {

@@ -461,9 +461,11 @@ mod tests {
                 "pods-proxy",
                 "provider-id-kept",
                 "memory-leak",
+                "memory-use",
                 "memory-told",
                 "ca-ends",
                 "api-certificate",
+                "volumes-of-an-emptied-disk",
                 "restore-unfinished",
                 "store-seaweedfs",
                 "store-azurite",
@@ -474,7 +476,8 @@ mod tests {
                 "budgets",
                 "cuts-image",
                 "windows-client",
-                "terraform-aws"
+                "terraform-aws",
+                "gone-same-name"
             ]
         );
         let real = Binaries { real: true, ..stand_in };
