@@ -96,6 +96,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
     (Rule::VolumeLocal, Outside("there are no local volumes in the simulator")),
     (Rule::VolumeStranded, Outside("there are no local volumes in the simulator")),
+    (Rule::AddOnUnchanged, Outside("there are no add-ons in the simulator")),
     (Rule::Rebooting, Restores),
     (Rule::SecretsKeyChanging, Looks),
     (Rule::MusterUpgrade, FILES),

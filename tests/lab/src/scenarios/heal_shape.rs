@@ -189,6 +189,7 @@ pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
     let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
     let rest = without(&lab, &dead);
     dead.power_cut()?;
+    crate::ends::declare(&dead)?;
     // Delete it directly from etcd, where no controller intervenes. This is like deleting a Node past its
     // finalizers, or a machine that dies before its kubelet has registered.
     let line = format!(
