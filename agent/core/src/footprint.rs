@@ -2,7 +2,7 @@
 
 use Verb::{Create, Delete, Patch, Update};
 
-/// What the page says about a write.
+/// A write's row on the page.
 #[derive(Debug, Clone, Copy)]
 pub struct Purpose {
     pub why: &'static str,
@@ -49,7 +49,7 @@ pub struct Request {
     pub resource: &'static str,
     /// `namespace/name`, or the name alone if the resource has no namespace. `*` stands for any text.
     pub object: &'static str,
-    /// What a patch may change; empty if the whole object is Muster's.
+    /// The fields that a patch may change; empty if the whole object is Muster's.
     pub fields: &'static [Field<'static>],
 }
 

@@ -290,7 +290,7 @@ const OLD_READY_LASTS: std::time::Duration = std::time::Duration::from_secs(300)
 
 /// Whether a Node is Ready. A condition from another boot than the given one does not count.
 fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
-    if boot_id.is_some_and(|boot| !node.boot_id.is_empty() && node.boot_id != *boot) {
+    if boot_id.zip(node.boot_id.as_ref()).is_some_and(|(own, reported)| own != reported) {
         return Known::unknown("the Ready condition", "it is from before this boot");
     }
     node.ready.clone().and_then(NodeReady::known)

@@ -79,7 +79,7 @@ fn read_pod(pod: &Pod) -> Option<AddOnPod> {
     let scheduled = pod.status.conditions.find("PodScheduled");
     Some(AddOnPod {
         name: pod.metadata.name.clone(),
-        node: pod.spec.node_name.clone().unwrap_or_default(),
+        node: pod.spec.node_name.clone(),
         is_ready: pod.status.conditions.is_ready(),
         is_unschedulable: scheduled.is_some_and(|one| one.reason.as_deref() == Some("Unschedulable")),
     })

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use muster_core::types::labels::CORDONED;
+use muster_core::types::labels::{CORDONED, POD_TEST};
 use muster_core::types::{brief, chain, url_encoded};
-use muster_features::pod_tests;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
@@ -190,7 +189,7 @@ fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
         let mirror = meta.annotations.contains_key("kubernetes.io/config.mirror");
         // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
         let is_torn_down = meta.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
-        let is_test = meta.labels.contains_key(pod_tests::MARK);
+        let is_test = meta.labels.contains_key(POD_TEST);
         !(daemon || mirror || is_test || pod.has_ended() && !is_torn_down)
     };
     pods.iter()

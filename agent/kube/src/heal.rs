@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::objects::node::{Node, Taint};
 use super::objects::pod::Pod;
-use super::objects::{List, Object};
+use super::objects::{List, Object, none_if_empty};
 use super::{KubeApi, KubeError, KubeReader, NodeInfo, refused};
 
 /// Path of Leases in the namespace of the system.
@@ -26,6 +26,7 @@ fn password_path(node: &str) -> String {
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
 struct LeaseSpec {
+    #[serde(deserialize_with = "none_if_empty")]
     holder_identity: Option<String>,
     renew_time: Option<String>,
     lease_transitions: Option<u64>,
@@ -38,8 +39,8 @@ impl KubeReader<'_> {
         let object: Object<LeaseSpec> =
             try_yes!(self.find(&format!("{LEASES}/{name}"), 256 * 1024, what).await);
         Known::Yes(LeaseSeen {
-            holder: object.spec.holder_identity.unwrap_or_default(),
-            renewed: object.spec.renew_time.unwrap_or_default(),
+            holder: object.spec.holder_identity,
+            renewed: object.spec.renew_time,
             transitions: object.spec.lease_transitions.unwrap_or_default(),
             version: object.metadata.resource_version,
         })
@@ -96,7 +97,7 @@ impl KubeApi<'_> {
         let mut transitions = 0;
         if let Some(seen) = over {
             metadata["resourceVersion"] = json!(seen.version);
-            transitions = seen.transitions + u64::from(seen.holder != holder);
+            transitions = seen.transitions + u64::from(!seen.is_held_by(holder));
         }
         let body = json!({
             "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": metadata,

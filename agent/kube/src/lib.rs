@@ -87,9 +87,9 @@ pub struct NodeInfo {
     /// Whether it is being deleted.
     pub deleting: bool,
     /// Version of its kubelet.
-    pub version: String,
-    /// The boot of its machine in which its kubelet last reported. Empty before the first report.
-    pub boot_id: String,
+    pub version: Option<String>,
+    /// The boot of its machine in which its kubelet last reported.
+    pub boot_id: Option<String>,
     /// When its kubelet last wrote the Ready condition, in UTC by that machine's clock.
     pub reported: Option<String>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 
+use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
-use muster_features::pod_tests;
 use muster_features::pod_tests::network::{Policies, Target};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -65,7 +65,7 @@ fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
             && !pod.spec.host_network
             && pod.spec.restart_policy.as_deref() == Some("Always")
             && !pod.metadata.is_deleted()
-            && pod.metadata.label(pod_tests::MARK).is_none()
+            && pod.metadata.label(POD_TEST).is_none()
     })
 }
 

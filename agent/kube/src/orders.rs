@@ -15,5 +15,5 @@ pub fn write_leave_order(identity: &str, by: &str, unix: i64, ignores_budgets: b
 
 /// Whether a machine has an order to reboot that it has not carried out yet.
 pub fn has_open_reboot(node: &NodeInfo) -> bool {
-    node.annotations.get(REBOOT) == Some(&node.boot_id)
+    node.boot_id.as_ref().is_some_and(|boot| node.annotations.get(REBOOT) == Some(boot))
 }

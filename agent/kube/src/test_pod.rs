@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use muster_core::types::labels::CORDONED;
+use muster_core::types::labels::{CORDONED, POD_TEST};
 use muster_core::types::{chain, url_encoded};
-use muster_features::pod_tests::{Assignment, MARK, Part, PodAnswer};
+use muster_features::pod_tests::{Assignment, Part, PodAnswer};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
@@ -70,7 +70,7 @@ fn runs_with_address(pod: &Pod) -> bool {
 
 /// On a full Node, the scheduler could evict a pod of a lower priority for the test.
 fn is_full(node: &Node, pods: &[Pod]) -> bool {
-    let others = pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(MARK));
+    let others = pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(POD_TEST));
     let most = node.status.allocatable.pods.as_ref().and_then(|most| most.parse().ok());
     most.is_some_and(|most: usize| others.count() >= most)
 }
@@ -161,7 +161,7 @@ impl TestPod<'_> {
     }
 
     async fn follow_pod(&self, node: &Node, pod: &Pod) -> Result<Progress, KubeError> {
-        if pod.metadata.labels.get(MARK) != Some(&self.assignment.since.to_string()) {
+        if pod.metadata.labels.get(POD_TEST) != Some(&self.assignment.since.to_string()) {
             self.delete().await?;
             return Ok(Progress::Waiting("the pod of an earlier test is still there"));
         }
@@ -241,7 +241,7 @@ impl TestPod<'_> {
         json!({
             "apiVersion": "v1",
             "kind": "Pod",
-            "metadata": { "name": self.name(), "labels": { MARK: since.to_string() }, "ownerReferences": [owner] },
+            "metadata": { "name": self.name(), "labels": { POD_TEST: since.to_string() }, "ownerReferences": [owner] },
             "spec": {
                 "affinity": { "nodeAffinity": {
                     "requiredDuringSchedulingIgnoredDuringExecution": { "nodeSelectorTerms": [this_node] },
@@ -268,7 +268,7 @@ impl TestPod<'_> {
     /// Writes or removes the answer. It goes through the Node's status, which webhooks for Nodes rarely check.
     pub async fn write_answer(&self, answer: Option<&PodAnswer>) -> Result<(), KubeError> {
         let value = answer.map(|answer| json!(answer).to_string());
-        let patch = json!({ "metadata": { "annotations": { MARK: value } } }).to_string().into_bytes();
+        let patch = json!({ "metadata": { "annotations": { POD_TEST: value } } }).to_string().into_bytes();
         let path = format!("{}/status", self.node_path());
         let written = self.api.write(WriteMode::Merge, &path, patch, MOST_BYTES).await?;
 

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use anyhow::Context;
 use muster_core::decide::change::helm_jobs;
 use muster_core::k3s::K3sRole;
+use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
-use muster_features::pod_tests;
 use muster_sys::edge::clock;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -82,7 +82,7 @@ fn find_stuck_pod(pods: &List<Pod>, now_unix: i64) -> Option<String> {
     let stuck = pods.items.iter().filter(|pod| {
         let waits = pod.list_wait_reasons().any(|reason| REASONS.contains(&reason));
         let is_recent = pod.status.start_time.as_ref().is_some_and(|start| *start >= latest_start);
-        waits && !is_recent && !pod.metadata.labels.contains_key(pod_tests::MARK)
+        waits && !is_recent && !pod.metadata.labels.contains_key(POD_TEST)
     });
     stuck.max_by_key(|pod| &pod.status.start_time).map(|pod| pod.metadata.uid.clone())
 }

@@ -5,7 +5,7 @@ use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, NodeReady, brief};
 use muster_host::CertificateSeen;
 use muster_k3s::Paths;
-use muster_k3s::etcd::EtcdApi;
+use muster_k3s::etcd::EtcdReader;
 use muster_kube::{KubeApi, NodeInfo};
 use muster_sys::edge::fs;
 use muster_sys::edge::http::Http;
@@ -84,7 +84,8 @@ fn machine(node: NodeInfo) -> Machine {
         address: node.addresses.iter().find_map(|address| address.parse().ok()),
         server: node.is_server(),
         ready: node.ready == Known::Yes(NodeReady::Ready),
-        k3s_version: brief(&node.version),
+        // The report's JSON has a text here.
+        k3s_version: node.version.as_deref().map(brief).unwrap_or_default(),
         flags: K3sFlags::of(&node),
         member: node.etcd_name,
         name: node.name,
@@ -92,7 +93,7 @@ fn machine(node: NodeInfo) -> Machine {
 }
 
 async fn etcd(http: &Http, paths: &Paths, api: &KubeApi<'_>, beside_sqlite: bool) -> Etcd {
-    let local = EtcdApi::local(http, paths).required("this server has no etcd");
+    let local = EtcdReader::local(http, paths).required("this server has no etcd");
     let local = || local.as_ref().map_err(|cause| anyhow!("{cause}"));
     let (members, state, snapshots) =
         tokio::join!(async { local()?.members().await }, async { local()?.state().await }, api.snapshots());

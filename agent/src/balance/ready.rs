@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
 use muster_core::types::lock;
-use muster_features::address::traffic::{BALANCER_DRAIN_TIME, WebTraffic};
+use muster_core::types::web_traffic::{BALANCER_DRAIN_TIME, WebTraffic};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::serve::{Body, PendingResponse, response};
 

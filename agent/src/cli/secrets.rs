@@ -18,7 +18,7 @@ use muster_core::types::Known;
 use muster_features::secrets_key::KeysRequest;
 use muster_k3s::config::own::with_users_keys;
 use muster_k3s::config::spec::Passwords;
-use muster_k3s::etcd::EtcdApi;
+use muster_k3s::etcd::EtcdReader;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
 use muster_k3s::secrets::key_file;
 use muster_k3s::secrets::key_repair::{API_SERVER_PORT, KeyRepair, Repaired};
@@ -68,7 +68,7 @@ fn repair(ctx: &Invocation) -> anyhow::Result<u8> {
     let (http, password) = (&Http::new(), &Passwords::of(&settings).server);
     let loopback = loopback(&settings.k3s.service_cidr);
     let api = KubeApi::local(http, K3sRole::Server, paths, SocketAddr::new(loopback, API_SERVER_PORT));
-    let (Known::Yes(api), Known::Yes(etcd)) = (api, EtcdApi::local(http, paths)) else {
+    let (Known::Yes(api), Known::Yes(etcd)) = (api, EtcdReader::local(http, paths)) else {
         bail!("k3s's certificates cannot be read. Nothing was changed");
     };
     let repair =

@@ -133,7 +133,7 @@ impl DrillClient {
     pub async fn begin(&mut self) -> anyhow::Result<()> {
         let (seen, lives) = self.holder_now().await?;
         if lives {
-            let by = seen.map(|seen| seen.holder).unwrap_or_default();
+            let by = seen.and_then(|seen| seen.holder).unwrap_or_default();
             bail!("another drill runs now: {by}");
         }
         let holder = self.holder.clone();
@@ -145,10 +145,10 @@ impl DrillClient {
     pub async fn join(&mut self, node: &str, needed: usize) -> anyhow::Result<()> {
         loop {
             let (seen, lives) = self.holder_now().await?;
-            let waiting = match seen.as_ref().filter(|_| lives) {
-                Some(seen) => match Gathering::read(&seen.holder).filter(|found| !found.begins) {
+            let waiting = match seen.as_ref().filter(|_| lives).and_then(|seen| seen.holder.as_deref()) {
+                Some(holder) => match Gathering::read(holder).filter(|found| !found.begins) {
                     Some(found) => found,
-                    None => bail!("another drill runs now: {}", seen.holder),
+                    None => bail!("another drill runs now: {holder}"),
                 },
                 None => Gathering::default(),
             };
@@ -162,14 +162,14 @@ impl DrillClient {
     /// between machines.
     async fn holder_now(&mut self) -> anyhow::Result<(Option<lease::LeaseSeen>, bool)> {
         let first = self.read_lease().await?;
-        let Some(before) = first.as_ref().filter(|seen| !seen.holder.is_empty()) else {
+        let Some(before) = first.as_ref().filter(|seen| seen.holder.is_some()) else {
             return Ok((first, false));
         };
         let until = clock::since_boot() + HOLDER_TIMEOUT;
         while clock::since_boot() < until {
             tokio::time::sleep(ROUND_PAUSE).await;
             let seen = self.read_lease().await?;
-            if seen.as_ref().is_none_or(|seen| seen.holder.is_empty()) {
+            if seen.as_ref().is_none_or(|seen| seen.holder.is_none()) {
                 return Ok((seen, false));
             }
             if seen.as_ref().is_some_and(|seen| seen.version != before.version) {
@@ -182,7 +182,7 @@ impl DrillClient {
     /// Releases the Lease.
     pub async fn end(&mut self) {
         if let Ok(Some(seen)) = self.read_lease().await
-            && seen.holder == self.holder
+            && seen.is_held_by(&self.holder)
         {
             // If this fails, the Lease expires.
             let _ = self.write(Some(&seen), "").await;
@@ -211,7 +211,9 @@ impl DrillClient {
         if let Known::Yes(lease) = read {
             self.last = Some(lease);
         }
-        let Some(over) = self.last.as_ref().filter(|last| last.holder == self.holder) else { return answers };
+        let Some(over) = self.last.as_ref().filter(|last| last.is_held_by(&self.holder)) else {
+            return answers;
+        };
         // A failed read has held this write up. Without that time, an outage would seem seconds shorter.
         let sent = if answers { clock::since_boot() } else { sent };
         let written =

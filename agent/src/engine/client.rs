@@ -8,9 +8,12 @@ use muster_core::feature::Step;
 use muster_core::k3s::K3sRole;
 use muster_core::types::Known;
 use muster_k3s::Paths;
+use muster_k3s::etcd::{EtcdApi, EtcdReader};
 use muster_kube::{KubeApi, KubeReader};
 use muster_sys::edge::http::Http;
 use tokio::sync::Notify;
+
+const NO_ETCD: &str = "this server has no certificates for etcd";
 
 /// Where the API answers on this machine. An agent has a balancer in front of the servers.
 pub(super) fn locate_api(loopback: IpAddr, role: K3sRole) -> SocketAddr {
@@ -34,7 +37,16 @@ impl Reader {
         KubeReader::local(&self.http, self.role, &self.paths, locate_api(self.loopback, self.role))
     }
 
-    /// A driver's only way to a client that writes.
+    pub(crate) fn etcd(&self) -> anyhow::Result<EtcdReader<'_>> {
+        Ok(EtcdReader::local(&self.http, &self.paths).required(NO_ETCD)?)
+    }
+
+    /// A driver's only way to a client that changes etcd. A sensor has no step to show.
+    pub(crate) fn etcd_for(&self, _step: &Admitted<impl Step>) -> anyhow::Result<EtcdApi<'_>> {
+        Ok(EtcdApi::local(&self.http, &self.paths).required(NO_ETCD)?)
+    }
+
+    /// A driver's only way to a client that writes to the API.
     pub(crate) fn into_writer(self, step: &Admitted<impl Step>) -> anyhow::Result<Writer> {
         anyhow::ensure!(!step.get().declare().writes.is_empty(), "this step declares no write to the API");
         Ok(Writer(self))

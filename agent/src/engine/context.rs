@@ -25,7 +25,7 @@ use super::node::Node;
 use super::peers::Peers;
 use super::store_search::BackupStore;
 
-/// What a driver may look at.
+/// A driver's read-only access to this machine.
 pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) node: &'a Node,

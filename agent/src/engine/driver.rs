@@ -69,7 +69,7 @@ pub(crate) trait Driver: Sized + 'static {
     async fn shut_down(&mut self, _is_rebooting: bool) {}
 }
 
-/// What this Muster has started with.
+/// The configuration and the key that this Muster started with.
 pub(crate) struct Launch<'a> {
     pub(crate) loaded: &'a Loaded,
     pub(crate) flags: &'a Flags,
@@ -85,7 +85,7 @@ pub(crate) struct Tick<'a> {
     pub(crate) k3s: &'a K3sSeen,
 }
 
-/// What the engine's own effects take from the features in each tick. No decision reads it, so it may hold secrets.
+/// The features' input for the engine's own effects. No decision reads it, so it may hold secrets.
 #[derive(Default)]
 pub(crate) struct Supplies {
     /// The ID of the passwords for k3s's next configuration.

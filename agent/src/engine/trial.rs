@@ -25,7 +25,7 @@ impl Real {
         let check = self.health.check.poll().map(|check| (check, working()));
         let (untried, settings_version) =
             (self.k3s.last_good.untried(), self.k3s.last_good.written.version());
-        TrialReading { kubelet: node.map(|node| node.version.clone()), check, untried, settings_version }
+        TrialReading { kubelet: node.and_then(|node| node.version.clone()), check, untried, settings_version }
     }
 
     pub(crate) fn steer_trial(&mut self, seen: &Observed) {

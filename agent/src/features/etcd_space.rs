@@ -11,7 +11,6 @@ use muster_core::types::{Known, brief, mebibytes};
 use muster_features::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_host::disk_free;
 use muster_k3s::backup::sizes::find_largest_kinds;
-use muster_k3s::etcd::EtcdApi;
 use muster_k3s::vitals::etcd_metrics;
 use muster_sys::edge::clock;
 
@@ -48,7 +47,7 @@ impl SpaceSensor {
             self.quota_due = now + QUOTA_INTERVAL;
         }
 
-        let etcd = connect(&self.reader).ok()?;
+        let etcd = self.reader.etcd().ok()?;
         let status = etcd.read_space(self.quota).await.ok()?;
         let alarms = etcd.name_alarms(&status.full_members).await.ok()?;
         Some(Reading { usage: Some(status.usage), alarms })
@@ -123,11 +122,11 @@ impl Driver for SpaceDriver {
         _: View<'_, EtcdSpace>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let step = step.into_inner();
+        let running = *step.get();
         if let Some(usage) = self.seen.usage
             && self.job.begin(controls.wake, run_step(step, controls.reader(), usage.quota))
         {
-            self.seen.running = Some(step);
+            self.seen.running = Some(running);
             // The claim must show it at once.
             controls.wake.notify_one();
         }
@@ -178,17 +177,12 @@ impl SpaceDriver {
     }
 }
 
-fn connect(reader: &Reader) -> anyhow::Result<EtcdApi<'_>> {
-    let etcd = EtcdApi::local(&reader.http, &reader.paths);
-    etcd.into_result()?.context("this server has no certificates for etcd")
-}
-
-async fn run_step(step: SpaceStep, reader: Reader, quota: u64) -> anyhow::Result<StepResult> {
-    let etcd = connect(&reader)?;
+async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyhow::Result<StepResult> {
+    let etcd = reader.etcd_for(&step)?;
     let database = reader.paths.data_dir.join(DATABASE);
     let mut largest = None;
 
-    match step {
+    match step.into_inner() {
         SpaceStep::Compact => etcd.compact().await?,
         SpaceStep::Defragment => {
             etcd.compact().await?;

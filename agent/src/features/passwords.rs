@@ -6,10 +6,9 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_core::types::Known;
 use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, to_configure};
 use muster_k3s::config::spec;
-use muster_k3s::etcd::{EtcdApi, bootstrap};
+use muster_k3s::etcd::bootstrap;
 use muster_sys::edge::clock;
 
 use crate::engine::context::{Context, Controls};
@@ -46,8 +45,8 @@ impl Driver for PasswordDriver {
         if !tick.k3s.votes() {
             *self = Self::default();
         } else if self.read_at.is_none_or(|at| tick.now.saturating_sub(at) >= interval) {
-            let etcd = EtcdApi::local(context.http, &k3s.paths);
-            let entries = async { etcd.yes()?.bootstrap_entries().await.ok() }.await;
+            let reader = context.reader();
+            let entries = async { reader.etcd().ok()?.bootstrap_entries().await.ok() }.await;
             let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
             let lasting = ids.as_ref().zip(self.last.as_ref()).map(|(ids, before)| ids & before);
             *self = Self { read_at: Some(clock::since_boot()), last: ids, lasting };
@@ -68,9 +67,8 @@ impl Driver for PasswordDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         let k3s = controls.k3s();
-        let Known::Yes(etcd) = EtcdApi::local(controls.http, &k3s.paths) else {
-            anyhow::bail!("this server's certificates for etcd cannot be read");
-        };
+        let reader = controls.reader();
+        let etcd = reader.etcd_for(&step)?;
         let wanted = k3s.history.newest();
         let entries = etcd.bootstrap_entries().await?;
         let old = k3s.history.all().skip(1).map(spec::Passwords::id).filter(|id| entries.contains_key(id));

@@ -9,7 +9,6 @@ use muster_core::types::KeyStep;
 use muster_features::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
 use muster_k3s::config::own;
 use muster_k3s::config::started::Started;
-use muster_k3s::etcd::EtcdApi;
 use muster_k3s::loopback;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
 use muster_k3s::secrets::key_file;
@@ -119,7 +118,5 @@ async fn is_changing_passwords(context: &Context<'_>) -> anyhow::Result<bool> {
     if context.settings.k3s.datastore.is_some() {
         return Ok(false);
     }
-    let etcd = EtcdApi::local(context.http, &context.k3s().paths)
-        .required("this server has no certificates for etcd")?;
-    Ok(etcd.bootstrap_entries().await?.len() > 1)
+    Ok(context.reader().etcd()?.bootstrap_entries().await?.len() > 1)
 }

@@ -23,6 +23,7 @@ fn every_feature_has_one_driver() {
 #[test]
 fn the_engine_imports_no_feature() {
     forbid("agent/src/engine/", &["muster_features", "crate::features"]);
+    forbid("agent/src/balance/", &["muster_features", "crate::features"]);
 }
 
 #[test]
@@ -30,9 +31,27 @@ fn a_driver_reaches_neither_the_kernel_nor_another_feature() {
     let list = super::list();
     for name in list.names() {
         let path = format!("agent/src/features/{name}");
-        forbid(&path, &["KubeApi", "Real", "Observed", "Plan", "crate::features", "super::super"]);
+        forbid(&path, &["KubeApi", "EtcdApi", "Real", "Observed", "Plan", "crate::features", "super::super"]);
         for other in list.names().filter(|other| *other != name) {
             forbid(&path, &[&format!("muster_features::{other}"), &format!("super::{other}")]);
+        }
+    }
+}
+
+#[test]
+fn only_the_requests_of_a_feature_import_it_into_a_client() {
+    const REQUESTS: [&str; 5] = [
+        "kube/src/add_ons",
+        "kube/src/local_volumes",
+        "kube/src/network_targets",
+        "kube/src/test_pod",
+        "k3s/src/etcd/space",
+    ];
+    for file in sources() {
+        let path = file.to_string_lossy();
+        let is_client = path.contains("agent/kube/") || path.contains("agent/k3s/");
+        if is_client && !REQUESTS.iter().any(|name| path.contains(name)) {
+            assert!(!std::fs::read_to_string(&file).unwrap().contains("muster_features"), "{path}");
         }
     }
 }

@@ -286,12 +286,12 @@ impl World {
                 let now = self.now;
                 let kube = &mut self.etcds[cluster].kube;
                 kube.version += 1;
-                let changes = over.as_ref().is_none_or(|seen| seen.holder != me);
+                let changes = over.as_ref().is_none_or(|seen| !seen.is_held_by(&me));
                 let before = over.as_ref().map_or(0, |seen| seen.transitions);
                 let version = kube.version.to_string();
                 *which(kube) = Some(LeaseSeen {
-                    holder: me.clone(),
-                    renewed: now.as_millis().to_string(),
+                    holder: Some(me.clone()),
+                    renewed: Some(now.as_millis().to_string()),
                     transitions: before + u64::from(changes),
                     version,
                 });

@@ -74,7 +74,7 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
         return Ok(FAILED);
     }
 
-    let submit = || ordered.iter().try_for_each(|node| annotate(node, Some(&node.boot_id)));
+    let submit = || ordered.iter().try_for_each(|node| annotate(node, node.boot_id.as_deref()));
     let mut current = None;
     let mut next_list = Duration::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
@@ -105,7 +105,7 @@ fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> 
 
 /// The machines that get the order, and with `all` why the others do not.
 fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
-    let boots = Vec::from_iter(nodes.iter().map(|node| (&*node.name, &*node.boot_id)));
+    let boots = Vec::from_iter(nodes.iter().map(|node| (&*node.name, node.boot_id.as_deref())));
     let left_out = reboots(status, &boots, all).map_err(anyhow::Error::msg)?;
     let mut ordered = Vec::from_iter(nodes.into_iter().filter(|node| !left_out.contains_key(&node.name)));
     ordered.sort_by_key(|node| !node.is_server());

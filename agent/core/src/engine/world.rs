@@ -1,4 +1,4 @@
-//! What the loop needs from outside.
+//! The readings and effects that the loop needs.
 
 use std::time::Duration;
 

@@ -75,9 +75,9 @@ pub trait Kernel {
     // The table of `admission`.
     fn is_paused(&self) -> bool;
     fn hazard(&self, hazard: Hazard) -> Known<Why>;
-    /// What an operation waits for. `None` if it is admitted.
+    /// The reason why an operation waits. `None` if it is admitted.
     fn waits(&self, operation: Operation) -> Option<Cow<'static, str>>;
-    /// What it waits for before it asks for its turn.
+    /// The reason why an operation waits before it asks for its turn.
     fn waits_to_ask(&self, operation: Operation) -> Option<Cow<'static, str>>;
     fn admit_revision(&self, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Refusal>;
 

@@ -24,14 +24,20 @@ pub const AUTHORITY_PERIOD: Duration = Duration::from_secs(9);
 /// The Lease as the API shows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseSeen {
-    /// Its holder: a node's identity.
-    pub holder: String,
+    /// Its holder: a node's identity. `None` if it was released.
+    pub holder: Option<String>,
     /// The renewal time that the holder wrote. It is only ever compared for equality.
-    pub renewed: String,
+    pub renewed: Option<String>,
     /// How often the holder has changed.
     pub transitions: u64,
     /// Version that a write must name.
     pub version: String,
+}
+
+impl LeaseSeen {
+    pub fn is_held_by(&self, holder: &str) -> bool {
+        self.holder.as_deref() == Some(holder)
+    }
 }
 
 /// A machine's local state for one Lease.
@@ -66,12 +72,12 @@ impl LeaseTracker {
             _ => now,
         };
         self.last = Some((seen.clone(), since));
-        if seen.holder == me {
+        if seen.is_held_by(me) {
             let due = self.renewed.is_none_or(|at| now.saturating_sub(at) >= RENEW_INTERVAL);
             return if due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
         }
         self.renewed = None;
-        if seen.holder.is_empty() || now.saturating_sub(since) >= DURATION {
+        if seen.holder.is_none() || now.saturating_sub(since) >= DURATION {
             LeaseAction::Take(seen)
         } else {
             LeaseAction::Wait
@@ -95,7 +101,7 @@ impl LeaseTracker {
 
     /// The holder that was seen last.
     pub fn holder(&self) -> Option<&str> {
-        self.last.as_ref().map(|(seen, _)| seen.holder.as_str())
+        self.last.as_ref().and_then(|(seen, _)| seen.holder.as_deref())
     }
 }
 
@@ -105,8 +111,8 @@ mod tests {
 
     fn seen(holder: &str, renewed: u32) -> Option<LeaseSeen> {
         Some(LeaseSeen {
-            holder: holder.into(),
-            renewed: renewed.to_string(),
+            holder: Some(holder.into()),
+            renewed: Some(renewed.to_string()),
             transitions: 0,
             version: renewed.to_string(),
         })
@@ -126,7 +132,8 @@ mod tests {
         assert!(matches!(memory.next_action(at(125), "b", seen("a", 2)), LeaseAction::Take(_)));
         assert_eq!(memory.until(), None);
         // A Lease that its holder released can be taken at once.
-        assert!(matches!(memory.next_action(at(126), "b", seen("", 3)), LeaseAction::Take(_)));
+        let released = seen("a", 3).map(|lease| LeaseSeen { holder: None, ..lease });
+        assert!(matches!(memory.next_action(at(126), "b", released), LeaseAction::Take(_)));
     }
 
     #[test]

@@ -22,6 +22,8 @@ pub const DESTROYED: &str = "muster.internal/destroyed";
 pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
 /// Annotation on a claim or its storage class: the data of a local volume may be lost.
 pub const EXPENDABLE: &str = "muster.internal/expendable";
+/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
+pub const POD_TEST: &str = "muster.internal/pod-test";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 

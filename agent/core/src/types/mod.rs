@@ -28,6 +28,7 @@ mod supervisor;
 mod upgrade;
 mod url;
 pub mod version;
+pub mod web_traffic;
 mod why;
 pub mod zones;
 

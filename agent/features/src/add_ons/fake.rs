@@ -59,7 +59,7 @@ impl Fake for State {
                 *add_on = AddOnSeen { has_budget: add_on.has_budget, ..doubled("a a", "a b") }
             }
             AddOnStep::MoveValues => add_on.author = Author::Muster,
-            AddOnStep::Move { .. } => add_on.pods[1].node = "b".into(),
+            AddOnStep::Move { .. } => add_on.pods[1].node = Some("b".into()),
             AddOnStep::AddBudget(_) => add_on.has_budget = true,
             AddOnStep::RemoveBudget(_) => add_on.has_budget = false,
             AddOnStep::RemoveStopDelay => add_on.has_stop_delay = false,

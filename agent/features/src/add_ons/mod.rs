@@ -111,7 +111,8 @@ pub struct AddOnSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AddOnPod {
     pub name: String,
-    pub node: String,
+    /// `None` until it is scheduled.
+    pub node: Option<String>,
     pub is_ready: bool,
     pub is_unschedulable: bool,
 }
@@ -210,7 +211,7 @@ impl Spreader {
         }
 
         let has_other_machine =
-            seen.has_more_machines || seen.machines.iter().any(|name| *name != first.node);
+            seen.has_more_machines || seen.machines.iter().any(|name| Some(name) != first.node.as_ref());
         let has_tried = self.moved_among.get(&seen.add_on) == Some(&seen.machines);
         (has_other_machine && !has_tried)
             .then(|| AddOnStep::Move { add_on: seen.add_on, pod: second.name.clone() })

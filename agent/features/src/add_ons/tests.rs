@@ -29,7 +29,8 @@ pub(super) fn as_deployed(machines: &str) -> AddOnSeen {
 }
 
 pub(super) fn doubled(pods_on: &str, machines: &str) -> AddOnSeen {
-    let pod = |node| AddOnPod { name: "dns".into(), node, is_ready: true, is_unschedulable: false };
+    let pod =
+        |node| AddOnPod { name: "dns".into(), node: Some(node), is_ready: true, is_unschedulable: false };
     let pods = names(pods_on).into_iter().map(pod).collect();
     AddOnSeen { author: Author::Muster, replicas: 2, has_budget: true, pods, ..as_deployed(machines) }
 }

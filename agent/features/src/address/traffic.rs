@@ -3,27 +3,13 @@
 //! **A machine sends traffic away only while another server can take it.** Pods keep serving without k3s, without
 //! a quorum and on the last machine, so their traffic stays in these cases.
 
-use std::time::Duration;
-
 use muster_core::decide::UnitSeen;
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role, TrafficClaim};
 use muster_core::types::Known;
+use muster_core::types::web_traffic::{BALANCER_DRAIN_TIME, WebTraffic};
 
 use super::facts::Address;
-
-/// How long a load balancer needs to drop a machine: two checks, 5 s apart.
-pub const BALANCER_DRAIN_TIME: Duration = Duration::from_secs(12);
-
-/// This machine's answer to the load balancers of its web ports, provided that the port is open.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum WebTraffic {
-    #[default]
-    Refused,
-    Accepted,
-    /// No other server could take it, so it stays even if this machine stops.
-    Needed,
-}
 
 pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
     // In a restore no machine is a member, but their pods keep serving.

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use self::network::{NetworkSeen, NetworkTest, Reach, Round};
 
-pub use step::{Assignment, MARK};
+pub use step::Assignment;
 
 /// How long a machine waits for a first answer. A later one still counts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);

@@ -5,16 +5,14 @@ use muster_core::footprint::Field::Annotation;
 use muster_core::footprint::Verb::{Create, Delete};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::Rule;
-
-/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
-pub const MARK: &str = "muster.internal/pod-test";
+use muster_core::types::labels::POD_TEST;
 
 pub(super) const WRITES: &[Write] = &[TEST_POD];
 
 const TEST_POD: Write = Write {
     requests: &[
         whole(&[Create, Delete], "pods", "kube-system/muster-test-*"),
-        patch("nodes/status", "*", &[Annotation(MARK)]),
+        patch("nodes/status", "*", &[Annotation(POD_TEST)]),
     ],
     purpose: Purpose {
         why: "A machine shows that it can run a pod",

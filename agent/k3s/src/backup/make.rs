@@ -21,7 +21,7 @@ use super::pack::{self, About, Manifest, Reason};
 use super::{BackupDir, rule, snapshot};
 use crate::Paths;
 use crate::config::memory_reserve;
-use crate::etcd::EtcdApi;
+use crate::etcd::EtcdReader;
 use crate::passwords::PasswordHistory;
 
 /// Limits for configuration files.
@@ -131,7 +131,7 @@ impl BackupMaker {
 
     /// Downloads a snapshot of etcd into `scratch`.
     async fn snapshot(&self, http: &Http, scratch: &Path, bytes: u64) -> anyhow::Result<PathBuf> {
-        let etcd = EtcdApi::local(http, &self.paths)
+        let etcd = EtcdReader::local(http, &self.paths)
             .required("this machine has no etcd: take the backup on a server")?;
         let file = scratch.join("snapshot");
         etcd.snapshot(fs::create_new(&file)?, snapshot::estimate_copy_time(bytes)).await?;

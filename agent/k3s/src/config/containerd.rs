@@ -1,12 +1,10 @@
-//! containerd's configuration: what k3s has written, and Muster's drop-in.
+//! Muster's drop-in for containerd's configuration.
 //!
 //! The drop-in makes containerd sync each layer that it unpacks. Otherwise a power cut leaves the layer's files
 //! empty while its database lists the layer as complete, and no pod with that image starts again.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use muster_features::pod_tests::Runtime;
 use muster_sys::edge::fs::{self, FsError};
 
 use crate::Paths;
@@ -32,30 +30,6 @@ pub fn write_drop_in(paths: &Paths) -> Result<(), FsError> {
     fs::create_directory(&paths.data_dir, 0o755)?;
     fs::create_directory(fs::directory_of(&path), 0o700)?;
     fs::write_atomic(&path, TEXT.as_bytes(), 0o600)
-}
-
-/// Reads the configuration that k3s writes at every start. With another runtime there is none.
-pub fn read_runtime(paths: &Paths) -> Option<Runtime> {
-    const REASON: &str = "no pod is tested without it";
-    let main = paths.data_dir.join("agent/etc/containerd/config.toml");
-    let start = fs::known_metadata(&main).assume_absent(REASON)?.mtime();
-
-    let directory = main.with_file_name("config-v3.toml.d");
-    let mut names = fs::known_names(&directory).assume_absent(REASON).unwrap_or_default();
-    names.retain(|name| name.ends_with(".toml"));
-    names.sort();
-
-    let mut last_first = names.iter().rev().map(|name| directory.join(name)).chain([main]);
-    let pause_image =
-        last_first.find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
-    Some(Runtime { start, pause_image })
-}
-
-fn find_pause_image(config: &str) -> Option<String> {
-    let mut settings = config.lines().filter_map(|line| line.split_once('='));
-    let (_, value) = settings.find(|(key, _)| matches!(key.trim(), "sandbox" | "sandbox_image"))?;
-
-    value.split(['"', '\'']).nth(1).map(str::to_owned)
 }
 
 #[cfg(test)]

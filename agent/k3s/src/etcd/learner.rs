@@ -12,7 +12,7 @@ use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 use serde_json::Value;
 
-use super::{DEADLINE, EtcdApi, Paths};
+use super::{DEADLINE, EtcdApi, EtcdReader, Paths};
 
 const PEER_PORT: u16 = 2380;
 const LOOPBACKS: [SocketAddr; 2] = [
@@ -21,7 +21,7 @@ const LOOPBACKS: [SocketAddr; 2] = [
 ];
 
 fn peer<'a>(http: &'a Http, paths: &Paths, at: &[SocketAddr]) -> Known<EtcdApi<'a>> {
-    EtcdApi::with_certificates(http, paths, at.to_vec(), "peer-ca", "peer-server-client")
+    EtcdReader::with_certificates(http, paths, at.to_vec(), "peer-ca", "peer-server-client").map(EtcdApi)
 }
 
 /// The id of the local member, if it lists itself as a learner.

@@ -6,6 +6,7 @@ pub(super) mod parts;
 mod space;
 
 use std::net::SocketAddr;
+use std::ops::Deref;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
@@ -29,14 +30,14 @@ const DEADLINE: Duration = Duration::from_secs(8);
 /// The time for the database's size is added to it.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// etcd on this machine.
-pub struct EtcdApi<'a> {
+/// A client that can only read the etcd on this machine.
+pub struct EtcdReader<'a> {
     http: &'a Http,
     at: Vec<SocketAddr>,
     tls: MutualTls,
 }
 
-impl<'a> EtcdApi<'a> {
+impl<'a> EtcdReader<'a> {
     /// The local etcd, with the certificates that k3s made for it.
     pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
         Self::at(http, paths, PORTS.into_iter().flat_map(loopbacks).collect())
@@ -148,24 +149,6 @@ impl<'a> EtcdApi<'a> {
         Ok(parse_members(&answer.body)?)
     }
 
-    /// Removes a member. Returns false if etcd has none with this id.
-    ///
-    /// # Errors
-    /// etcd refuses, as it does if the others would have no quorum, or does not answer. Whether the member is
-    /// removed is then unknown.
-    pub async fn remove_member(&self, id: u64) -> anyhow::Result<bool> {
-        // Send it as a string, because JSON numbers cannot hold 64 bits.
-        match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
-            Err(error) if error.to_string().contains("member not found") => Ok(false),
-            answer => answer.map(|_| true),
-        }
-    }
-
-    /// Makes another voter the leader. Only the leader accepts this.
-    pub async fn move_leader(&self, id: u64) -> anyhow::Result<()> {
-        self.post("maintenance/transfer-leadership", &json!({ "targetID": id.to_string() })).await.map(drop)
-    }
-
     /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
     pub async fn bootstrap_entries(&self) -> anyhow::Result<Entries> {
         let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
@@ -178,27 +161,6 @@ impl<'a> EtcdApi<'a> {
         };
         let entries: Option<Entries> = answer["kvs"].as_array().into_iter().flatten().map(entry).collect();
         entries.context("etcd lists k3s's keys in an unknown form")
-    }
-
-    /// Creates a bootstrap entry, unless another server was faster.
-    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> anyhow::Result<()> {
-        let key = bootstrap_key(id);
-        let is_new = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
-        let put = json!({ "request_put": { "key": key, "value": STANDARD.encode(value) } });
-        self.post("kv/txn", &json!({ "compare": [is_new], "success": [put] })).await.map(drop)
-    }
-
-    /// Deletes bootstrap entries, but only while the entry `kept` exists.
-    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> anyhow::Result<()> {
-        let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
-        let deletions: Vec<Value> =
-            ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
-        self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
-    }
-
-    /// Adds an entry to the log that changes neither a key nor the revision.
-    pub async fn add_empty_entry(&self) -> anyhow::Result<()> {
-        self.post("kv/deleterange", &json!({ "key": STANDARD.encode("muster/none") })).await.map(drop)
     }
 
     async fn post(&self, path: &str, body: &Value) -> anyhow::Result<Value> {
@@ -244,6 +206,63 @@ impl<'a> EtcdApi<'a> {
     }
 }
 
+/// A client that can change etcd. It has all methods of [`EtcdReader`], too.
+pub struct EtcdApi<'a>(EtcdReader<'a>);
+
+impl<'a> Deref for EtcdApi<'a> {
+    type Target = EtcdReader<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<'a> EtcdApi<'a> {
+    /// See [`EtcdReader::local`].
+    pub fn local(http: &'a Http, paths: &Paths) -> Known<Self> {
+        EtcdReader::local(http, paths).map(Self)
+    }
+
+    /// Removes a member. Returns false if etcd has none with this id.
+    ///
+    /// # Errors
+    /// etcd refuses, as it does if the others would have no quorum, or does not answer. Whether the member is
+    /// removed is then unknown.
+    pub async fn remove_member(&self, id: u64) -> anyhow::Result<bool> {
+        // Send it as a string, because JSON numbers cannot hold 64 bits.
+        match self.post("cluster/member/remove", &json!({ "ID": id.to_string() })).await {
+            Err(error) if error.to_string().contains("member not found") => Ok(false),
+            answer => answer.map(|_| true),
+        }
+    }
+
+    /// Makes another voter the leader. Only the leader accepts this.
+    pub async fn move_leader(&self, id: u64) -> anyhow::Result<()> {
+        self.post("maintenance/transfer-leadership", &json!({ "targetID": id.to_string() })).await.map(drop)
+    }
+
+    /// Creates a bootstrap entry, unless another server was faster.
+    pub async fn add_bootstrap_entry(&self, id: &str, value: &[u8]) -> anyhow::Result<()> {
+        let key = bootstrap_key(id);
+        let is_new = json!({ "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0" });
+        let put = json!({ "request_put": { "key": key, "value": STANDARD.encode(value) } });
+        self.post("kv/txn", &json!({ "compare": [is_new], "success": [put] })).await.map(drop)
+    }
+
+    /// Deletes bootstrap entries, but only while the entry `kept` exists.
+    pub async fn remove_bootstrap_entries(&self, ids: &[String], kept: &str) -> anyhow::Result<()> {
+        let exists = json!({ "key": bootstrap_key(kept), "target": "CREATE", "result": "GREATER", "create_revision": "0" });
+        let deletions: Vec<Value> =
+            ids.iter().map(|id| json!({ "request_delete_range": { "key": bootstrap_key(id) } })).collect();
+        self.post("kv/txn", &json!({ "compare": [exists], "success": deletions })).await.map(drop)
+    }
+
+    /// Adds an entry to the log that changes neither a key nor the revision.
+    pub async fn add_empty_entry(&self) -> anyhow::Result<()> {
+        self.post("kv/deleterange", &json!({ "key": STANDARD.encode("muster/none") })).await.map(drop)
+    }
+}
+
 fn bootstrap_key(id: &str) -> String {
     STANDARD.encode(format!("{}{id}", bootstrap::PREFIX))
 }
@@ -276,7 +295,9 @@ mod tests {
         let http = Http::new();
         // Nothing listens on the first port, so the second is used.
         let at = vec![SocketAddr::from(([127, 0, 0, 1], closed_port())), server.at];
-        let Known::Yes(api) = EtcdApi::at(&http, &paths, at) else { panic!("no certificates") };
+        let Known::Yes(api) = EtcdReader::at(&http, &paths, at).map(EtcdApi) else {
+            panic!("no certificates")
+        };
         let result = api.remove_member(u64::MAX - 1).await;
         let seen = server.seen.lock().unwrap().clone();
         (result, seen)

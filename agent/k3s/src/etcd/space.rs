@@ -6,7 +6,7 @@ use anyhow::Context;
 use muster_features::etcd_space::{Alarm, Usage};
 use serde_json::{Value, json};
 
-use super::EtcdApi;
+use super::{EtcdApi, EtcdReader};
 
 /// A compaction or defragmentation of 8 GiB takes minutes on a slow disk.
 const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(900);
@@ -35,7 +35,7 @@ fn parse_status(status: &Value, quota: u64) -> Option<SpaceStatus> {
     Some(SpaceStatus { usage, full_members: errors.filter_map(full_member).collect() })
 }
 
-impl EtcdApi<'_> {
+impl EtcdReader<'_> {
     /// Before version 3.6, only etcd's metrics have the quota.
     pub async fn read_space(&self, quota: u64) -> anyhow::Result<SpaceStatus> {
         let status = self.post("maintenance/status", &json!({})).await?;
@@ -51,7 +51,9 @@ impl EtcdApi<'_> {
         let name = |id: u64| members.iter().find(|one| one.id == id).map(|one| one.node_name().to_owned());
         Ok(full_members.iter().map(|&member| Alarm { member, node: name(member) }).collect())
     }
+}
 
+impl EtcdApi<'_> {
     /// Drops all but the current revision, and waits until this member has freed their pages.
     pub async fn compact(&self) -> anyhow::Result<()> {
         let request = json!({ "revision": self.revision().await?.to_string(), "physical": true });

@@ -191,8 +191,10 @@ fn what_a_server_keeps_is_not_gone_while_its_configuration_is_unread() {
 
 #[test]
 fn a_ready_condition_from_before_the_boot_does_not_count() {
-    let node =
-        NodeInfo { boot_id: "old".to_owned(), ..node(Known::Yes(NodeReady::Ready)).yes().unwrap().clone() };
+    let node = NodeInfo {
+        boot_id: Some("old".to_owned()),
+        ..node(Known::Yes(NodeReady::Ready)).yes().unwrap().clone()
+    };
     assert_eq!(ready_in(&node, Some(&"old".to_owned())), Known::Yes(true));
     assert_eq!(ready_in(&node, None), Known::Yes(true));
     assert!(matches!(ready_in(&node, Some(&"new".to_owned())), Known::Unknown(_)));

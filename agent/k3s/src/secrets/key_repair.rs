@@ -17,7 +17,7 @@ use serde_json::json;
 use super::encryption::EncryptionApi;
 use super::key_file::{self, ANNOTATION, ENCRYPTED, KeyFile};
 use crate::Paths;
-use crate::etcd::EtcdApi;
+use crate::etcd::EtcdReader;
 
 /// The port of the API server itself. It answers while k3s is not ready because of a Secret that it cannot
 /// read.
@@ -43,7 +43,7 @@ pub struct KeyRepair<'a> {
     pub node: &'a str,
     pub supervisor: EncryptionApi<'a>,
     pub api: KubeApi<'a>,
-    pub etcd: EtcdApi<'a>,
+    pub etcd: EtcdReader<'a>,
 }
 
 impl KeyRepair<'_> {

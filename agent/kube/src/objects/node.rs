@@ -4,7 +4,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::{Conditions, Object};
+use super::{Conditions, Object, none_if_empty};
 
 pub type Node = Object<NodeSpec, NodeStatus>;
 
@@ -67,7 +67,8 @@ pub struct Resources {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SystemInfo {
-    pub kubelet_version: String,
-    #[serde(rename = "bootID")]
-    pub boot_id: String,
+    #[serde(deserialize_with = "none_if_empty")]
+    pub kubelet_version: Option<String>,
+    #[serde(rename = "bootID", deserialize_with = "none_if_empty")]
+    pub boot_id: Option<String>,
 }

@@ -187,16 +187,16 @@ fn prepare(
 /// The API lets only one of two servers write the Lease, so two operators cannot begin two groups.
 async fn become_first(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
     let mut lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
-    if lease.as_ref().is_none_or(|lease| lease.holder.is_empty()) {
+    if lease.as_ref().is_none_or(|lease| lease.holder.is_none()) {
         let now = clock::wall_text();
         let written =
             api.write_lease(FIRST_SERVER_LEASE, lease.as_ref(), name, &now, Duration::from_secs(1)).await;
         lease = match (written, api.lease(FIRST_SERVER_LEASE).await) {
-            (_, Known::Yes(lease)) if !lease.holder.is_empty() => Some(lease),
+            (_, Known::Yes(lease)) if lease.holder.is_some() => Some(lease),
             (written, _) => return Ok(written?),
         };
     }
-    match lease.map(|lease| muster_core::types::brief(&lease.holder)) {
+    match lease.and_then(|lease| lease.holder).as_deref().map(muster_core::types::brief) {
         Some(other) if other != name => bail!(
             "the adoption of this cluster has begun on {other}. Nothing was changed. To follow, run there: muster invite | \
              ssh root@{name} sh. Only if Muster runs on no machine of this cluster: kubectl -n kube-system delete lease \

@@ -212,7 +212,7 @@ impl<'a> Handover<'a> {
         }
         let (api, name) = (local_api(http, paths, K3sRole::Server)?, service::node_name(&paths.data_dir)?);
         let lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
-        let Some(lease) = lease.filter(|lease| lease.holder == name) else { return Ok(None) };
+        let Some(lease) = lease.filter(|lease| lease.is_held_by(&name)) else { return Ok(None) };
         let is_ready =
             async |name: &str| api.node(name).await.map(|node| node.ready == Known::Yes(NodeReady::Ready));
         let mut others = others.clone();

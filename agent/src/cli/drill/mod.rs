@@ -445,7 +445,7 @@ impl Drill<'_> {
         client.join(name, needed).await?;
         loop {
             let seen = client.read_lease().await?;
-            let found = seen.as_ref().and_then(|seen| Gathering::read(&seen.holder));
+            let found = seen.as_ref().and_then(|seen| Gathering::read(seen.holder.as_deref()?));
             let found = found.filter(|found| found.nodes.contains(name));
             let mut joined = found.context("another drill has taken the place of this one")?;
             if joined.begins {

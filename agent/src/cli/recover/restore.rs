@@ -20,7 +20,7 @@ use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::snapshot;
 use muster_k3s::backup::store::Store;
 use muster_k3s::data::reset::restored;
-use muster_k3s::etcd::{EtcdApi, bootstrap};
+use muster_k3s::etcd::{EtcdReader, bootstrap};
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
@@ -56,7 +56,7 @@ pub(super) fn living(
     let paths = Paths::of(&settings);
     let http = Http::new();
     let now = runtime()?.block_on(async {
-        EtcdApi::local(&http, &paths).assume_absent("it is only shown")?.revision().await.ok()
+        EtcdReader::local(&http, &paths).assume_absent("it is only shown")?.revision().await.ok()
     });
     let age = age(about.taken_unix);
     match now.filter(|_| about.cluster_id == certificate.cluster_id) {

@@ -9,7 +9,7 @@ use muster_core::decide::admission::requirements::PasswordChange;
 use muster_core::order::rollout::Rotation;
 use muster_core::status::StatusPeer;
 use muster_k3s::Paths;
-use muster_k3s::etcd::EtcdApi;
+use muster_k3s::etcd::EtcdReader;
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::http::Http;
 
@@ -45,7 +45,7 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
         let entries = || {
             runtime
                 .block_on(
-                    EtcdApi::local(&http, &paths)
+                    EtcdReader::local(&http, &paths)
                         .assume_absent("the command keeps waiting")?
                         .bootstrap_entries(),
                 )

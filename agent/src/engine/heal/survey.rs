@@ -456,7 +456,7 @@ impl Surveyor {
             let sent = clock::since_boot();
             match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lease::DURATION).await {
                 Ok(()) => {
-                    if over.as_ref().is_none_or(|seen| seen.holder != self.id) {
+                    if over.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
                         tracing::info!(lease = name, "this server holds the Lease now");
                     }
                     memory.written(sent);

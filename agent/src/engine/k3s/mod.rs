@@ -343,7 +343,7 @@ impl K3s {
         let started = || both.as_ref().and_then(|(started, _)| started.release(&self.paths));
         let runs = match same {
             Some(true) => installed.clone(),
-            _ => started().or_else(|| node.map(|node| Release::spelled(&node.version).to_owned())),
+            _ => started().or_else(|| Some(Release::spelled(node?.version.as_deref()?).to_owned())),
         };
         let other = |next: &String| runs.as_deref().and_then(Release::parse) != Release::parse(next);
         let placed = installed.filter(|next| runs.is_some() && other(next));

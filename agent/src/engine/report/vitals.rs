@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals};
 use muster_core::types::{Known, NodeReady};
-use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
 use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use muster_sys::edge::{clock, fs};
@@ -125,13 +124,13 @@ impl Sensor for Vitals {
 
     async fn read(&mut self, output: &Output<VitalsSeen>) -> Duration {
         let reader = &self.0;
-        let etcd = EtcdApi::local(&reader.http, &reader.paths);
-        let state = async { etcd.yes()?.state().await.ok() };
+        let state = async { reader.etcd().ok()?.state().await.ok() };
         let kube = reader.kube();
         let cluster = async {
             let Known::Yes(api) = &kube else { return (Known::Absent, [None, None]) };
-            let [scheduler, controllers] = COMPONENTS
-                .map(|part| async move { api.lease(part).await.yes().map(|lease| lease.renewed.clone()) });
+            let [scheduler, controllers] = COMPONENTS.map(|part| async move {
+                api.lease(part).await.yes().and_then(|lease| lease.renewed.clone())
+            });
             let (system, scheduler, controllers) = tokio::join!(system(api), scheduler, controllers);
             (system, [scheduler, controllers])
         };

@@ -1,5 +1,6 @@
 //! Takes the readings of this machine's pod test, and steers the tests that this server runs.
 
+mod containerd;
 mod prober;
 mod tester;
 
@@ -11,11 +12,9 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::k3s::K3sRole;
+use muster_core::types::labels::POD_TEST;
 use muster_features::pod_tests::network::list_peers;
-use muster_features::pod_tests::{
-    Assignment, LogClues, MARK, PodAnswer, PodReading, PodTests, list_assignments,
-};
-use muster_k3s::config::containerd;
+use muster_features::pod_tests::{Assignment, LogClues, PodAnswer, PodReading, PodTests, list_assignments};
 use muster_k3s::service::proxy;
 use muster_k3s::service::repeated_error::find_repeated_error;
 use muster_kube::test_pod::is_fault_taint;
@@ -125,7 +124,7 @@ impl PodTestDriver {
 
         let answer = match self.running.iter().find(|(assignment, _)| assignment.node == context.node.name) {
             Some((_, own)) => own.borrow().clone(),
-            None => node.and_then(|node| serde_json::from_str(node.annotations.get(MARK)?).ok()),
+            None => node.and_then(|node| serde_json::from_str(node.annotations.get(POD_TEST)?).ok()),
         };
         let taint = node.and_then(|node| node.taints.iter().find(|key| is_fault_taint(key)));
         let backend = &context.settings.k3s.flannel_backend;

@@ -1,4 +1,4 @@
-//! A machine that does not work with a new release of k3s goes back, whoever has installed that release. The ledger
+//! A machine that does not work with a new release of k3s goes back, however that release was installed. The ledger
 //! keeps the last one that passed its trial.
 
 use super::trial_limits::{can_pass, limit_and_cause};

@@ -41,7 +41,7 @@ pub fn refuse_revision(older: &[(&str, Role)], restarts_agents: bool) -> Result<
 /// `muster reboot` for these Nodes, each with its boot id. With `all`, it returns those that are left out, and why.
 pub fn reboots(
     status: &Status,
-    nodes: &[(&str, &str)],
+    nodes: &[(&str, Option<&str>)],
     all: bool,
 ) -> Result<BTreeMap<String, String>, String> {
     if !status.wanted.heals {
@@ -59,14 +59,14 @@ pub fn reboots(
 }
 
 /// Why an order to reboot the machine of this Node would never be carried out.
-fn never_reboots(machines: &[StatusPeer], node: &str, boot_id: &str) -> Option<&'static str> {
+fn never_reboots(machines: &[StatusPeer], node: &str, boot_id: Option<&str>) -> Option<&'static str> {
     let servers = machines.iter().filter(|one| one.role == Role::Server).count();
     match machines.iter().filter(|one| one.live && one.name == node).collect::<Vec<_>>()[..] {
         [] => Some("Muster does not answer there"),
         [_, _, ..] => Some("several machines have this name"),
         [one] if !matches!(one.role, Role::Server | Role::Agent) => Some("it is not a member"),
         [one] if !takes_orders(one.version.as_deref()) => Some("its Muster is older than 0.3.0"),
-        [_] if boot_id.is_empty() => Some("its kubelet has not reported yet"),
+        [_] if boot_id.is_none() => Some("its kubelet has not reported yet"),
         [one] => too_few_servers(one.role, servers),
     }
 }

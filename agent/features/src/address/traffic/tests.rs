@@ -1,5 +1,7 @@
 //! Node 1 is a server that serves, next to the server 2.
 
+use std::time::Duration;
+
 use muster_core::decide::Observed;
 use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Departure;

@@ -1,0 +1,31 @@
+//! Reads containerd's pause image, and when it started.
+
+use std::os::unix::fs::MetadataExt;
+
+use muster_features::pod_tests::Runtime;
+use muster_k3s::Paths;
+use muster_sys::edge::fs;
+
+/// Reads the configuration that k3s writes at every start. With another runtime there is none.
+pub(super) fn read_runtime(paths: &Paths) -> Option<Runtime> {
+    const REASON: &str = "no pod is tested without it";
+    let main = paths.data_dir.join("agent/etc/containerd/config.toml");
+    let start = fs::known_metadata(&main).assume_absent(REASON)?.mtime();
+
+    let directory = main.with_file_name("config-v3.toml.d");
+    let mut names = fs::known_names(&directory).assume_absent(REASON).unwrap_or_default();
+    names.retain(|name| name.ends_with(".toml"));
+    names.sort();
+
+    let mut last_first = names.iter().rev().map(|name| directory.join(name)).chain([main]);
+    let pause_image =
+        last_first.find_map(|file| find_pause_image(&fs::known_text(&file).assume_absent(REASON)?))?;
+    Some(Runtime { start, pause_image })
+}
+
+fn find_pause_image(config: &str) -> Option<String> {
+    let mut settings = config.lines().filter_map(|line| line.split_once('='));
+    let (_, value) = settings.find(|(key, _)| matches!(key.trim(), "sandbox" | "sandbox_image"))?;
+
+    value.split(['"', '\'']).nth(1).map(str::to_owned)
+}
