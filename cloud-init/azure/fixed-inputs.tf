@@ -6,16 +6,19 @@ locals {
     location       = lower(replace(var.location, " ", ""))
     subnet         = lower(var.subnet)
   }
+
+  # A stack keeps the default that it began with, because another series needs another quota. 0.5.0 recorded none.
+  server_type = coalesce(var.server_type, try(terraform_data.fixed_inputs.input.default_server_type, "Standard_B2s"))
 }
 
 resource "terraform_data" "fixed_inputs" {
-  input = local.fixed_inputs
+  input = merge(local.fixed_inputs, { default_server_type = "Standard_B2ls_v2" })
 
   lifecycle {
     ignore_changes = [input]
     postcondition {
-      condition     = self.input == local.fixed_inputs
-      error_message = "This change would destroy the cluster. Go back to ${jsonencode(self.input)}. To start again with other values, run terraform destroy with these first."
+      condition     = alltrue([for key, value in local.fixed_inputs : self.input[key] == value])
+      error_message = "This change would destroy the cluster. Go back to ${jsonencode({ for key in keys(local.fixed_inputs) : key => self.input[key] })}. To start again with other values, run terraform destroy with these first."
     }
   }
 }

@@ -42,7 +42,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   resource_group_name  = var.resource_group
   location             = var.location
   zones                = local.zones
-  sku                  = each.key == "server" ? var.server_type : var.worker_type
+  sku                  = each.key == "server" ? local.server_type : var.worker_type
   instances            = each.key == "server" ? var.servers : var.workers
   priority             = each.key == "server" ? "Regular" : "Spot"
   eviction_policy      = each.key == "server" ? null : "Delete"

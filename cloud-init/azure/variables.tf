@@ -27,9 +27,9 @@ variable "servers" {
 }
 
 variable "server_type" {
-  description = "Machine type of the servers: at least two processors and 4 GB"
+  description = "Machine type of the servers: at least two processors and 4 GB. Without it, a new stack uses Standard_B2ls_v2"
   type        = string
-  default     = "Standard_B2ls_v2"
+  default     = null
 }
 
 variable "workers" {

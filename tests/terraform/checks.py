@@ -37,6 +37,7 @@ CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
 # New subscriptions cannot order the first B series, or a D series before v4.
 AZURE_OPEN_SIZES = r"Standard_(B\w+_v[2-9]|D\w+_v[4-9])"
 RELEASE_0_4 = "b2f0af2f"
+RELEASE_0_5 = "19546a38"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
 OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
 # What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
@@ -315,6 +316,21 @@ def states_of_0_4_keep_their_resources():
             assert changed <= CHANGED_SINCE_0_4.get(address.split(".")[0], set()), (address, changed)
 
 
+def an_azure_stack_of_0_5_keeps_its_server_type():
+    # Mock providers keep no state between two versions of a module, and these two files need no provider.
+    source = Path(tempfile.mkdtemp(dir=work))
+    shutil.copy("cloud-init/azure/variables.tf", source)
+    (source / "fixed-inputs.tf").write_text(run("git", "show", f"{RELEASE_0_5}:cloud-init/azure/fixed-inputs.tf"))
+    stack = Module(source)
+    stack.set(resource_group="shop", location="westeurope", subnet="main", vault="shop", ssh_key=SSH_KEY, program=args.muster)
+    stack.apply()
+
+    shutil.copy("cloud-init/azure/fixed-inputs.tf", stack.directory)
+    (stack.directory / "outputs.tf").write_text('output "server_type" { value = local.server_type }')
+    stack.apply()
+    assert stack.tofu("output", "-raw", "server_type") == "Standard_B2s"
+
+
 def the_module_applies_with_only_a_program():
     global module
     token_file = work / "token"
@@ -476,6 +492,7 @@ CHECKS = [
     azure_takes_every_input,
     hetzner_takes_every_input,
     states_of_0_4_keep_their_resources,
+    an_azure_stack_of_0_5_keeps_its_server_type,
     the_module_applies_with_only_a_program,
     nothing_is_open_to_the_world,
     a_second_plan_changes_nothing,
