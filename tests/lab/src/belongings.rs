@@ -24,7 +24,7 @@ const DATA_DIR: &str = "/var/lib/rancher/k3s";
 const FILES: [&str; 3] = [
     "/etc/rancher/k3s/persons-notes.txt",
     "/var/lib/rancher/k3s/server/persons-policy.yaml",
-    "/var/lib/rancher/k3s/server/manifests/persons.yaml.skip",
+    "/var/lib/rancher/k3s/server/manifests/persons-notes.txt",
 ];
 const MARK: &str = "example.com/persons";
 const OBJECTS: &str = "/api/v1/namespaces/kube-public/configmaps";
