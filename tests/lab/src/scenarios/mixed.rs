@@ -114,6 +114,7 @@ fn versions(ctx: &mut Context, release: &Release) -> Result<[Version; 2]> {
     let Release { commit, unit: old_unit } = release;
     let released = find_released(commit)?;
     ctx.fact("released", *commit);
+    ctx.runs_released = true;
     let read =
         |path: &std::path::Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
     let unit = crate::setup::binaries::workspace().join("images/systemd/muster.service");
@@ -405,6 +406,10 @@ fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     ctx.fact("healer", heals.name.clone());
     let rest = without(&lab, dead);
+    if !by_new {
+        // 0.5.0 deletes the Node of a server that is only silent.
+        crate::ends::declare(dead)?;
+    }
     let began = Instant::now();
     dead.power_cut()?;
     let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
