@@ -32,7 +32,7 @@ const EVICTION_MIB: u64 = 100;
 /// From this much memory on, so much is reserved, both in MiB. The steps lie between the usual sizes of machines.
 const SERVER_STEPS: [(u64, u64); 5] =
     [(850, 450), (1_400, 800), (3_000, 1_000), (6_000, 1_400), (12_000, 2_000)];
-const AGENT_STEPS: [(u64, u64); 4] = [(700, 250), (1_400, 350), (6_000, 500), (12_000, 750)];
+const AGENT_STEPS: [(u64, u64); 5] = [(700, 250), (1_400, 350), (3_000, 500), (6_000, 750), (12_000, 1_000)];
 /// A smaller machine has little memory available even when it is well, so the kubelet would evict pods that fit.
 const MIN_MIB_FOR_EVICTION: u64 = 1_400;
 
