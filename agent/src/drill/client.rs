@@ -145,7 +145,8 @@ impl DrillClient {
     pub async fn join(&mut self, node: &str, needed: usize) -> anyhow::Result<()> {
         loop {
             let (seen, lives) = self.holder_now().await?;
-            let waiting = match seen.as_ref().filter(|_| lives).and_then(|seen| seen.holder.as_deref()) {
+            let holder = seen.as_ref().and_then(|seen| seen.holder.as_deref());
+            let waiting = match holder.filter(|_| lives) {
                 Some(holder) => match Gathering::read(holder).filter(|found| !found.begins) {
                     Some(found) => found,
                     None => bail!("another drill runs now: {holder}"),
