@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 
 use super::Context;
-use super::heal::{quick, role};
+use super::healing::heal::{quick, role};
 use crate::check::Checker;
 use crate::conf::{self, Conf};
 use crate::host::{Host, Storage};

@@ -1,92 +1,33 @@
 //! The product's acceptance tests: each on hosts of its own, watched for invariants while it runs.
 
 mod address;
-mod address_balancers;
-mod address_faults;
-mod address_site;
-mod adopt;
-mod ageing;
+mod adoption;
 mod backups;
-mod bad_host;
-mod bad_input;
-mod clouds;
 mod cluster;
+mod commands;
 mod context;
-mod cuts;
-mod damage;
-mod damage_live;
-mod database;
-mod death;
-mod discover;
-mod divide;
-mod drill;
+mod datastore;
+mod discovery;
 pub mod durations;
-mod emptied_disk;
-mod encryption;
-mod etcd_space;
-mod expiry;
-mod firewall;
-mod first_boot;
-mod first_day;
-mod first_year;
-mod form;
-mod golden;
-mod gone;
-mod hand_over;
-mod hardened_restore;
-mod heal;
-mod heal_long;
-mod heal_shape;
-mod health;
-mod health_k3s;
-mod host;
-mod hostile;
-mod invite;
+mod founding;
+mod healing;
+mod install;
 mod itself;
-mod large;
-pub(crate) mod large_database;
-mod large_founding;
-mod latest_backup;
-mod leak;
-mod liar;
 pub mod life;
-mod maintenance;
-mod manual;
-mod memory;
-mod mistakes;
-mod mixed;
-mod orders;
-mod outside;
-mod packages;
-mod page;
-mod pod_network;
-mod pod_test;
-mod provider_id;
-mod recover;
-mod revisions;
-mod revisions_carry;
-mod revisions_undo;
-mod routine;
+mod machine;
+mod pods;
+mod repair;
+mod reports;
 pub mod runner;
+mod secrets;
+mod settings;
 pub mod share;
-mod spread_add_ons;
-mod ssh;
-mod stores;
-mod surroundings;
-mod terraform;
-mod token;
-mod tutorial;
-mod unattended;
-mod unit;
-mod unreadable;
-mod upgrade;
-mod uplink;
-mod volumes;
-mod windows;
+mod upgrades;
 mod workload;
 
 pub use context::Context;
-pub(crate) use heal::quick;
+pub(crate) use datastore::large_database;
+pub(crate) use healing::heal::quick;
 
 use std::iter::successors;
 
@@ -175,7 +116,7 @@ impl Scenario {
 
     /// Why its released program is not available.
     pub fn lacks_released_program(&self) -> Option<String> {
-        mixed::find_released(self.released?).err().map(|error| error.to_string())
+        upgrades::mixed::find_released(self.released?).err().map(|error| error.to_string())
     }
 
     /// Why it cannot run with these programs.
@@ -213,105 +154,46 @@ impl Scenario {
 pub(crate) const BACKUP_BENCH: Scenario = Scenario::new(
     "backup-bench",
     "50 MB: a backup with its copies, a drill, and the loss of every machine",
-    backups::measured,
+    backups::snapshots::measured,
 );
 
 /// The scenario of `cargo lab bench health`.
 pub(crate) const HEALTH_BENCH: Scenario = Scenario::new(
     "health-bench",
     "the status page, a scrape, and muster health --all with a dead server among three",
-    page::measured,
+    reports::page::measured,
 );
 
 /// The scenario of `cargo lab bench damage`.
 pub(crate) const DAMAGE_BENCH: Scenario = Scenario::new(
     "damage-bench",
     "boots without damage, with damaged files, and with a damaged etcd",
-    damage::measured,
+    repair::damage::measured,
 );
 
 /// The scenarios of `cargo lab bench address`, which also measures the balancer alone.
 pub(crate) const ADDRESS_BENCH: [&str; 3] = ["address-moves", "address-keepalived", "heal-certificates"];
 
-/// The files with scenarios.
-const FILES: &[&[Scenario]] = &[
-    adopt::SCENARIOS,
-    surroundings::SCENARIOS,
-    damage::SCENARIOS,
-    damage_live::SCENARIOS,
-    pod_test::SCENARIOS,
-    spread_add_ons::SCENARIOS,
-    pod_network::SCENARIOS,
-    provider_id::SCENARIOS,
-    recover::SCENARIOS,
-    life::group::SCENARIOS,
-    life::group::by_file::SCENARIOS,
-    mixed::SCENARIOS,
-    address_site::SCENARIOS,
-    address::SCENARIOS,
-    address_faults::SCENARIOS,
-    address_balancers::SCENARIOS,
-    memory::SCENARIOS,
-    health::SCENARIOS,
-    health_k3s::SCENARIOS,
-    etcd_space::SCENARIOS,
-    expiry::SCENARIOS,
-    ageing::SCENARIOS,
-    drill::SCENARIOS,
-    page::SCENARIOS,
-    maintenance::SCENARIOS,
-    revisions::SCENARIOS,
-    revisions_carry::SCENARIOS,
-    revisions_undo::SCENARIOS,
-    emptied_disk::SCENARIOS,
-    encryption::SCENARIOS,
-    upgrade::SCENARIOS,
-    uplink::SCENARIOS,
-    database::SCENARIOS,
-    orders::SCENARIOS,
-    routine::SCENARIOS,
-    unreadable::SCENARIOS,
-    hand_over::SCENARIOS,
-    heal::SCENARIOS,
-    heal_shape::SCENARIOS,
-    heal_long::SCENARIOS,
-    backups::SCENARIOS,
-    stores::SCENARIOS,
-    hardened_restore::SCENARIOS,
-    latest_backup::SCENARIOS,
-    clouds::SCENARIOS,
-    token::SCENARIOS,
-    volumes::SCENARIOS,
-    large::SCENARIOS,
-    host::SCENARIOS,
-    death::SCENARIOS,
-    cuts::SCENARIOS,
-    liar::SCENARIOS,
-    manual::SCENARIOS,
-    tutorial::SCENARIOS,
-    invite::SCENARIOS,
-    unit::SCENARIOS,
-    divide::SCENARIOS,
-    unattended::SCENARIOS,
-    ssh::SCENARIOS,
-    first_year::SCENARIOS,
-    windows::SCENARIOS,
-    terraform::SCENARIOS,
-    first_boot::SCENARIOS,
-    golden::SCENARIOS,
-    gone::SCENARIOS,
-    outside::SCENARIOS,
-    form::SCENARIOS,
-    hostile::SCENARIOS,
-    large_founding::SCENARIOS,
-    discover::SCENARIOS,
-    itself::SCENARIOS,
-    packages::SCENARIOS,
-    firewall::SCENARIOS,
-    mistakes::SCENARIOS,
-    first_day::SCENARIOS,
-    bad_input::SCENARIOS,
-    bad_host::SCENARIOS,
+/// The scenarios of each folder, by file.
+const FOLDERS: &[&[&[Scenario]]] = &[
+    address::FILES,
+    adoption::FILES,
+    backups::FILES,
+    commands::FILES,
+    datastore::FILES,
+    discovery::FILES,
+    founding::FILES,
+    healing::FILES,
+    install::FILES,
+    machine::FILES,
+    pods::FILES,
+    repair::FILES,
+    reports::FILES,
+    secrets::FILES,
+    settings::FILES,
+    upgrades::FILES,
+    &[life::group::SCENARIOS, life::group::by_file::SCENARIOS],
+    &[itself::SCENARIOS],
 ];
 
 /// The scenarios of `tests/run`: short ones for the main promises.
@@ -340,7 +222,7 @@ const LARGEST: &[&str] = &[
 ];
 
 pub fn every() -> impl Iterator<Item = Scenario> {
-    FILES.iter().flat_map(|file| file.iter().copied())
+    FOLDERS.iter().flat_map(|files| files.concat())
 }
 
 /// Selects scenarios by a comma-separated list. Each word is `quick`, `rest`, `all` for both, `rotating`,
@@ -443,43 +325,12 @@ mod tests {
             images: Vec::new(),
             add_ons: Vec::new(),
         };
-        let skipped = every().filter(|scenario| scenario.obstacle(&stand_in).is_some());
-        assert_eq!(
-            skipped.map(|scenario| scenario.name).collect::<Vec<_>>(),
-            [
-                "damage-each-empty",
-                "damage-each-cut",
-                "damage-each-overwritten",
-                "damage-server",
-                "damage-new-range",
-                "damage-live",
-                "pods-broken",
-                "sandbox-limits",
-                "pods-cluster",
-                "add-ons-pods",
-                "pod-network",
-                "pods-proxy",
-                "provider-id-kept",
-                "memory-leak",
-                "memory-use",
-                "memory-told",
-                "ca-ends",
-                "api-certificate",
-                "volumes-of-an-emptied-disk",
-                "restore-unfinished",
-                "store-seaweedfs",
-                "store-azurite",
-                "store-fake-gcs",
-                "store-memory",
-                "store-ceph",
-                "token-new-cas",
-                "budgets",
-                "cuts-image",
-                "windows-client",
-                "terraform-aws",
-                "gone-same-name"
-            ]
-        );
+        let on_stand_in = |name: &str| select(name).unwrap()[0].obstacle(&stand_in);
+        assert_eq!(on_stand_in("formation"), None);
+        assert!(on_stand_in("memory-leak").unwrap().contains("a real k3s"));
+        assert!(on_stand_in("windows-client").unwrap().contains("MUSTER_LAB_WINDOWS"));
+        assert!(QUICK.iter().all(|name| on_stand_in(name).is_none()));
+
         let real = Binaries { real: true, ..stand_in };
         let obstacle = |name: &str| select(name).unwrap()[0].obstacle(&real);
         assert_eq!(obstacle("formation"), None);

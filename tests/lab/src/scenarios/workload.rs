@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
 use super::Context;
-use super::volumes::{patch, post};
+use super::pods::volumes::{patch, post};
 use crate::host::Host;
 use crate::pods;
 use crate::setup::images::TEST_IMAGE;

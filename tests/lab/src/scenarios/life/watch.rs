@@ -14,7 +14,7 @@ use super::verdict::{self, Failure};
 use super::volumes::Volumes;
 use super::{Life, advice};
 use crate::host::Host;
-use crate::scenarios::address::ADDRESS;
+use crate::scenarios::address::floating::ADDRESS;
 use crate::wait;
 
 const LOOK_INTERVAL: Duration = Duration::from_secs(4);

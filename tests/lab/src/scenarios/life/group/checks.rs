@@ -9,7 +9,7 @@ use muster_core::types::lock;
 
 use super::{Group, count_writes};
 use crate::host::Host;
-use crate::scenarios::heal::role;
+use crate::scenarios::healing::heal::role;
 use crate::scenarios::life::client::in_parallel;
 use crate::scenarios::life::verdict;
 use crate::{probe, wait};

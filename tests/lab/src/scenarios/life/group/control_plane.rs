@@ -11,9 +11,9 @@ use super::fleet::Launch;
 use super::schedule::Kind;
 use super::steps::{REPLICATION_TIME, SERVERS, WATCH_TIME};
 use crate::host::Host;
-use crate::scenarios::address::{ADDRESS, holders, run_on_all};
-use crate::scenarios::address_site::check_web_ports;
-use crate::scenarios::memory::{SMALL_SERVER_MIB, show_memory, survive_leak};
+use crate::scenarios::address::floating::{ADDRESS, holders, run_on_all};
+use crate::scenarios::address::site::check_web_ports;
+use crate::scenarios::machine::memory::{SMALL_SERVER_MIB, show_memory, survive_leak};
 use crate::site::{MAX_GAP, MAX_POWER_CUT_GAP};
 use crate::wire::{GOSSIP, on_switch};
 

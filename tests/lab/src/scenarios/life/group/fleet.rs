@@ -13,7 +13,7 @@ use crate::cloud::{Cloud, HOOK_TIMEOUT, Instance, Lifecycle, SECOND_STACK};
 use crate::conf::Conf;
 use crate::host::Host;
 use crate::lab::Lab;
-use crate::scenarios::address::ADDRESS;
+use crate::scenarios::address::floating::ADDRESS;
 use crate::scenarios::{Context, quick};
 use crate::setup::binaries::Binaries;
 use crate::setup::layer;

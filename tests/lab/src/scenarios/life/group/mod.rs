@@ -30,7 +30,7 @@ use super::client::Client;
 use super::schedule::SERVERS;
 use super::verdict::Honesty;
 use super::watch::{self, Shared};
-use crate::scenarios::address::ADDRESS;
+use crate::scenarios::address::floating::ADDRESS;
 use crate::scenarios::{Context, Scenario};
 use crate::site::{HealthCheck, Report, Visitor};
 use crate::wait;

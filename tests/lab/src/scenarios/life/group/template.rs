@@ -7,7 +7,8 @@ use serde_json::json;
 
 use crate::conf::{self, NEXT_K3S_SOURCE};
 use crate::host::Host;
-use crate::scenarios::{Context, upgrade};
+use crate::scenarios::Context;
+use crate::scenarios::upgrades::upgrade;
 use crate::setup::layer;
 
 pub(super) const PROGRAM: &str = "/usr/local/bin/muster";

@@ -10,8 +10,8 @@ use self::refresh::{Refresh, list_reasons};
 use super::fleet::Launch;
 use crate::conf::{CONFIG_FILE, K3S_SOURCE, TOKEN_FILE};
 use crate::host::Host;
-use crate::scenarios::mixed::find_released;
-use crate::scenarios::revisions::config;
+use crate::scenarios::settings::revisions::config;
+use crate::scenarios::upgrades::mixed::find_released;
 use crate::scenarios::{Context, Scenario};
 use crate::setup::layer;
 

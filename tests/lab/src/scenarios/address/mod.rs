@@ -1,0 +1,11 @@
+//! The API's floating address, and the balancers.
+
+mod balancers;
+mod faults;
+pub(super) mod floating;
+pub(super) mod site;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] =
+    &[site::SCENARIOS, floating::SCENARIOS, faults::SCENARIOS, balancers::SCENARIOS];

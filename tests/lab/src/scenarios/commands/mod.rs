@@ -1,0 +1,21 @@
+//! The commands that people type, on a machine and on a workstation.
+
+mod first_year;
+pub(super) mod invite;
+pub(super) mod manual;
+pub(super) mod orders;
+mod ssh;
+mod tutorial;
+mod windows;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] = &[
+    manual::SCENARIOS,
+    tutorial::SCENARIOS,
+    invite::SCENARIOS,
+    ssh::SCENARIOS,
+    first_year::SCENARIOS,
+    windows::SCENARIOS,
+    orders::SCENARIOS,
+];

@@ -1,0 +1,17 @@
+//! Machines agree on one cluster.
+
+mod death;
+mod divide;
+mod form;
+mod large_founding;
+mod surroundings;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] = &[
+    form::SCENARIOS,
+    death::SCENARIOS,
+    divide::SCENARIOS,
+    large_founding::SCENARIOS,
+    surroundings::SCENARIOS,
+];

@@ -1,0 +1,23 @@
+//! Clusters that lose machines or their quorum.
+
+mod drill;
+mod gone;
+mod hand_over;
+pub(super) mod heal;
+mod heal_long;
+pub(super) mod heal_shape;
+mod recover;
+pub(super) mod routine;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] = &[
+    heal::SCENARIOS,
+    heal_shape::SCENARIOS,
+    heal_long::SCENARIOS,
+    hand_over::SCENARIOS,
+    gone::SCENARIOS,
+    recover::SCENARIOS,
+    drill::SCENARIOS,
+    routine::SCENARIOS,
+];

@@ -1,0 +1,19 @@
+//! The machine that k3s runs on, and what Muster sets up there.
+
+mod bad_host;
+mod bad_input;
+pub(super) mod firewall;
+mod host;
+pub(super) mod memory;
+mod provider_id;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] = &[
+    host::SCENARIOS,
+    firewall::SCENARIOS,
+    memory::SCENARIOS,
+    provider_id::SCENARIOS,
+    bad_host::SCENARIOS,
+    bad_input::SCENARIOS,
+];

@@ -1,0 +1,17 @@
+//! Pods, their network and their volumes.
+
+pub(super) mod emptied_disk;
+mod pod_network;
+pub(super) mod pod_test;
+mod spread_add_ons;
+pub(super) mod volumes;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] = &[
+    pod_test::SCENARIOS,
+    pod_network::SCENARIOS,
+    spread_add_ons::SCENARIOS,
+    volumes::SCENARIOS,
+    emptied_disk::SCENARIOS,
+];

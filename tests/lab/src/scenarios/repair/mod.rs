@@ -1,0 +1,11 @@
+//! Files that are damaged, unreadable, or lost in a power cut.
+
+mod cuts;
+pub(super) mod damage;
+mod damage_live;
+mod unreadable;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] =
+    &[damage::SCENARIOS, damage_live::SCENARIOS, cuts::SCENARIOS, unreadable::SCENARIOS];

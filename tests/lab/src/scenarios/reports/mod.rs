@@ -1,0 +1,12 @@
+//! What Muster tells people about a cluster.
+
+mod first_day;
+mod health;
+pub(super) mod health_k3s;
+pub(super) mod mistakes;
+pub(super) mod page;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] =
+    &[health::SCENARIOS, health_k3s::SCENARIOS, page::SCENARIOS, mistakes::SCENARIOS, first_day::SCENARIOS];

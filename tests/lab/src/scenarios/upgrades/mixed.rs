@@ -1,0 +1,482 @@
+//! Groups with two versions: some hosts run the released program, and others this one. The released program
+//! comes from the directory in `MUSTER_RELEASED`. Without it they are skipped.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde_json::{Value, json};
+
+use crate::conf;
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::scenarios::Scenario;
+use crate::scenarios::backups::snapshots::taken;
+use crate::scenarios::context::{Context, founder, without};
+use crate::scenarios::healing::heal::{FILLED, NOTICED, quick, role, voters};
+use crate::scenarios::install::packages::pid;
+use crate::scenarios::secrets::leak::ADDRESS_FILE;
+use crate::scenarios::settings::revisions::wait_for;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
+    Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
+    Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade-sixth", "as mixed-upgrade, from the sixth release", |ctx| upgrades(ctx, &SIXTH)).long().with_released(SIXTH.commit),
+    Scenario::new("mixed-form-sixth", "as mixed-formation, with machines of the sixth release", |ctx| founds(ctx, &SIXTH)).long().with_released(SIXTH.commit),
+    Scenario::new("mixed-upgrade-fifth", "as mixed-upgrade, from the fifth release", |ctx| upgrades(ctx, &FIFTH)).long().with_released(FIFTH.commit),
+    Scenario::new("mixed-form-fifth", "as mixed-formation, with machines of the fifth release", |ctx| founds(ctx, &FIFTH)).long().with_released(FIFTH.commit),
+    Scenario::new("mixed-upgrade-fourth", "as mixed-upgrade, from the fourth release", |ctx| upgrades(ctx, &FOURTH)).long().with_released(FOURTH.commit),
+    Scenario::new("mixed-form-fourth", "as mixed-formation, with machines of the fourth release", |ctx| founds(ctx, &FOURTH)).long().with_released(FOURTH.commit),
+    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long().with_released(THIRD.commit),
+    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)).long().with_released(THIRD.commit),
+    Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long().with_released(SECOND.commit),
+    Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long().with_released(SECOND.commit),
+    Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long().with_released(FIRST.commit),
+    Scenario::new("mixed-form-first", "as mixed-formation, with machines of the first release", formation_with_first).long().with_released(FIRST.commit),
+    Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long().with_released(LATEST.commit),
+    Scenario::new("mixed-heal-this", "the healer runs this program, the dead server and its spare the released one", healed_by_new).long().with_released(LATEST.commit),
+    Scenario::new("mixed-recover-released", "the survivor of a lost quorum runs the released program, the servers that return run this one", recovered_by_old).long().with_released(LATEST.commit),
+    Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long().with_released(LATEST.commit),
+];
+
+/// A released program, by its commit.
+struct Release {
+    commit: &'static str,
+    /// Its unit, as `muster up` installed it.
+    unit: &'static str,
+}
+
+/// The latest release, which mixed groups use.
+const LATEST: Release = Release {
+    commit: "19546a3",
+    unit: include_str!("../../../../../agent/testdata/released/19546a3/muster.service"),
+};
+const SIXTH: Release = Release { commit: "b2f0af2", unit: THIRD.unit };
+const FIFTH: Release = Release { commit: "ed035f2", unit: THIRD.unit };
+const FOURTH: Release = Release { commit: "372f1c9", unit: THIRD.unit };
+const THIRD: Release =
+    Release { commit: "3784cd8", unit: include_str!("../../../released/3784cd8/muster.service") };
+const SECOND: Release = Release {
+    commit: "659c1a1",
+    unit: include_str!("../../../../../agent/testdata/released/659c1a1/muster.service"),
+};
+const FIRST: Release = Release {
+    commit: "cc5b38d",
+    unit: include_str!("../../../../../agent/testdata/released/cc5b38d/muster.service"),
+};
+const UNIT_FILE: &str = "/etc/systemd/system/muster.service";
+const PROGRAM: &str = "/usr/local/bin/muster";
+const LEDGER: &str = "/var/lib/muster/ledger.json";
+
+/// A version of the program with its unit.
+struct Version {
+    program: Vec<u8>,
+    unit: Vec<u8>,
+}
+
+impl Version {
+    /// Installs this version on a host. A running host must restart its agent.
+    fn put(&self, host: &Host) -> Result<()> {
+        host.write_mode(PROGRAM, &self.program, 0o755)?;
+        host.write(UNIT_FILE, &self.unit)
+    }
+
+    fn runs_on(&self, host: &Host) -> Result<bool> {
+        let running = host.shell(&format!("sha256sum /proc/{}/exe", pid(host, "muster.service")?))?;
+        Ok(running.starts_with(&hex::encode(ring::digest::digest(&ring::digest::SHA256, &self.program))))
+    }
+
+    /// Upgrades or rolls back a running host. k3s must not be affected.
+    fn exchange(&self, host: &Host) -> Result<()> {
+        let unit = if role(host) == "agent" { "k3s-agent.service" } else { "k3s.service" };
+        let before = pid(host, unit)?;
+        self.put(host)?;
+        host.shell("systemctl daemon-reload && systemctl restart muster.service")?;
+        let after = pid(host, unit)?;
+        ensure!(before == after, "the exchange of the program restarted k3s on {}", host.name);
+        Ok(())
+    }
+}
+
+pub(crate) fn find_released(commit: &str) -> Result<PathBuf> {
+    let program =
+        std::env::var_os("MUSTER_RELEASED").map(|dir| PathBuf::from(dir).join(commit).join("muster"));
+
+    program
+        .filter(|program| program.is_file())
+        .with_context(|| format!("MUSTER_RELEASED names no directory with {commit}/muster"))
+}
+
+/// The released version, and this one.
+fn versions(ctx: &mut Context, release: &Release) -> Result<[Version; 2]> {
+    let Release { commit, unit: old_unit } = release;
+    let released = find_released(commit)?;
+    ctx.fact("released", *commit);
+    ctx.runs_released = true;
+    let read =
+        |path: &std::path::Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
+    let unit = crate::setup::binaries::workspace().join("images/systemd/muster.service");
+    let old = Version { program: read(&released)?, unit: (*old_unit).into() };
+    let new = Version { program: read(&ctx.binaries.muster)?, unit: read(&unit)? };
+    Ok([old, new])
+}
+
+/// A cluster with short waits of healing, of which some hosts run the released program from their first boot
+/// on.
+fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) -> bool) -> Result<Lab> {
+    let install = |host: &Host| if is_old(host) { old.put(host) } else { Ok(()) };
+    let lab = ctx.cluster().servers(3).agents(hosts - 3).each(install).start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    Ok(lab)
+}
+
+/// Both versions create and join a cluster, whichever is the founder. A later machine of each version joins
+/// too.
+fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
+    let [old, _] = versions(ctx, release)?;
+    let mut lab = formed(ctx, 4, &old, |host| host.index % 2 == 0)?;
+    let certificate = ctx.certificate(&lab.hosts)?;
+    let by = founder(&lab, &certificate)?;
+    ctx.fact("founder", if by.index % 2 == 0 { "released" } else { "this one" });
+    for index in [5, 6] {
+        let fresh = ctx.add_host(&mut lab, index, &format!("node{index}"))?;
+        fresh.write(conf::DROP_IN, quick(&ctx.conf()))?;
+        if index % 2 == 0 {
+            old.put(&fresh)?;
+        }
+        fresh.start()?;
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
+    Ok(())
+}
+
+pub(super) fn formation(ctx: &mut Context) -> Result<()> {
+    founds(ctx, &LATEST)
+}
+
+pub(super) fn formation_with_first(ctx: &mut Context) -> Result<()> {
+    founds(ctx, &FIRST)
+}
+
+/// Polls every server's API until `stop` is set. Returns the number of requests, and the longest time without
+/// any answer.
+fn client(servers: &[Host], stop: &AtomicBool) -> (u32, Duration) {
+    let (mut asked, mut longest, mut last) = (0, Duration::ZERO, Instant::now());
+    while !stop.load(Ordering::Relaxed) {
+        for server in servers {
+            asked += 1;
+            if server.shell("kubectl get nodes -o json").is_ok() {
+                last = Instant::now();
+            }
+            longest = longest.max(last.elapsed());
+        }
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    (asked, longest)
+}
+
+/// A cluster of the released program is upgraded one machine at a time, while a client uses its API. Then one
+/// machine is rolled back, and one finds files from a future version.
+fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
+    let [old, new] = versions(ctx, release)?;
+    let lab = formed(ctx, 4, &old, |_| true)?;
+    let certificate = ctx.certificate(&lab.hosts)?;
+    let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
+    let stop = AtomicBool::new(false);
+    let (upgraded, (asked, longest)) = std::thread::scope(|scope| {
+        let asks = scope.spawn(|| client(&servers, &stop));
+        let each = || {
+            for host in &lab.hosts {
+                new.exchange(host)?;
+                ctx.formed(&lab, &lab.hosts, 3, 60)?;
+                // Whatever its version, it is not replaced.
+                host.shell("muster health")?;
+            }
+            Ok::<_, anyhow::Error>(())
+        };
+        let upgraded = each();
+        stop.store(true, Ordering::Relaxed);
+        (upgraded, asks.join().unwrap_or_default())
+    });
+    upgraded?;
+    ctx.fact("asked", asked);
+    ensure!(asked > 0 && longest < Duration::from_secs(10), "no API answered for {longest:?}");
+
+    let one = &servers[0];
+    from_tomorrow(one)?;
+    one.reboot()?;
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    ensure!(ledger(one)?["record"]["tomorrow"] == json!({"era": 1}), "the ledger lost what it does not know");
+
+    put_back(ctx, &lab, &servers[1], &old, &new)?;
+    ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
+    Ok(())
+}
+
+pub(crate) fn upgrade(ctx: &mut Context) -> Result<()> {
+    upgrades(ctx, &LATEST)
+}
+
+pub(super) fn upgrade_of_first(ctx: &mut Context) -> Result<()> {
+    upgrades(ctx, &FIRST)
+}
+
+/// Follows `docs/upgrades.md` in both directions. The released program restores nothing: the page warns of that.
+fn round_trip(ctx: &mut Context) -> Result<()> {
+    let [old, new] = versions(ctx, &LATEST)?;
+    let mut lab = formed(ctx, 3, &old, |_| true)?;
+    let server = lab.hosts[0].clone();
+    set_label(&server, "before-upgrade")?;
+    let old_backup = taken(ctx, &lab, &server, 3)?;
+
+    server.write_mode("/root/new", &new.program, 0o755)?;
+    run_to_end(ctx, &server, "muster upgrade muster /root/new --wait")?;
+    for host in &lab.hosts {
+        ensure!(new.runs_on(host)?, "the command was done before {} was upgraded", host.name);
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+
+    set_label(&server, "mistake")?;
+    run_to_end(ctx, &server, &format!("muster recover --from {old_backup} --yes --wait"))?;
+    await_label(ctx, &lab, "before-upgrade")?;
+    set_label(&server, "after-restore")?;
+    let new_backup = taken(ctx, &lab, &server, 3)?;
+
+    go_back(ctx, &lab, &old)?;
+    server.shell(&format!("muster backup verify {new_backup}"))?;
+
+    let newcomer = crate::scenarios::healing::heal::add(ctx, &mut lab, 4)?;
+    old.put(&newcomer)?;
+    newcomer.start()?;
+    await_label(ctx, &lab, "after-restore")?;
+    for host in &lab.hosts {
+        ensure!(old.runs_on(host)?, "{} does not run the released program", host.name);
+    }
+    Ok(())
+}
+
+fn go_back(ctx: &Context, lab: &Lab, old: &Version) -> Result<()> {
+    for host in &lab.hosts {
+        host.write_mode("/root/old", &old.program, 0o755)?;
+    }
+    let said = lab.hosts[0].shell("muster upgrade muster /root/old 2>&1 | tr -s ' \\n' ' '")?;
+    ensure!(said.contains("no longer fetch"), "{said}");
+
+    for host in &lab.hosts {
+        run_to_end(ctx, host, "/root/old up")?;
+        ctx.formed(lab, &lab.hosts, 3, 90)?;
+    }
+    Ok(())
+}
+
+fn run_to_end(ctx: &Context, host: &Host, line: &str) -> Result<()> {
+    let done = host.inside(&["sh", "-c", line], ctx.limit(600))?;
+    ensure!(done.success(), "{line} on {}: {}{}", host.name, done.stdout, done.stderr);
+    Ok(())
+}
+
+fn set_label(server: &Host, word: &str) -> Result<()> {
+    server.shell(&format!("kubectl label namespace default state={word} --overwrite")).map(drop)
+}
+
+/// Waits until the cluster is whole, and every server has the label.
+fn await_label(ctx: &Context, lab: &Lab, word: &str) -> Result<()> {
+    ctx.formed(lab, &lab.hosts, 3, 240)?;
+    let line = format!("kubectl get namespace default -o json | grep {word}");
+    lab.hosts.iter().filter(|host| role(host) == "server").try_for_each(|host| wait_for(ctx, host, &line, 30))
+}
+
+/// The first release cannot read a ledger with newer content. Its k3s keeps serving, and the new program
+/// resumes.
+fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Version) -> Result<()> {
+    old.exchange(host)?;
+    let said = ctx.until("the released program speaks", 30, || {
+        let status = host.status().unwrap_or_default();
+        let unreadable = status.why.iter().any(|why| why.rule == "ledger-unreadable");
+        Ok(if unreadable {
+            Some("ledger-unreadable")
+        } else {
+            (status.phase == "serving").then_some("serving")
+        })
+    })?;
+    ctx.fact("put_back", said);
+    host.shell("kubectl get nodes -o json")?;
+    new.exchange(host)?;
+    ctx.formed(lab, &lab.hosts, 3, 60).map(drop)
+}
+
+/// On a server whose passwords were changed: the command refuses each release that does not know them, and
+/// such a release changes nothing when it is put in place by hand. The first one that knows them serves.
+pub(crate) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) -> Result<()> {
+    let files = || server.shell("sha256sum /etc/rancher/k3s/muster-*-token");
+    let before = files()?;
+    for (release, parks) in [
+        (&FIRST, Some("ledger-unreadable")),
+        (&SECOND, Some("ledger-newer")),
+        (&THIRD, Some("ledger-newer")),
+        (&LATEST, None),
+    ] {
+        let [old, new] = versions(ctx, release)?;
+        let serves = |ctx: &Context| {
+            ctx.until("the server serves", 60, || {
+                Ok(server.status().filter(|status| status.phase == "serving").map(drop))
+            })
+        };
+        serves(ctx)?;
+        server.write_mode("/root/old", &old.program, 0o755)?;
+        let refusal = server.shell("! muster upgrade muster /root/old 2>&1")?;
+        ensure!(refusal.contains("Do not install") == parks.is_some(), "{}: {refusal}", release.commit);
+        server.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
+        // The first release would park for this key already.
+        let address = server.read(ADDRESS_FILE).context("no floating address")?;
+        if parks.is_some() {
+            server.unlink(ADDRESS_FILE);
+        }
+        old.exchange(server)?;
+        match parks {
+            Some(rule) => drop(ctx.says(server, rule, 30)?),
+            None => serves(ctx)?,
+        }
+        ensure!(files()? == before, "{} has changed k3s's passwords", release.commit);
+        server.write(ADDRESS_FILE, address)?;
+        new.exchange(server)?;
+    }
+    Ok(())
+}
+
+fn ledger(host: &Host) -> Result<Value> {
+    let outer: Value = serde_json::from_slice(&host.read(LEDGER).context("no ledger")?)?;
+    Ok(serde_json::from_str(outer["ledger"].as_str().context("no inner text")?)?)
+}
+
+/// Adds to every file what a later version might: an extra field, a new kind of record, a new kind of
+/// decision.
+fn from_tomorrow(host: &Host) -> Result<()> {
+    host.shell("systemctl stop muster.service")?;
+    let mut inner = ledger(host)?;
+    inner["record"]["tomorrow"] = json!({ "era": 1 });
+    let text = inner.to_string();
+    let sum = hex::encode(ring::digest::digest(&ring::digest::SHA256, text.as_bytes()));
+    host.write_mode(LEDGER, json!({ "sha256": sum, "ledger": text }).to_string(), 0o600)?;
+    let journal = "/var/lib/muster/host-journal.jsonl";
+    let mut lines = host.read(journal).unwrap_or_default();
+    lines.extend_from_slice(b"{\"record\":\"checked\",\"by\":\"tomorrow\"}\n");
+    host.write_mode(journal, lines, 0o600)
+}
+
+/// The host whose agent holds the healer's Lease.
+fn healer(lab: &Lab) -> Option<Host> {
+    let server = lab.hosts.iter().find(|host| role(host) == "server")?;
+    let text = server.shell("kubectl get lease muster -n kube-system -o json").ok()?;
+    let lease: Value = serde_json::from_str(&text).ok()?;
+    let holder = lease["spec"]["holderIdentity"].as_str()?.to_owned();
+    lab.hosts.iter().find(|host| host.status().is_some_and(|status| status.node.id == holder)).cloned()
+}
+
+/// A healer of either version replaces a dead server of the other; the dead one returns; a server of each
+/// version leaves.
+fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
+    let [old, new] = versions(ctx, &LATEST)?;
+    let (one, other) = if by_new { (&new, &old) } else { (&old, &new) };
+    let lab = formed(ctx, 5, &old, |_| true)?;
+    if by_new {
+        // From here on, the released program is in the minority.
+        for host in &lab.hosts {
+            one.exchange(host)?;
+        }
+        ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    }
+    let heals = ctx.until("somebody heals", 60, || Ok(healer(&lab)))?;
+    let servers: Vec<Host> = lab
+        .hosts
+        .iter()
+        .filter(|host| role(host) == "server" && host.index != heals.index)
+        .cloned()
+        .collect();
+    let [dead, beside] = servers.as_slice() else {
+        bail!("{} servers besides {}", servers.len(), heals.name)
+    };
+    let spare = lab.hosts.iter().find(|host| role(host) == "agent").context("no spare")?;
+    for host in [dead, spare] {
+        other.exchange(host)?;
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 60)?;
+    ctx.fact("healer", heals.name.clone());
+    let rest = without(&lab, dead);
+    if !by_new {
+        // 0.5.0 deletes the Node of a server that is only silent.
+        crate::ends::declare(dead)?;
+    }
+    let began = Instant::now();
+    dead.power_cut()?;
+    let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
+    voters(ctx, &rest, &full, "a spare votes in its place", NOTICED + FILLED)?;
+    ctx.fact_seconds("replaced_seconds", began);
+    dead.start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+
+    beside.shell("muster leave --reason workshop --yes")?;
+    let rest = without(&lab, beside);
+    let full = |names: &[String]| names.len() == 3 && !names.contains(&beside.name);
+    voters(ctx, &rest, &full, "a spare votes in the place of the one that left", FILLED + 60)?;
+    ctx.says(beside, "left-cluster", 60)?;
+    beside.shell("muster leave --cancel")?;
+    ctx.formed(&lab, &lab.hosts, 3, 120).map(drop)
+}
+
+pub(super) fn healed_by_old(ctx: &mut Context) -> Result<()> {
+    heal(ctx, false)
+}
+
+pub(super) fn healed_by_new(ctx: &mut Context) -> Result<()> {
+    heal(ctx, true)
+}
+
+/// Two of three servers are gone; the survivor runs one version, those that return and join run the other.
+fn recover(ctx: &mut Context, survivor_is_new: bool) -> Result<()> {
+    let [old, new] = versions(ctx, &LATEST)?;
+    let lab = formed(ctx, 4, &old, |_| true)?;
+    let certificate = ctx.certificate(&lab.hosts)?;
+    let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
+    let (survivor, gone) = servers.split_first().context("no server")?;
+    for host in &lab.hosts {
+        if (host.index == survivor.index) == survivor_is_new {
+            new.exchange(host)?;
+        }
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    for host in gone {
+        host.power_cut()?;
+    }
+    ctx.says(survivor, "quorum-lost", 60)?;
+    let names: Vec<&str> = gone.iter().map(|host| host.name.as_str()).collect();
+    let words = format!("--destroyed {} --survivor {} --reason lab --yes", names.join(","), survivor.name);
+    let began = Instant::now();
+    survivor.shell(&format!("muster recover {words}"))?;
+    ctx.until("the survivor serves", 150, || {
+        Ok(survivor.status().is_some_and(|status| status.phase == "serving").then_some(()))
+    })?;
+    ctx.fact_seconds("recovered_seconds", began);
+    // Their disks were not destroyed after all. They must learn of the recovery, discard their data, and
+    // join.
+    for host in gone {
+        host.start()?;
+    }
+    ctx.until("the servers that were given up moved their data aside", 90, || {
+        Ok(gone.iter().all(|host| host.path("/var/lib/rancher/k3s-discarded-1").exists()).then_some(()))
+    })?;
+    ctx.formed(&lab, &lab.hosts, 3, 240)?;
+    ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
+    Ok(())
+}
+
+pub(super) fn recovered_by_old(ctx: &mut Context) -> Result<()> {
+    recover(ctx, false)
+}
+
+pub(super) fn recovered_by_new(ctx: &mut Context) -> Result<()> {
+    recover(ctx, true)
+}

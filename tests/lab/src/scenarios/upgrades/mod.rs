@@ -1,0 +1,12 @@
+//! Other versions of k3s and of Muster, and reboots.
+
+pub(super) mod ageing;
+mod maintenance;
+pub(super) mod mixed;
+pub(super) mod upgrade;
+mod uplink;
+
+use super::Scenario;
+
+pub(super) const FILES: &[&[Scenario]] =
+    &[upgrade::SCENARIOS, uplink::SCENARIOS, mixed::SCENARIOS, ageing::SCENARIOS, maintenance::SCENARIOS];
