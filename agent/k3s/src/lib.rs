@@ -82,8 +82,8 @@ const PROGRAMS: [&str; 2] = ["/usr/local/bin", "/opt/bin"];
 
 /// Where a program of this name is, or will be installed.
 pub fn program(name: &str) -> PathBuf {
-    let [usual, other] = PROGRAMS.map(|directory| Path::new(directory).join(name));
-    let stays = !fs::known_metadata(&usual).is_absent() || !is_read_only(Path::new(PROGRAMS[0]));
+    let [usual, other] = PROGRAMS.map(|directory| fs::on_host(directory).join(name));
+    let stays = !fs::known_metadata(&usual).is_absent() || !is_read_only(&fs::on_host(PROGRAMS[0]));
     if stays { usual } else { other }
 }
 
@@ -121,7 +121,7 @@ impl Paths {
     /// The usual places, with this data directory and this state directory.
     pub fn new(data_dir: &Path, state_dir: &Path) -> Self {
         Self {
-            root: PathBuf::from("/"),
+            root: fs::on_host("/"),
             data_dir: data_dir.to_owned(),
             binary: program("k3s"),
             muster: program("muster"),

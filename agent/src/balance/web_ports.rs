@@ -21,6 +21,10 @@ const OPENING_PERIOD: Duration = Duration::from_secs(3);
 const CLOSING_PERIOD: Duration = Duration::from_secs(15);
 
 pub async fn accepts_connections(at: SocketAddr) -> bool {
+    #[cfg(test)]
+    if muster_sys::edge::seam::refuse_network().is_err() {
+        return false;
+    }
     for _ in 0..ATTEMPTS {
         if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
             return true;

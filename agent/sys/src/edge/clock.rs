@@ -4,7 +4,25 @@
 use nix::time::{ClockId, clock_gettime};
 use time::OffsetDateTime;
 
-pub use super::os::{random, since_boot, wall_milliseconds};
+pub use super::os::random;
+
+/// Time since boot, suspended time included. It never jumps, whatever the wall clock does.
+pub fn since_boot() -> std::time::Duration {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return seam.since_boot();
+    }
+    super::os::since_boot()
+}
+
+/// Milliseconds since 1970.
+pub fn wall_milliseconds() -> i64 {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return seam.wall_milliseconds();
+    }
+    super::os::wall_milliseconds()
+}
 
 /// Seconds of the wall clock since 1970. For people, and for the check that k3s can start. Never use it to
 /// decide about membership.
@@ -41,7 +59,7 @@ pub fn utc_short(unix: i64) -> String {
 /// The kernel's name for the present boot. The kubelet reports the same text in its Node.
 /// It is read through init: a container has an id of its own, which the `/proc` of Muster's sandbox lacks.
 pub fn boot_id() -> muster_core::types::Known<String> {
-    super::fs::known_text("/proc/1/root/proc/sys/kernel/random/boot_id".as_ref())
+    super::fs::known_text(&super::fs::on_host("/proc/1/root/proc/sys/kernel/random/boot_id"))
         .map(|text| text.trim().to_owned())
 }
 

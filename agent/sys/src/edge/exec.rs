@@ -50,6 +50,12 @@ async fn output_with_path(
     directories: &[PathBuf],
 ) -> Result<Output, ExecError> {
     let command = || [&[program], args].concat().join(" ");
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        let stdout =
+            seam.run_command(&command()).map_err(|source| ExecError::Start { command: command(), source })?;
+        return Ok(Output { code: Some(0), stdout, stderr: String::new() });
+    }
     let mut child = Command::new(program);
     if !directories.is_empty() {
         let mut path = std::env::var_os("PATH").unwrap_or_else(|| SYSTEM_PATH.into());
@@ -158,6 +164,10 @@ pub async fn bounded(
     bounds: Bounds,
 ) -> Result<String, BoundedError> {
     use tokio::io::{AsyncRead, AsyncReadExt};
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return Ok(seam.run_command(&format!("{program} {}", args.join(" ")))?);
+    }
     let mut child = Command::new(program)
         .args(args)
         .env_clear()

@@ -12,6 +12,8 @@ pub mod http;
 pub mod net;
 pub mod os;
 pub mod protobuf;
+#[cfg(feature = "testing")]
+pub mod seam;
 #[cfg(target_os = "linux")]
 pub mod secrecy;
 #[cfg(target_os = "linux")]

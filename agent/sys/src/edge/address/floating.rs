@@ -66,6 +66,8 @@ impl NetworkCard {
     }
 
     pub fn named(name: String) -> io::Result<Self> {
+        #[cfg(feature = "testing")]
+        crate::edge::seam::refuse_network()?;
         let links = nix::ifaddrs::getifaddrs()?.filter(|one| one.interface_name == name);
         let link = links.filter_map(|one| one.address?.as_link_addr().copied()).next();
         let hardware = link.and_then(|link| link.addr()).filter(|hardware| *hardware != Hardware::default());

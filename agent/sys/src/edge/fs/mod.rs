@@ -74,6 +74,34 @@ pub fn if_found<T>(result: std::io::Result<T>) -> std::io::Result<Option<T>> {
     }
 }
 
+/// The place of one of the host's fixed paths. It differs only in a test that has a root directory of its own.
+pub fn on_host(path: &str) -> PathBuf {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return seam.root().join(path.trim_start_matches('/'));
+    }
+    PathBuf::from(path)
+}
+
+/// The file of the running program.
+pub fn own_program() -> std::io::Result<PathBuf> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return Ok(seam.root().join("usr/local/bin/muster"));
+    }
+    std::env::current_exe()
+}
+
+/// The point at which a test fails a change, or crashes.
+#[cfg_attr(not(feature = "testing"), expect(unused_variables, reason = "only a seam reads them"))]
+fn begin_change(verb: &'static str, path: &Path) -> Result<(), FsError> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return seam.admit_change(verb, path).map_err(FsError::changing(path, verb));
+    }
+    Ok(())
+}
+
 pub fn directory_of(path: &Path) -> &Path {
     path.parent().unwrap_or(Path::new("/"))
 }
@@ -234,6 +262,7 @@ fn replace(
     owner: Option<(u32, u32)>,
     durability: Durability,
 ) -> Result<(), FsError> {
+    begin_change("write", path)?;
     let fail =
         |doing| move |source| FsError::Write { path: path.to_owned(), doing, source: add_advice(source) };
     let directory = directory_of(path);
@@ -270,6 +299,7 @@ pub fn write_volatile(path: &Path, content: &[u8], mode: u32) -> Result<(), FsEr
 /// for a file of this boot on a full file system. A reader may see a part of the old content for a moment.
 /// False if the content does not fit, or there is no file.
 pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> {
+    begin_change("write", path)?;
     let fail = |source| FsError::Write { path: path.to_owned(), doing: "writing over it", source };
     let Some(mut file) = if_found(OpenOptions::new().write(true).open(path)).map_err(fail)? else {
         return Ok(false);
@@ -286,6 +316,7 @@ pub fn overwrite_volatile(path: &Path, content: &[u8]) -> Result<bool, FsError> 
 
 /// Deletes a directory with everything in it, without following links. Use it only if a person asked for it.
 pub fn remove_tree(path: &Path) -> Result<(), FsError> {
+    begin_change("remove", path)?;
     if_found(std::fs::remove_dir_all(path)).map(drop).map_err(FsError::changing(path, "delete"))
 }
 
@@ -294,6 +325,9 @@ pub fn remove_tree(path: &Path) -> Result<(), FsError> {
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     let fail = FsError::changing(path, "make the directory");
     let missing = path.ancestors().take_while(|at| known_there(at).is_absent()).count();
+    if missing > 0 {
+        begin_change("create", path)?;
+    }
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
     // The last parent of a relative path is empty.
     let mut parents = path.ancestors().skip(1).take(missing).filter(|at| !at.as_os_str().is_empty());
@@ -302,11 +336,13 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
 
 /// Removes a file. It is no error if there is none.
 pub fn remove(path: &Path) -> Result<(), FsError> {
+    begin_change("remove", path)?;
     if_found(std::fs::remove_file(path)).map(drop).map_err(FsError::changing(path, "remove"))
 }
 
 /// Removes an empty directory and syncs its parent. It is no error if there is none.
 pub fn remove_directory(path: &Path) -> Result<(), FsError> {
+    begin_change("remove", path)?;
     let fail = FsError::changing(path, "remove the directory");
     match std::fs::remove_dir(path) {
         Ok(()) => path.parent().map_or(Ok(()), sync_directory).map_err(fail),
@@ -317,6 +353,7 @@ pub fn remove_directory(path: &Path) -> Result<(), FsError> {
 
 /// Moves a path to another place on the same file system and syncs both directories.
 pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
+    begin_change("write", to)?;
     let fail = FsError::changing(from, "move aside");
     std::fs::rename(from, to).map_err(fail)?;
     for directory in [from.parent(), to.parent()].into_iter().flatten() {
@@ -328,6 +365,7 @@ pub fn rename(from: &Path, to: &Path) -> Result<(), FsError> {
 /// Copies a file to a path that does not exist yet: completely and synced, or not at all. False if the source
 /// is not a regular file.
 pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
+    begin_change("write", to)?;
     let unread = FsError::reading(from);
     let fail =
         |doing| move |source| FsError::Write { path: to.to_owned(), doing, source: add_advice(source) };
@@ -351,6 +389,7 @@ pub fn copy_atomic(from: &Path, to: &Path, mode: u32) -> Result<bool, FsError> {
 /// Makes a symbolic link, unless the path exists.
 #[cfg(unix)]
 pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
+    begin_change("write", link)?;
     match std::os::unix::fs::symlink(target, link) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
@@ -360,12 +399,14 @@ pub fn link_if_free(target: &Path, link: &Path) -> Result<bool, FsError> {
 
 /// Makes a new file that only its owner can read and write.
 pub fn create_new(path: &Path) -> Result<File, FsError> {
+    begin_change("create", path)?;
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path);
     file.map_err(FsError::changing(path, "create"))
 }
 
 /// Opens a file for appending lines, made with this mode if it is new.
 pub fn open_append(path: &Path, mode: u32) -> Result<File, FsError> {
+    begin_change("open", path)?;
     let file = OpenOptions::new().create(true).append(true).mode(mode).open(path);
     file.map_err(FsError::changing(path, "open for appending"))
 }
@@ -416,6 +457,7 @@ pub fn disk_usage(path: &Path, mut counts: impl FnMut(&std::fs::Metadata) -> boo
 /// Replaces a file or link with a symbolic link, atomically and synced.
 #[cfg(unix)]
 pub fn link_atomic(target: &Path, link: &Path) -> Result<(), FsError> {
+    begin_change("write", link)?;
     let fail = |doing| move |source| FsError::Write { path: link.to_owned(), doing, source };
     let directory = directory_of(link);
     let temporary = tempfile::Builder::new()

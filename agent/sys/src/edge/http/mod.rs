@@ -278,6 +278,10 @@ impl Http {
         if matches!((request.trust, request.credentials), (Trust::Anyone, Credentials::Password { .. })) {
             return Err(prepare("a password is not shown to a server that was not verified".into()));
         }
+        #[cfg(feature = "testing")]
+        if crate::edge::seam::current().is_some() {
+            return Ok(testing::idle_client());
+        }
         let key = client_key(request);
         let mut kept = lock(&self.kept);
         if let Some(client) = kept.get(&key) {
@@ -323,6 +327,10 @@ async fn exchange(
     most_bytes: usize,
     sink: Option<BodySink<'_>>,
 ) -> Result<HttpResponse, HttpError> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return crate::edge::seam::exchange(&*seam, request, sink);
+    }
     let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
     let mut response = request.timeout(deadline).send().await.map_err(fail)?;
     let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());

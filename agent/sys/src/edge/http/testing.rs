@@ -1,7 +1,7 @@
 //! A small web server for tests, plain or with TLS, on a port of the kernel's choice.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -14,6 +14,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
+
+/// A client that only prepares the requests that a seam answers. It needs no certificates.
+pub fn idle_client() -> reqwest::Client {
+    static CLIENT: LazyLock<reqwest::Client> =
+        LazyLock::new(|| super::plain_builder().no_proxy().tls_certs_only(Vec::new()).build().unwrap());
+    CLIENT.clone()
+}
 
 /// A request as the server saw it.
 #[derive(Debug, Clone, PartialEq, Eq)]

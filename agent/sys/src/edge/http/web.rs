@@ -46,6 +46,11 @@ impl Web {
 
     /// A `proxy` replaces those of the environment.
     fn build(proxy: Option<&str>, authorities: Option<&[u8]>) -> anyhow::Result<Self> {
+        #[cfg(feature = "testing")]
+        if crate::edge::seam::current().is_some() {
+            let direct = super::testing::idle_client();
+            return Ok(Self { proxied: Ok(direct.clone()), direct });
+        }
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
         let more = authorities.map(super::authorities).transpose()?.unwrap_or_default();
         // Metadata services speak plain HTTP: a machine without certificate authorities must reach them, too.
@@ -110,6 +115,10 @@ impl Web {
 
 /// Begins a GET that follows no redirect and uses no proxy.
 pub async fn get_direct(url: &str, deadline: Duration) -> reqwest::Result<reqwest::Response> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return Ok(crate::edge::seam::download(&*seam, url));
+    }
     let client = plain_builder().no_proxy().redirect(redirect::Policy::none()).timeout(deadline).build()?;
     client.get(url).send().await
 }
@@ -117,6 +126,10 @@ pub async fn get_direct(url: &str, deadline: Duration) -> reqwest::Result<reqwes
 /// Begins a download at byte `from`. It follows redirects, though none from HTTPS to HTTP, and uses the proxies of
 /// the environment: mirrors may be behind one. It fails when it stalls; its total time is unlimited.
 pub async fn download(url: &str, from: u64, stall_timeout: Duration) -> reqwest::Result<reqwest::Response> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return Ok(crate::edge::seam::download(&*seam, url));
+    }
     let client = plain_builder()
         .read_timeout(stall_timeout)
         .https_only(url.starts_with("https://"))

@@ -34,6 +34,8 @@ pub(super) const PROPERTIES: [Property; 8] = [
 
 /// Returns the text that `systemctl show` would print for these units.
 pub(super) async fn show(units: &[String]) -> Option<String> {
+    #[cfg(feature = "testing")]
+    crate::edge::seam::refuse_network().ok()?;
     let mut bus = Bus::open(UnixStream::connect(SOCKET).await.ok()?).await?;
     let mut blocks = Vec::new();
     for unit in units {

@@ -145,6 +145,10 @@ pub trait Init: Send + Sync {
     /// # Errors
     /// When the reload fails. The old files stay in force.
     async fn reload(&self) -> Result<(), InitError>;
+    /// Whether the init system is known to have read the service's present files.
+    async fn has_read_files(&self, _service: &str) -> bool {
+        true
+    }
     /// Starts the service without waiting for it.
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
@@ -226,6 +230,13 @@ impl Init for Systemd {
 
     async fn reload(&self) -> Result<(), InitError> {
         self.order("reload units with", &["daemon-reload"], COMMAND_TIMEOUT).await
+    }
+
+    async fn has_read_files(&self, service: &str) -> bool {
+        let shown =
+            exec::run("systemctl", &["show", "--property=NeedDaemonReload", &unit(service)], QUERY_TIMEOUT)
+                .await;
+        shown.is_ok_and(|out| out.stdout.trim() == "NeedDaemonReload=no")
     }
 
     async fn start(&self, service: &str) -> Result<(), InitError> {
