@@ -48,11 +48,37 @@ impl KubeReader<'_> {
             return Ok(summarise(&volumes.items, &[], &[], &self.nodes(LOCAL_CLAIMS).await?));
         }
 
-        let claims: List<VolumeClaim> =
+        let mut claims: List<VolumeClaim> =
             self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
+        for claim in &mut claims.items {
+            // It counts as not deleted yet, so that the step is taken again.
+            if self.is_half_freed(claim, &volumes.items).await? {
+                claim.metadata.deletion_timestamp = None;
+            }
+        }
         let classes: List<Object> =
             self.read("/apis/storage.k8s.io/v1/storageclasses", LIST_BYTES, "the classes").await?;
         Ok(summarise(&volumes.items, &claims.items, &classes.items, &self.nodes("").await?))
+    }
+
+    /// Whether Muster has deleted this claim, and has failed or crashed before it deleted the pods that hold it.
+    async fn is_half_freed(&self, claim: &VolumeClaim, volumes: &[Volume]) -> Result<bool, KubeError> {
+        if !claim.metadata.is_deleted() {
+            return Ok(false);
+        }
+        let freed = volumes
+            .iter()
+            .find(|volume| volume.is_bound_to(claim) && volume.metadata.annotation(REPLACEMENT).is_some());
+        let Some((namespace, name)) = freed.and_then(Volume::claim) else { return Ok(false) };
+
+        Ok(self.list_waiting_pods(namespace, name).await?.iter().any(|pod| !pod.metadata.is_deleted()))
+    }
+
+    async fn list_waiting_pods(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
+        pods.items.retain(|pod| is_replaceable_user(pod, claim));
+        Ok(pods.items)
     }
 }
 
@@ -78,9 +104,7 @@ impl KubeApi<'_> {
     /// A deleted claim stays while a pod on a Node names it. Such a pod waits in vain on the new instance.
     async fn delete_waiting_pods(&self, namespace: &str, claim: &str) -> Result<(), KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods");
-        let pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
-
-        for pod in pods.items.iter().filter(|pod| is_replaceable_user(pod, claim)) {
+        for pod in self.list_waiting_pods(namespace, claim).await? {
             let (name, uid) = (&pod.metadata.name, &pod.metadata.uid);
             self.delete(&format!("{path}/{name}"), uid, "the deletion of the pod").await?;
         }
