@@ -10,6 +10,7 @@ pub mod add_ons;
 pub mod address;
 pub mod backups;
 pub mod etcd_space;
+pub mod host_upkeep;
 pub mod k3s_upgrade;
 pub mod local_volumes;
 pub mod muster_upgrade;
@@ -40,6 +41,7 @@ pub fn list() -> Features {
         .with::<reboots::Reboots>()
         .with::<backups::Backups>()
         .with::<address::Address>()
+        .with::<host_upkeep::HostUpkeep>()
         .with::<token::Token>()
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()

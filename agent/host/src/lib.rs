@@ -79,7 +79,7 @@ pub use revert::revert;
 pub use space::measure_space;
 pub use table::{document_table, render_reports, render_table};
 pub use tree::Tree;
-pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair};
+pub use upkeep::{Checked, UPKEEP_INTERVAL, Upkeep, repair, switched_off};
 
 /// Muster's firewalld policies: for traffic to the host, and through it.
 pub const FIREWALLD_FILES: [&str; 2] =

@@ -79,7 +79,7 @@ impl LocalMachine {
     /// The running machine, with its state directory.
     pub fn live(state_dir: &Path) -> Self {
         Self {
-            tree: Tree::new(Path::new("/")),
+            tree: Tree::new(&fs::on_host("/")),
             scope: Scope::Live,
             state_dir: state_dir.to_owned(),
             lock: None,

@@ -30,6 +30,12 @@ pub struct Checked {
     reports: Vec<StepReport>,
 }
 
+impl Checked {
+    pub fn without_repairs(still_off: BTreeSet<&'static str>) -> Self {
+        Self { still_off, ..Self::default() }
+    }
+}
+
 /// The recent repairs.
 #[derive(Debug, Default)]
 pub struct Upkeep {
@@ -113,7 +119,7 @@ pub async fn repair<M: Machine>(
     let (still_off, mut off): (BTreeSet<_>, BTreeSet<_>) =
         switched_off(machine.tree(), wanted).into_iter().partition(|row| resting.contains(row));
     if off.is_empty() {
-        return Ok(Checked { still_off, ..Checked::default() });
+        return Ok(Checked::without_repairs(still_off));
     }
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
     let mut judged = plan(&facts, wanted);
@@ -135,7 +141,7 @@ fn is_watched(row: &Row) -> bool {
 }
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
-fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
+pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
     let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
     let is_off = |row: &&Row| match row.kind {
         RowKind::Sysctl(key, Wish::Exactly(wish)) => {

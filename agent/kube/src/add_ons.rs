@@ -14,6 +14,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
+pub use self::traefik::OLD_TRAEFIK_VALUES;
 use self::traefik::TraefikValues;
 use super::objects::deployment::{Autoscaler, Budget, Deployment, Template, TemplateSpec, Toleration};
 use super::objects::node::{Node, Taint};

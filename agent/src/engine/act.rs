@@ -20,7 +20,7 @@ impl Real {
         Ok(match act.get().clone() {
             Act::Feature(step) => {
                 let (drivers, context) = self.split_off_drivers();
-                drivers.perform(step.feature, &act, seen, context).await?
+                drivers.perform(step, &act, seen, context).await?
             }
             Act::PrepareHost => {
                 let runs = lock(&self.ledger).record().data != Data::None;

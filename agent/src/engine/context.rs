@@ -5,24 +5,25 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use muster_core::config::Settings;
+use muster_core::decide::{Attempt, Retries};
 use muster_core::engine::Outcome;
+use muster_core::feature::Step;
 use muster_core::gossip::{Claim, PeerView};
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
-use muster_core::types::lock;
+use muster_host::HostWanted;
 use muster_k3s::loopback;
 use muster_sys::edge::http::Http;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use super::SharedLedger;
 use super::client::Reader;
 use super::heal::leadership;
 use super::health::Health;
 use super::host::Host;
+use super::jobs::{Delivery, StepWork};
 use super::k3s::K3s;
 use super::listen::Listener;
 use super::node::Node;
-use super::peers::Peers;
 use super::store_search::BackupStore;
 
 /// A driver's read-only access to this machine.
@@ -34,9 +35,12 @@ pub(crate) struct Context<'a> {
     pub(crate) health: &'a Health,
     pub(crate) store: &'a BackupStore,
     pub(super) k3s: &'a mut K3s,
-    pub(super) peers: &'a mut Peers,
+    pub(super) listener: &'a mut Listener,
+    pub(super) claim: Option<&'a Claim>,
+    pub(super) view: &'a watch::Receiver<Arc<PeerView>>,
     pub(super) host: &'a Host,
-    pub(super) ledger: &'a SharedLedger,
+    pub(super) record: Record,
+    pub(super) retries: &'a mut Retries,
 }
 
 impl Context<'_> {
@@ -45,22 +49,36 @@ impl Context<'_> {
     }
 
     pub(crate) fn listener(&self) -> &Listener {
-        &self.peers.listener
+        self.listener
     }
 
     /// This machine's last published claim.
     pub(crate) fn claim(&self) -> Option<&Claim> {
-        self.peers.claim.as_ref()
+        self.claim
     }
 
     /// The other machines as they are now.
     pub(crate) fn peers(&self) -> Arc<PeerView> {
-        self.peers.view.borrow().clone()
+        self.view.borrow().clone()
     }
 
     /// The ledger as it is now. In a step, it is newer than the view by this tick's write.
     pub(crate) fn record(&self) -> Record {
-        lock(self.ledger).record().clone()
+        self.record.clone()
+    }
+
+    /// The steps of one type that run as jobs, or have lately failed or paused.
+    pub(crate) fn attempts<S: Step>(&self) -> impl Iterator<Item = (&S, &Attempt)> {
+        self.retries.attempts().iter().filter_map(|attempt| Some((attempt.step.get()?, attempt)))
+    }
+
+    pub(crate) fn last_attempt<S: Step>(&self) -> Option<&Attempt> {
+        self.attempts::<S>().last().map(|(_, attempt)| attempt)
+    }
+
+    /// What a running k3s needs of this host. `None` until the host is prepared.
+    pub(crate) fn host_profile(&self) -> Option<HostWanted> {
+        self.host.profile()
     }
 
     /// Why this host must not start a release of k3s.
@@ -90,6 +108,7 @@ pub(super) trait StepAside {
 pub(crate) struct Controls<'a> {
     pub(super) context: Context<'a>,
     pub(super) others: &'a dyn StepAside,
+    pub(super) job: Option<StepWork>,
 }
 
 impl<'a> Deref for Controls<'a> {
@@ -101,13 +120,31 @@ impl<'a> Deref for Controls<'a> {
 }
 
 impl Controls<'_> {
+    /// Leaves the rest of this step to the runner, as a job. The runner does not repeat the step while the job runs. It
+    /// reports a failure, and tries again as the step declares. After a success, `keep` gives the result to the driver.
+    #[must_use]
+    pub(crate) fn begin_job<D: 'static, T: Send + 'static>(
+        &mut self,
+        work: impl Future<Output = anyhow::Result<T>> + Send + 'static,
+        keep: impl FnOnce(&mut D, T) + Send + 'static,
+    ) -> Outcome {
+        self.job = Some(Box::pin(async move {
+            let result = work.await?;
+            let delivery: Delivery = Box::new(move |driver| {
+                keep(driver.downcast_mut().expect("a job names its own driver"), result)
+            });
+            Ok(delivery)
+        }));
+        Outcome::Begun
+    }
+
     /// See [`Listener::has_traffic_left`].
     pub(crate) fn has_traffic_left(&self) -> bool {
         self.listener().has_traffic_left()
     }
 
     pub(crate) async fn pass_leadership_on(&self) {
-        leadership::pass_on(self.http, self.k3s(), &self.node.name, self.peers).await;
+        leadership::pass_on(self.http, self.k3s(), &self.node.name, self.view).await;
     }
 
     /// Tells the other features that k3s is about to stop.
@@ -127,6 +164,6 @@ impl Controls<'_> {
     }
 
     pub(crate) fn note_reboot(&mut self) {
-        self.context.peers.listener.note_reboot();
+        self.context.listener.note_reboot();
     }
 }

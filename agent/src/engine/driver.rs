@@ -1,8 +1,8 @@
 //! The effects of one feature: all that the engine asks of it.
 //!
 //! **Only [`Driver::perform`] changes anything.** Everything else gets a client that cannot write. The exceptions
-//! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, and the
-//! election of the floating address.
+//! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, the
+//! answers to a cloud's hooks, and the election of the floating address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(crate) trait Driver: Sized + 'static {
     /// Starts and stops its sensors.
     fn steer(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
 
-    /// The loop waits for it, so slow work belongs in a job.
+    /// The loop waits for it, so slow work belongs in [`Controls::begin_job`].
     async fn perform(
         &mut self,
         step: Admitted<<Self::Feature as Feature>::Step>,
@@ -46,6 +46,17 @@ pub(crate) trait Driver: Sized + 'static {
     ) -> anyhow::Result<Outcome>;
 
     // Most drivers need none of the rest.
+
+    /// Whether the runner must forget its last attempt at this step: it ends the job, or the pause after a failure.
+    /// The engine asks before `steer`.
+    fn is_obsolete(
+        &self,
+        _step: &<Self::Feature as Feature>::Step,
+        _seen: View<'_, Self::Feature>,
+        _context: &Context<'_>,
+    ) -> bool {
+        false
+    }
 
     fn supply(&self, _seen: View<'_, Self::Feature>, _supplies: &mut Supplies) {}
 

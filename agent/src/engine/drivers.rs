@@ -1,5 +1,6 @@
 //! The drivers, in a form that the engine can call without knowing them.
 
+use std::any::Any;
 use std::pin::Pin;
 
 use anyhow::Context as _;
@@ -7,12 +8,13 @@ use async_trait::async_trait;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Act, Observed};
 use muster_core::engine::Outcome;
-use muster_core::feature::{Feature, Features};
+use muster_core::feature::{Feature, FeatureStep, Features};
 use muster_core::status::Status;
 use muster_sys::edge::fs::state::AnyStateFile;
 
 use super::context::{Context, Controls, StepAside};
 use super::driver::{Driver, Launch, Supplies, Tick};
+use super::jobs::StepJobs;
 use super::listen::Route;
 use super::requests::RequestFile;
 
@@ -53,6 +55,7 @@ fn start<'a, D: Driver>(context: &'a Context<'a>, launch: &'a Launch<'a>) -> Sta
 pub(super) struct Drivers {
     pub(super) list: DriverList,
     running: Vec<Box<dyn AnyDriver>>,
+    jobs: StepJobs,
     pub(super) supplies: Supplies,
 }
 
@@ -62,41 +65,79 @@ impl Drivers {
         for (_, start) in &list.starters {
             running.push(start(context, launch).await);
         }
-        Self { list: list.clone(), running, supplies: Supplies::default() }
+        Self { list: list.clone(), running, ..Self::default() }
     }
 
     pub(super) fn list_routes(&self, context: &Context<'_>) -> Vec<Route> {
         self.running.iter().filter_map(|driver| driver.route(context)).collect()
     }
 
-    pub(super) async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Features {
+    fn find_place(&self, step: &FeatureStep) -> usize {
+        self.list.names().position(|name| name == step.feature).expect("every feature has a driver")
+    }
+
+    pub(super) async fn read(&mut self, tick: Tick<'_>, context: Context<'_>) -> Features {
+        // The results come first: a reading from before the end of a job would repeat its step.
+        for (step, result) in self.jobs.take_ended() {
+            let outcome = match result {
+                Ok(deliver) => {
+                    let place = self.find_place(&step);
+                    deliver(&mut *self.running[place] as &mut dyn Any);
+                    Outcome::Done
+                }
+                Err(error) => {
+                    let cause = format!("{error:#}");
+                    let attempts = context.retries.attempts();
+                    if attempts.iter().all(|attempt| attempt.failure.as_ref() != Some(&cause)) {
+                        tracing::warn!(rule = %step.declare().failure, "{cause}");
+                    }
+                    Outcome::Failed(cause)
+                }
+            };
+            context.retries.record_end_of_job(step, outcome, tick.now);
+        }
+
         let mut features = self.list.features.clone();
         for driver in &mut self.running {
-            driver.read(tick, context, &mut features).await;
+            driver.read(tick, &context, &mut features).await;
         }
         features
     }
 
-    pub(super) fn steer(&mut self, seen: &Observed, context: &Context<'_>) {
+    pub(super) fn steer(&mut self, seen: &Observed, context: Context<'_>) {
+        let attempted = Vec::from_iter(context.retries.attempts().iter().map(|attempt| attempt.step.clone()));
+        for step in &attempted {
+            if self.running[self.find_place(step)].is_obsolete(step, seen, &context) {
+                self.jobs.cancel(step);
+                context.retries.forget(step);
+                context.wake.notify_one();
+            }
+        }
+
         self.supplies = Supplies::default();
         for driver in &mut self.running {
-            driver.steer(seen, context, &mut self.supplies);
+            driver.steer(seen, &context, &mut self.supplies);
         }
     }
 
     pub(super) async fn perform(
         &mut self,
-        feature: &str,
+        step: FeatureStep,
         act: &Admitted<Act>,
         seen: &Observed,
         context: Context<'_>,
     ) -> anyhow::Result<Outcome> {
-        let place =
-            self.list.names().position(|name| name == feature).context("the feature has no driver")?;
+        let place = self.find_place(&step);
         let (before, rest) = self.running.split_at_mut(place);
         let (own, after) = rest.split_at_mut(1);
 
-        own[0].perform(act, seen, &mut Controls { context, others: &Others { before, after } }).await
+        let mut controls = Controls { context, others: &Others { before, after }, job: None };
+        let outcome = own[0].perform(act, seen, &mut controls).await?;
+        if let Some(work) = controls.job.take() {
+            self.jobs.begin(step.clone(), work, controls.wake);
+            controls.context.retries.record_job(step);
+        }
+        Ok(outcome)
     }
 
     pub(super) fn show(&mut self, seen: &Observed, context: &Context<'_>, status: &mut Status) {
@@ -137,7 +178,8 @@ impl StepAside for Others<'_> {
 
 /// [`Driver`] without the types of its facts and steps.
 #[async_trait(?Send)]
-trait AnyDriver {
+trait AnyDriver: Any {
+    fn is_obsolete(&self, step: &FeatureStep, seen: &Observed, context: &Context<'_>) -> bool;
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features);
     fn steer(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies);
     async fn perform(
@@ -155,6 +197,12 @@ trait AnyDriver {
 
 #[async_trait(?Send)]
 impl<D: Driver> AnyDriver for D {
+    fn is_obsolete(&self, step: &FeatureStep, seen: &Observed, context: &Context<'_>) -> bool {
+        step.get()
+            .zip(seen.view_of())
+            .is_some_and(|(step, seen)| Driver::is_obsolete(self, step, seen, context))
+    }
+
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features) {
         *features.get_mut() = Driver::read(self, tick, context).await;
     }

@@ -16,6 +16,7 @@ mod group;
 mod heal;
 mod health;
 mod host;
+mod jobs;
 pub(crate) mod k3s;
 pub(crate) mod listen;
 pub(crate) mod marker;
@@ -36,6 +37,8 @@ pub mod start;
 pub mod state_files;
 pub(crate) mod store_search;
 pub(crate) mod tasks;
+#[cfg(test)]
+pub(crate) mod testing;
 pub(crate) mod trial;
 mod upkeep;
 
@@ -116,12 +119,22 @@ impl Real {
     }
 
     fn split_off_drivers(&mut self) -> (&mut drivers::Drivers, context::Context<'_>) {
-        let Self { settings, node, http, wake, health, k3s, peers, host, ledger, .. } = self;
-        let store = &self.datastore.backups;
-        (
-            &mut self.drivers,
-            context::Context { settings, node, http, wake, health, store, k3s, peers, host, ledger },
-        )
+        let context = context::Context {
+            settings: &self.settings,
+            node: &self.node,
+            http: &self.http,
+            wake: &self.wake,
+            health: &self.health,
+            store: &self.datastore.backups,
+            k3s: &mut self.k3s,
+            listener: &mut self.peers.listener,
+            claim: self.peers.claim.as_ref(),
+            view: &self.peers.view,
+            host: &self.host,
+            record: lock(&self.ledger).record().clone(),
+            retries: &mut self.memory.retries,
+        };
+        (&mut self.drivers, context)
     }
 
     /// Whether this machine is a server or an agent, or is joining as one.

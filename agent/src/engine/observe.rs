@@ -65,7 +65,7 @@ impl Real {
         let adoption = self.read_adoption(&record, request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         let (drivers, context) = self.split_off_drivers();
-        let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, &context).await;
+        let features = drivers.read(Tick { now, record: &record, peers: &peers, k3s: &k3s }, context).await;
         Readings {
             now,
             fresh_cluster: ClusterId::from_digest(&random),

@@ -7,7 +7,7 @@
 //! | survey | `heal/survey.rs` | on a server that serves | 1 or 3 s | 12 s |
 //! | instances | `heal/instances.rs` | with a cloud, while machines are silent | 5 s to 2 min | |
 //! | vitals | `report/vitals.rs` | on a server whose k3s runs | 30 s | |
-//! | ports, repairs | `host/probes.rs` | after the host was prepared | see there | |
+//! | ports | `host/probes.rs` | after the host was prepared | see there | |
 //! | hazards of the host | `host/probes.rs` | on a member | 10 min; 60 s while it has one | |
 //! | clock, disk | `host/probes.rs` | after the machine was measured | up to 10 min | |
 //! | k3s's files | `k3s/repair.rs` | with a role | 1 s to 2 min; a day while k3s is Ready | |
@@ -24,6 +24,7 @@
 //! | add-ons | `add_ons.rs` | on the healer | 60 s; 3 s after a change, and in a drain | |
 //! | web ports | `address/traffic.rs` | on a server | 5 s; 1 s while they are closed | |
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
+//! | swap and sysctls | `host_upkeep.rs` | on a prepared host with data | 20 s | |
 //! | redundant data | `pruning/mod.rs` | on a Ready member | 1 h | |
 //! | clues in k3s's log | `pod_tests/mod.rs` | while the pod test fails | 30 s | |
 //! | the pods' network | `pod_tests/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |
@@ -35,7 +36,7 @@
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s
 //! (`trial.rs`), a reset of etcd (`recover.rs`), an Event (`report/events.rs`), a report to the monitor
 //! (`report/monitor.rs`), asking the cloud's other machines (`neighbours.rs`), and fetching k3s (`k3s/fetch.rs`).
-//! A driver's jobs carry out its slow steps.
+//! The jobs of the features' steps are in `jobs.rs`.
 //!
 //! Tasks with their own timing: the floating address and its proxies (`features/address/`), gossip, discovery, the
 //! HTTP listeners (`listen.rs`, `report/metrics.rs`), and measuring discarded data (`report/reporter.rs`).

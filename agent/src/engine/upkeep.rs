@@ -74,7 +74,7 @@ impl Real {
     /// Lets the drivers steer their own tasks, and takes what they supply.
     pub(super) fn steer_drivers(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
-        drivers.steer(seen, &context);
+        drivers.steer(seen, context);
 
         let supplies = &mut self.drivers.supplies;
         self.k3s.use_passwords(supplies.passwords.as_deref());

@@ -155,3 +155,6 @@ impl Sensor for AddOnSensor {
         }
     }
 }
+
+#[cfg(test)]
+mod stories;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, ensure};
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
@@ -17,7 +17,7 @@ use muster_sys::edge::clock;
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
-use crate::engine::tasks::{Job, Output, Probe, Sensor};
+use crate::engine::tasks::{Output, Probe, Sensor};
 
 const USUAL_INTERVAL: Duration = Duration::from_secs(10);
 /// Under the alarm, k3s may run for only a few seconds at a time.
@@ -78,10 +78,10 @@ struct StepResult {
 
 pub(super) struct SpaceDriver {
     probe: Probe<SpaceSensor>,
-    job: Job<anyhow::Result<StepResult>>,
     seen: EtcdSpace,
     largest: Vec<KindSize>,
-    failure: Option<anyhow::Error>,
+    /// Why the last step has failed, until there is room again.
+    failure: Option<String>,
 }
 
 impl Driver for SpaceDriver {
@@ -90,15 +90,24 @@ impl Driver for SpaceDriver {
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
         Self {
             probe: Probe::new(context.wake),
-            job: Job::default(),
             seen: EtcdSpace::default(),
             largest: Vec::new(),
             failure: None,
         }
     }
 
-    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> EtcdSpace {
-        self.collect_result(tick.now);
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> EtcdSpace {
+        self.seen.is_resting = false;
+        if let Some(attempt) = context.last_attempt::<SpaceStep>()
+            && !attempt.is_running()
+        {
+            // A step that has failed may have had a part of its effect.
+            if self.seen.running.take().is_some() {
+                self.probe.stop();
+            }
+            self.seen.is_resting = !attempt.is_over(tick.now);
+            self.failure.clone_from(&attempt.failure);
+        }
 
         let Reading { usage, alarms } = self.probe.get(tick.now);
         if usage.is_some_and(|usage| !usage.has_much_data()) {
@@ -122,15 +131,13 @@ impl Driver for SpaceDriver {
         _: View<'_, EtcdSpace>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let running = *step.get();
-        if let Some(usage) = self.seen.usage
-            && self.job.begin(controls.wake, run_step(step, controls.reader(), usage.quota))
-        {
-            self.seen.running = Some(running);
-            // The claim must show it at once.
-            controls.wake.notify_one();
-        }
-        Ok(Outcome::Begun)
+        let usage = self.seen.usage.context("etcd's size is unknown")?;
+        self.seen.running = Some(*step.get());
+        // The claim must show it at once.
+        controls.wake.notify_one();
+
+        let work = run_step(step, controls.reader(), usage.quota);
+        Ok(controls.begin_job(work, Self::keep_result))
     }
 
     fn show(&mut self, seen: View<'_, EtcdSpace>, _: &Context<'_>, status: &mut Status) {
@@ -144,35 +151,24 @@ impl Driver for SpaceDriver {
             etcd.alarms.extend(self.seen.has_alarm().then(|| "NOSPACE".to_owned()));
         }
 
+        if self.failure.is_some() {
+            status.vitals.etcd.get_or_insert_default();
+        }
         let Some(etcd) = &mut status.vitals.etcd else { return };
         etcd.frees_space = is_enabled(seen) && self.failure.is_none() && self.largest.is_empty();
-        etcd.not_freed = self.failure.as_ref().map(|error| brief(&format!("{error:#}")));
+        etcd.not_freed = self.failure.as_deref().map(brief);
         etcd.largest.clone_from(&self.largest);
     }
 }
 
 impl SpaceDriver {
-    fn collect_result(&mut self, now: Duration) {
-        let result = self.job.poll();
-        if self.job.runs() || self.seen.running.is_none() {
-            return;
-        }
-
+    fn keep_result(&mut self, StepResult { usage, largest }: StepResult) {
         // A reading from before the step would repeat it.
         self.probe.stop();
-        match result.unwrap_or_else(|| Err(anyhow!("the attempt ended without a result"))) {
-            Ok(StepResult { usage, largest }) => {
-                self.seen.record_success(now, usage);
-                self.failure = None;
-                if let Some(largest) = largest {
-                    self.largest = largest;
-                }
-            }
-            Err(error) => {
-                tracing::warn!("etcd's space could not be freed: {error:#}");
-                self.seen.record_failure(now);
-                self.failure = Some(error);
-            }
+        self.seen.record_success(clock::since_boot(), usage);
+        self.failure = None;
+        if let Some(largest) = largest {
+            self.largest = largest;
         }
     }
 }
@@ -207,3 +203,6 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
 
     Ok(StepResult { usage: etcd.read_space(quota).await?.usage, largest })
 }
+
+#[cfg(test)]
+mod stories;

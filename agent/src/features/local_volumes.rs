@@ -65,32 +65,37 @@ impl Driver for VolumeDriver {
         _: View<'_, LocalVolumes>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
+        // After a failure the list stays, and so does the step.
+        let outcome = take_step(step, controls).await?;
+
         // The next step needs a new list.
         self.probe.stop();
         controls.wake.notify_one();
-
-        let writer = controls.reader().into_writer(&step)?;
-        let api = writer.kube().required("this server has no admin certificate yet")?;
-        match step.into_inner() {
-            VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
-            VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
-            VolumeStep::Free { claim, volume, .. } => {
-                let claims = add_machines(api.list_local_claims().await?, controls).claims;
-                if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster())
-                {
-                    return Ok(Outcome::Refused(format!(
-                        "{claim} is not expendable any more, or its machine is back"
-                    )));
-                }
-                api.free_claim(&volume).await?;
-            }
-        }
-        Ok(Outcome::Done)
+        Ok(outcome)
     }
 
     fn supply(&self, seen: View<'_, LocalVolumes>, supplies: &mut Supplies) {
         supplies.local_claims = local_volumes::list_own_claims(seen).to_vec();
     }
+}
+
+async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow::Result<Outcome> {
+    let writer = context.reader().into_writer(&step)?;
+    let api = writer.kube().required("this server has no admin certificate yet")?;
+    match step.into_inner() {
+        VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
+        VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
+        VolumeStep::Free { claim, volume, .. } => {
+            let claims = add_machines(api.list_local_claims().await?, context).claims;
+            if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster()) {
+                return Ok(Outcome::Refused(format!(
+                    "{claim} is not expendable any more, or its machine is back"
+                )));
+            }
+            api.free_claim(&volume).await?;
+        }
+    }
+    Ok(Outcome::Done)
 }
 
 fn add_machines(list: ClaimList, context: &Context<'_>) -> ClaimList {
@@ -127,3 +132,6 @@ impl Sensor for Lister {
         }
     }
 }
+
+#[cfg(test)]
+mod stories;

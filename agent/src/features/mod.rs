@@ -5,6 +5,7 @@ mod add_ons;
 pub(crate) mod address;
 mod backups;
 mod etcd_space;
+mod host_upkeep;
 mod k3s_upgrade;
 mod local_volumes;
 pub(crate) mod muster_upgrade;
@@ -30,6 +31,7 @@ pub fn list() -> DriverList {
         .with::<reboots::RebootDriver>()
         .with::<backups::BackupDriver>()
         .with::<address::AddressDriver>()
+        .with::<host_upkeep::UpkeepDriver>()
         .with::<token::TokenDriver>()
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()

@@ -17,22 +17,20 @@ use muster_core::types::{Known, MusterProgress, MusterRelease, MusterStage, Sha2
 use muster_features::muster_upgrade::{Installed, MusterStep, MusterUpgrade, after_fetching};
 use muster_k3s::release::Arch;
 use muster_k3s::{PACKAGED, is_read_only, program};
+use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::http::serve::Body;
 use muster_sys::edge::http::{Http, HttpRequest};
-use muster_sys::edge::{clock, fs};
 
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::listen::{Route, route};
 use crate::engine::requests::{self, RequestFile};
-use crate::engine::tasks::Job;
 
 /// The largest program, in bytes.
 pub(crate) const MAX_PROGRAM_BYTES: usize = 128 << 20;
 const DIRECTORY: &str = "programs";
 const TIMEOUT: Duration = Duration::from_secs(300);
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 impl requests::Request for MusterProgress {
     const FILE: StateFile<Self> =
@@ -41,8 +39,8 @@ impl requests::Request for MusterProgress {
 
 #[derive(Default)]
 pub(super) struct MusterDriver {
-    job: Job<MusterProgress>,
-    retry_at: Duration,
+    /// The result of the last download. The next step saves it, if the cluster still wants that release.
+    fetched: Option<MusterProgress>,
     /// The agent must end, so that its next start tries the new program.
     begins_trial: bool,
 }
@@ -135,26 +133,37 @@ impl Driver for MusterDriver {
 }
 
 impl MusterDriver {
-    fn fetch_muster(&mut self, context: &Context<'_>, release: MusterRelease, from: &[IpAddr]) -> Outcome {
+    fn fetch_muster(
+        &mut self,
+        controls: &mut Controls<'_>,
+        release: MusterRelease,
+        from: &[IpAddr],
+    ) -> Outcome {
         // The file may say that this release has failed here.
-        if let Known::Unknown(unread) = requests::read::<MusterProgress>(&context.settings.state_dir) {
+        if let Known::Unknown(unread) = requests::read::<MusterProgress>(&controls.settings.state_dir) {
             return Outcome::Refused(unread.to_string());
         }
-        let now = clock::since_boot();
-        if let Some(result) = self.job.poll().filter(|result| result.release == release) {
-            self.retry_at = now + RETRY_DELAY;
-            return save_progress(context, &result);
-        }
-        if now >= self.retry_at {
-            let from = from.iter().map(|address| SocketAddr::new(*address, context.settings.gossip_port));
-            let download = Download {
-                http: Arc::clone(context.http),
-                state_dir: context.settings.state_dir.clone(),
-                from: from.collect(),
+        if let Some(result) = self.fetched.take()
+            && result.release == release
+        {
+            return match save_progress(controls, &result) {
+                Outcome::Done if result.stage == MusterStage::Fetching => Outcome::Failed(result.cause),
+                Outcome::Done => Outcome::Done,
+                unsaved => {
+                    self.fetched = Some(result);
+                    unsaved
+                }
             };
-            self.job.begin(context.wake, download.run(release));
         }
-        Outcome::Begun
+
+        let from = from.iter().map(|address| SocketAddr::new(*address, controls.settings.gossip_port));
+        let download = Download {
+            http: Arc::clone(controls.http),
+            state_dir: controls.settings.state_dir.clone(),
+            from: from.collect(),
+        };
+        let work = async { Ok(download.run(release).await) };
+        controls.begin_job(work, |driver: &mut Self, result| driver.fetched = Some(result))
     }
 
     fn try_muster(&mut self, context: &Context<'_>) -> Outcome {
@@ -196,7 +205,7 @@ impl Download {
             let fetched = self.fetch(sum).await;
             failure = failure.or(fetched.err().filter(|_| own_sum(&release) == Some(sum)));
         }
-        let running = std::env::current_exe().unwrap_or_default();
+        let running = fs::own_program().unwrap_or_default();
         let installed = match own_sum(&release) {
             None => Installed::OtherProcessor,
             Some(sum) if read_checked(&running, sum).is_some() => Installed::Already,
@@ -228,6 +237,9 @@ impl Download {
         Err(cause)
     }
 }
+
+#[cfg(test)]
+pub(super) mod stories;
 
 #[cfg(test)]
 mod tests {

@@ -89,3 +89,6 @@ impl Driver for PasswordDriver {
         supplies.passwords = to_configure(seen).map(str::to_owned);
     }
 }
+
+#[cfg(test)]
+mod stories;

@@ -1,16 +1,18 @@
 //! Fetches, saves and applies the cluster's settings, in the order of `RevisionKeeper`. Only the agent
 //! writes `revisions.json`.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use muster_config::compare::digests;
 use muster_config::files::file_kinds::{FileKind, REGISTRIES};
 use muster_config::sources::revision::FILE;
 use muster_config::{Env, Flags, Loaded};
+use muster_core::config::K3sSettings;
 use muster_core::config::compared::list_other_parts;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
@@ -35,7 +37,7 @@ use muster_sys::edge::{clock, fs};
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::listen::{Route, route};
-use crate::engine::tasks::Job;
+use crate::engine::tasks::{Output, Probe, Sensor};
 use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::local_files::{self, LocalFile};
@@ -43,7 +45,6 @@ use crate::revisions::named_files::list_missing;
 use crate::revisions::{OVERVIEW, REQUEST};
 
 const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
-const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 /// A claim is small.
 const MOST_IGNORED_KEYS: usize = 4;
@@ -98,6 +99,18 @@ impl RevisionStore for Disk<'_> {
     }
 }
 
+/// Reads the release of k3s in this machine's image, once.
+struct ImageRelease(K3sSettings);
+
+impl Sensor for ImageRelease {
+    type Reading = Option<String>;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        output.publish(find_image_release(&self.0).await);
+        std::future::pending().await
+    }
+}
+
 pub(super) struct RevisionDriver {
     exchange: Arc<Exchange>,
     keeper: RevisionKeeper,
@@ -107,11 +120,12 @@ pub(super) struct RevisionDriver {
     local_files: Vec<LocalFile>,
     missing_file: Option<Fault>,
     compared_at: Option<Duration>,
-    job: Job<anyhow::Result<Revisions>>,
-    /// When a copy was last requested, and how many were.
-    asked: (Duration, usize),
-    /// Reads the release in this machine's image, once.
-    image_job: Option<Job<Option<String>>>,
+    /// The machines that have a newer copy. They are asked in turn.
+    sources: Vec<IpAddr>,
+    requests: usize,
+    /// Their copy, until the keeper has taken it.
+    fetched: Option<Revisions>,
+    image: Probe<ImageRelease>,
     overview: Option<Overview>,
     fault: Option<Fault>,
     /// Whether a step has run since the last observation.
@@ -138,9 +152,10 @@ impl Driver for RevisionDriver {
             local_files: Vec::new(),
             missing_file: None,
             compared_at: None,
-            job: Job::default(),
-            asked: Default::default(),
-            image_job: None,
+            sources: Vec::new(),
+            requests: 0,
+            fetched: None,
+            image: Probe::new(context.wake),
             overview: None,
             fault: None,
             has_stepped: false,
@@ -148,7 +163,7 @@ impl Driver for RevisionDriver {
     }
 
     async fn read(&mut self, _: Tick<'_>, _: &Context<'_>) -> ClusterSettings {
-        ClusterSettings { revision: self.keeper.seen() }
+        ClusterSettings { revision: self.keeper.seen(), lacks_copy: self.lacks_copy() }
     }
 
     async fn perform(
@@ -159,6 +174,7 @@ impl Driver for RevisionDriver {
     ) -> anyhow::Result<Outcome> {
         let result = match step.get() {
             RevisionStep::Follow => self.follow_revisions(controls, seen.shared()),
+            RevisionStep::Fetch => return Ok(self.fetch_copy(controls)),
             RevisionStep::RemoveFiles => cluster_files::put(&controls.k3s().paths, &Default::default()),
         };
         // A failure blocks nothing, so it is a note in the status.
@@ -193,6 +209,27 @@ impl Driver for RevisionDriver {
 }
 
 impl RevisionDriver {
+    fn lacks_copy(&self) -> bool {
+        !self.sources.is_empty() && self.fetched.is_none()
+    }
+
+    fn fetch_copy(&mut self, controls: &mut Controls<'_>) -> Outcome {
+        // The step before this one may have taken a copy.
+        if self.sources.is_empty() {
+            return Outcome::AlreadySo;
+        }
+        self.requests += 1;
+        let from =
+            SocketAddr::new(self.sources[self.requests % self.sources.len()], controls.settings.gossip_port);
+        let exchange = Arc::clone(&self.exchange);
+        let http = Arc::clone(controls.http);
+
+        let request = async move {
+            exchange.fetch(&http, from).await.context("the cluster's settings were not fetched")
+        };
+        controls.begin_job(request, |driver: &mut Self, copy| driver.fetched = Some(copy))
+    }
+
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
         let state = &context.settings.state_dir;
         let disk = &mut Disk { paths: &context.k3s().paths, flags: &self.flags, seen };
@@ -204,18 +241,11 @@ impl RevisionDriver {
                 fs::remove(&REQUEST.path(state))?;
             }
         }
-        match self.job.poll() {
-            Some(Ok(copy)) => self.keeper.take(seen, disk, copy)?,
-            Some(Err(cause)) => tracing::debug!("the cluster's settings were not fetched: {cause:#}"),
-            None => {}
+        if let Some(copy) = self.fetched.clone() {
+            self.keeper.take(seen, disk, copy)?;
+            self.fetched = None;
         }
-        let sources = self.keeper.sources(seen);
-        if !sources.is_empty() && !self.job.runs() && seen.now >= self.asked.0 + FETCH_INTERVAL {
-            self.asked = (seen.now, self.asked.1 + 1);
-            let from = SocketAddr::new(sources[self.asked.1 % sources.len()], context.settings.gossip_port);
-            let (exchange, http) = (Arc::clone(&self.exchange), Arc::clone(context.http));
-            self.job.begin(context.wake, async move { exchange.fetch(&http, from).await });
-        }
+        self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
 
         let read_for = self.loaded.revision.number;
@@ -232,15 +262,8 @@ impl RevisionDriver {
             return;
         }
 
-        let job = self.image_job.get_or_insert_with(|| {
-            let settings = context.settings.k3s.clone();
-            let mut job = Job::default();
-            job.begin(context.wake, async move { find_image_release(&settings).await });
-            job
-        });
-        if let Some(release) = job.poll() {
-            self.keeper.claim.image_release = release;
-        }
+        self.image.run_if(true, || ImageRelease(context.settings.k3s.clone()));
+        self.keeper.claim.image_release = self.image.output.peek(Clone::clone);
     }
 
     /// Brings the overview and the next claim up to date.
@@ -249,7 +272,9 @@ impl RevisionDriver {
             self.read_image_release(context);
             self.write_overview(seen.shared(), &context.settings.run_dir);
         }
-        if seen.own.revision.claim.as_ref() != Some(&self.keeper.claim) {
+        if seen.own.revision.claim.as_ref() != Some(&self.keeper.claim)
+            || seen.own.lacks_copy != self.lacks_copy()
+        {
             context.wake.notify_one();
         }
     }
@@ -364,3 +389,6 @@ fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<
     };
     stored.in_force().values.keys().filter(is_ignored).take(MOST_IGNORED_KEYS).cloned().collect()
 }
+
+#[cfg(test)]
+mod stories;

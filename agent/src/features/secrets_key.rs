@@ -12,15 +12,11 @@ use muster_k3s::config::started::Started;
 use muster_k3s::loopback;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
 use muster_k3s::secrets::key_file;
-use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
 
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::requests::{self, RequestFile};
-
-/// How long a step towards a new key takes to show on the Nodes.
-const KEY_STEP_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 impl requests::Request for KeysRequest {
     const FILE: StateFile<Self> =
@@ -32,8 +28,6 @@ pub(super) struct KeysDriver {
     keys: KeysSeen,
     /// The probe of k3s with which the keys were read.
     probed_at: Option<Duration>,
-    /// The time and the outcome of the last step towards a new key.
-    key_step: Option<(Duration, Outcome)>,
 }
 
 impl Driver for KeysDriver {
@@ -61,43 +55,34 @@ impl Driver for KeysDriver {
     ) -> anyhow::Result<Outcome> {
         let state_dir = &controls.settings.state_dir;
         match step.into_inner() {
-            KeysStep::Change(step) => return Ok(self.change_keys(controls, step).await),
+            KeysStep::Change(step) => return Ok(change_keys(controls, step).await),
             KeysStep::Drive(request) => requests::save(state_dir, &request)?,
-            KeysStep::Finish => requests::finish::<KeysRequest>(state_dir),
+            KeysStep::Finish => _ = requests::withdraw::<KeysRequest>(state_dir)?,
         }
         Ok(Outcome::Done)
     }
 }
 
-impl KeysDriver {
-    async fn change_keys(&mut self, controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
-        match &self.key_step {
-            Some((at, _)) if clock::since_boot().saturating_sub(*at) >= KEY_STEP_RETRY_DELAY => {}
-            Some((_, Outcome::Done)) => return Outcome::Begun,
-            Some((_, failed)) => return failed.clone(),
-            None => {}
+async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
+    match is_changing_passwords(controls).await {
+        Ok(false) => {}
+        Ok(true) => return Outcome::Refused("k3s's passwords are being changed first".to_owned()),
+        Err(cause) => {
+            return Outcome::Refused(format!(
+                "it is unknown whether k3s's passwords are being changed: {cause:#}"
+            ));
         }
-        match is_changing_passwords(controls).await {
-            Ok(false) => {}
-            Ok(true) => return Outcome::Refused("k3s's passwords are being changed first".to_owned()),
-            Err(cause) => {
-                return Outcome::Refused(format!(
-                    "it is unknown whether k3s's passwords are being changed: {cause:#}"
-                ));
-            }
-        }
-        let loopback = loopback(&controls.settings.k3s.service_cidr);
-        let api = EncryptionApi {
-            http: controls.http,
-            paths: &controls.k3s().paths,
-            loopback,
-            password: &controls.k3s().history.in_use(&controls.k3s().paths).server,
-        };
-        let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
-        self.key_step = Some((clock::since_boot(), outcome.clone()));
-        controls.forget_k3s();
-        outcome
     }
+    let loopback = loopback(&controls.settings.k3s.service_cidr);
+    let api = EncryptionApi {
+        http: controls.http,
+        paths: &controls.k3s().paths,
+        loopback,
+        password: &controls.k3s().history.in_use(&controls.k3s().paths).server,
+    };
+    let outcome = api.run_step(step).await.map_or_else(Outcome::failed, |()| Outcome::Done);
+    controls.forget_k3s();
+    outcome
 }
 
 fn read_keys(context: &Context<'_>) -> KeysSeen {
@@ -120,3 +105,6 @@ async fn is_changing_passwords(context: &Context<'_>) -> anyhow::Result<bool> {
     }
     Ok(context.reader().etcd()?.bootstrap_entries().await?.len() > 1)
 }
+
+#[cfg(test)]
+mod stories;

@@ -1,9 +1,13 @@
+mod runner;
+
 use muster_sys::manual::sources;
 
 /// Fails if the code of a file below this path has one of the words. Tests may use them.
 fn forbid(path: &str, words: &[&str]) {
     let mut files = sources();
-    files.retain(|file| file.to_string_lossy().contains(path) && !file.ends_with("tests.rs"));
+    files.retain(|file| {
+        file.to_string_lossy().contains(path) && !file.ends_with("tests.rs") && !file.ends_with("stories.rs")
+    });
     assert!(!files.is_empty(), "nothing is below {path}");
 
     for file in files {
@@ -18,6 +22,26 @@ fn forbid(path: &str, words: &[&str]) {
 #[test]
 fn every_feature_has_one_driver() {
     assert_eq!(Vec::from_iter(super::list().names()), Vec::from_iter(muster_features::list().names()));
+}
+
+#[test]
+fn every_driver_has_stories() {
+    for name in super::list().names() {
+        let file = format!("{}/src/features/{name}/stories.rs", env!("CARGO_MANIFEST_DIR"));
+        assert!(std::fs::read_to_string(&file).expect(&file).contains("survives_every_fault::<"), "{file}");
+    }
+}
+
+#[test]
+fn no_driver_keeps_a_job_of_its_own() {
+    for name in super::list().names() {
+        let path = format!("agent/src/features/{name}");
+        forbid(&path, &["Job<", "Job::"]);
+        // Its election and its proxies are services, which have no end to report.
+        if name != "address" {
+            forbid(&path, &["spawn("]);
+        }
+    }
 }
 
 #[test]

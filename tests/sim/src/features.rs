@@ -65,7 +65,7 @@ impl One<'_> {
             self.world.change_passwords(number, step)
         } else if let Some(step) = step.get::<TokenStep>() {
             self.world.change_token(number, step.clone());
-            Outcome::Begun
+            if matches!(step, TokenStep::Ask(_)) { Outcome::Done } else { Outcome::Begun }
         } else if let Some(step) = step.get() {
             self.perform_muster_step(step)
         } else {

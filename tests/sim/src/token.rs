@@ -13,14 +13,11 @@ use muster_features::token::{TokenChange, TokenSeen, TokenStep};
 use crate::machine::Crash;
 use crate::world::World;
 
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
-
 /// One machine's tokens. The one under which its agent started is in its settings.
 #[derive(Debug, Default)]
 pub struct Tokens {
     next: Option<NextToken>,
     received: Option<NextToken>,
-    asked: Duration,
     turn: usize,
     restarts: Option<Duration>,
     // The rest follows from the tokens, and is kept because ids are slow to derive.
@@ -134,7 +131,6 @@ impl World {
             began: own.began.clone(),
             next: own.change.clone(),
             received: own.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
-            may_ask: self.now >= own.asked + ASK_INTERVAL,
             restarts: own.restarts.is_some(),
         }
     }
@@ -144,7 +140,7 @@ impl World {
         let own = &mut self.machine(number).maintenance.tokens;
         let next = match step {
             TokenStep::Ask(servers) => {
-                (own.asked, own.turn) = (now, own.turn + 1);
+                own.turn += 1;
                 let at = servers[own.turn % servers.len()].ip();
                 self.machine(number).maintenance.tokens.received = self.hand_over(number, at);
                 None

@@ -86,7 +86,7 @@ pub use receipts::issue_receipts;
 pub use report::{Outcome, Report};
 pub(crate) use retired::is_token_retired;
 pub use retired::is_used_by_most;
-pub use retries::Retries;
+pub use retries::{Attempt, Retries};
 pub(crate) use server_count::count_wanted_servers;
 pub use since::{Since, lasts};
 pub use standstill::Standstill;

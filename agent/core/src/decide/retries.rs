@@ -1,41 +1,104 @@
-//! The pauses before failed steps are tried again.
+//! The runner's memory of the features' steps: whose job runs, what has failed, and when it may be tried again.
 
 use std::time::Duration;
 
+use super::report::Outcome;
 use crate::feature::{FeatureStep, Retry};
 
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// A step that has not failed for this long begins with the first pause again.
-const FORGET_AFTER: Duration = Duration::from_secs(180);
+/// A step that is not tried for this long after its pause is no longer needed.
+const FORGET_AFTER: Duration = Duration::from_secs(120);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Running,
+    Ended { at: Duration },
+}
+
+/// The last attempt at a step.
 #[derive(Debug)]
-struct Failure {
-    step: FeatureStep,
-    cause: String,
-    at: Duration,
+pub struct Attempt {
+    pub step: FeatureStep,
+    /// It stays during the next attempt, until one succeeds.
+    pub failure: Option<String>,
+    state: State,
     pause: Duration,
 }
 
-/// The recent failures of the steps that declare [`Retry::BackOff`].
-#[derive(Debug, Default)]
-pub struct Retries(Vec<Failure>);
-
-impl Retries {
-    /// The cause of a step's last failure, until it may be tried again.
-    pub(crate) fn find_paused(&self, step: &FeatureStep, now: Duration) -> Option<&str> {
-        let failure = self.0.iter().find(|failure| failure.step == *step)?;
-        (now < failure.at + failure.pause).then_some(&failure.cause)
+impl Attempt {
+    pub fn is_running(&self) -> bool {
+        self.state == State::Running
     }
 
-    pub(crate) fn record_failure(&mut self, step: &FeatureStep, cause: &str, now: Duration) {
-        if step.declare().retry == Retry::NextTick {
-            return;
+    /// Whether the runner would take the step again now.
+    pub fn is_over(&self, now: Duration) -> bool {
+        match self.state {
+            State::Running => false,
+            State::Ended { at } => now >= at + self.pause,
         }
+    }
+}
 
-        self.0.retain(|failure| now < failure.at + FORGET_AFTER);
-        let earlier = self.0.iter().position(|failure| failure.step == *step).map(|at| self.0.remove(at));
-        let pause = earlier.map_or(FIRST_PAUSE, |earlier| (2 * earlier.pause).min(LONGEST_PAUSE));
-        self.0.push(Failure { step: step.clone(), cause: cause.to_owned(), at: now, pause });
+#[derive(Debug, Default)]
+pub struct Retries {
+    attempts: Vec<Attempt>,
+    /// The jobs that have ended since the last report.
+    ended_jobs: Vec<(FeatureStep, Outcome)>,
+}
+
+impl Retries {
+    pub fn attempts(&self) -> &[Attempt] {
+        &self.attempts
+    }
+
+    pub(crate) fn find(&self, step: &FeatureStep) -> Option<&Attempt> {
+        self.attempts.iter().find(|attempt| attempt.step.is_same_work(step))
+    }
+
+    pub fn forget(&mut self, step: &FeatureStep) -> Option<Attempt> {
+        let place = self.attempts.iter().position(|attempt| attempt.step.is_same_work(step))?;
+        Some(self.attempts.remove(place))
+    }
+
+    pub(crate) fn forget_old(&mut self, now: Duration) {
+        self.attempts.retain(|attempt| !attempt.is_over(now.saturating_sub(FORGET_AFTER)));
+    }
+
+    pub fn record_job(&mut self, step: FeatureStep) {
+        let attempt = match self.forget(&step) {
+            Some(earlier) => Attempt { step, state: State::Running, ..earlier },
+            None => Attempt { step, state: State::Running, failure: None, pause: Duration::ZERO },
+        };
+        self.attempts.push(attempt);
+    }
+
+    pub fn record_end_of_job(&mut self, step: FeatureStep, outcome: Outcome, now: Duration) {
+        self.record_outcome(&step, &outcome, now);
+        self.ended_jobs.push((step, outcome));
+    }
+
+    pub(crate) fn take_ended_jobs(&mut self) -> Vec<(FeatureStep, Outcome)> {
+        std::mem::take(&mut self.ended_jobs)
+    }
+
+    pub(crate) fn record_outcome(&mut self, step: &FeatureStep, outcome: &Outcome, now: Duration) {
+        let failure = match outcome {
+            Outcome::Begun | Outcome::Refused(_) => return,
+            Outcome::Done | Outcome::AlreadySo => None,
+            Outcome::Failed(cause) => Some(cause.clone()),
+        };
+        let earlier = self.forget(step);
+        let was_job = earlier.as_ref().is_some_and(Attempt::is_running);
+        let last_pause = earlier.map_or(Duration::ZERO, |earlier| earlier.pause);
+
+        let pause = match step.declare().retry {
+            Retry::AtMostEvery(pause) => pause,
+            _ if failure.is_none() => return,
+            Retry::NextTick if !was_job => return,
+            Retry::NextTick | Retry::BackOff => (2 * last_pause).clamp(FIRST_PAUSE, LONGEST_PAUSE),
+            Retry::After(pause) => pause,
+        };
+        self.attempts.push(Attempt { step: step.clone(), failure, state: State::Ended { at: now }, pause });
     }
 }

@@ -3,7 +3,7 @@
 use super::world::World;
 use crate::decide::admission::admit_act;
 use crate::decide::guard;
-use crate::decide::{Act, Observed, Outcome, Plan};
+use crate::decide::{Act, Attempt, Observed, Outcome, Plan};
 use crate::ledger::Record;
 use crate::types::{Rule, Why};
 
@@ -16,31 +16,55 @@ pub(super) async fn run_steps<W: World>(
 ) -> Vec<(Act, Outcome)> {
     let mut done = Vec::new();
     let mut failed: Vec<Act> = Vec::new();
+    world.retries().forget_old(seen.now);
     for act in std::mem::take(&mut plan.acts) {
         if failed.iter().any(|earlier| depends_on(&act, earlier)) {
             continue;
         }
 
-        let outcome = match find_paused(world, seen, &act) {
-            // It stays in the report, and holds nothing up.
-            Some(cause) => Outcome::Failed(cause),
-            None => {
-                let outcome =
-                    run_step(world, seen, plan.commit.as_deref().unwrap_or(&seen.record), &act).await;
-                if outcome.failure().is_some() {
-                    failed.push(act.clone());
+        // A step that waits for its job or its pause holds nothing up.
+        if let Some(attempt) = find_attempt(world, &act)
+            && !attempt.is_over(seen.now)
+        {
+            if let Some(cause) = &attempt.failure {
+                report_failure(plan, &act, cause);
+                if !attempt.is_running() {
+                    done.push((act, Outcome::Failed(cause.clone())));
                 }
-                outcome
             }
-        };
+            continue;
+        }
+
+        let outcome = run_step(world, seen, plan.commit.as_deref().unwrap_or(&seen.record), &act).await;
         if let Some(cause) = outcome.failure() {
-            // The first reason says what blocks this machine.
-            let place = if act.is_on_kernels_path() { 0 } else { plan.why.len() };
-            plan.why.insert(place, Why::new(rule_of(&act), cause.to_owned(), "tried again"));
+            report_failure(plan, &act, cause);
+            failed.push(act.clone());
+        } else if let Some(Attempt { failure: Some(cause), .. }) = find_attempt(world, &act) {
+            // The new job has not succeeded yet.
+            report_failure(plan, &act, cause);
         }
         done.push((act, outcome));
     }
-    done
+
+    let mut ended = Vec::new();
+    for (step, outcome) in world.retries().take_ended_jobs() {
+        let result = (Act::Feature(step), outcome);
+        if !done.contains(&result) {
+            ended.push(result);
+        }
+    }
+    ended.extend(done);
+    ended
+}
+
+fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
+    // A feature that quotes the cause has better advice.
+    if matches!(act, Act::Feature(_)) && plan.why.iter().any(|why| why.detail.contains(cause)) {
+        return;
+    }
+    // The first reason says what blocks this machine.
+    let place = if act.is_on_kernels_path() { 0 } else { plan.why.len() };
+    plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), "tried again"));
 }
 
 fn depends_on(act: &Act, earlier: &Act) -> bool {
@@ -51,9 +75,9 @@ fn depends_on(act: &Act, earlier: &Act) -> bool {
     }
 }
 
-fn find_paused<W: World>(world: &mut W, seen: &Observed, act: &Act) -> Option<String> {
+fn find_attempt<'a, W: World>(world: &'a mut W, act: &Act) -> Option<&'a Attempt> {
     let Act::Feature(step) = act else { return None };
-    world.retries().find_paused(step, seen.now).map(str::to_owned)
+    world.retries().find(step)
 }
 
 async fn run_step<W: World>(world: &mut W, seen: &Observed, record: &Record, act: &Act) -> Outcome {
@@ -67,8 +91,8 @@ async fn run_step<W: World>(world: &mut W, seen: &Observed, record: &Record, act
     };
 
     let outcome = world.perform(admitted, seen).await;
-    if let (Act::Feature(step), Outcome::Failed(cause)) = (act, &outcome) {
-        world.retries().record_failure(step, cause, seen.now);
+    if let Act::Feature(step) = act {
+        world.retries().record_outcome(step, &outcome, seen.now);
     }
     outcome
 }

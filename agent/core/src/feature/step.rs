@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::fmt::{self, Debug};
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
@@ -15,6 +16,11 @@ use crate::types::Rule;
 /// A change that a feature makes. It may be repeated without harm, and holds no secret.
 pub trait Step: Debug + Clone + PartialEq + Send + Sync + 'static {
     fn declare(&self) -> Declaration;
+
+    /// Two such steps never run at the same time, and one waits for the other's pause.
+    fn is_same_work(&self, other: &Self) -> bool {
+        self == other
+    }
 }
 
 /// It has no default, so a step does not compile until every question is answered.
@@ -55,9 +61,13 @@ pub enum Guard {
 /// When a step is tried again after a failure, if it is still planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
+    /// A job backs off instead, because its end causes the next tick.
     NextTick,
     /// After a pause that doubles with each failure, up to a minute.
     BackOff,
+    After(Duration),
+    /// Like `After`, but a success has the pause, too, because its effect takes time to show.
+    AtMostEvery(Duration),
 }
 
 /// A line in the decision log. It is written before the step, and again with the outcome.
@@ -89,6 +99,7 @@ impl LogEntry {
 trait AnyStep: Any + Debug + Send + Sync {
     fn declare(&self) -> Declaration;
     fn equals(&self, other: &dyn Any) -> bool;
+    fn is_same_work(&self, other: &dyn Any) -> bool;
 }
 
 impl<S: Step> AnyStep for S {
@@ -98,6 +109,10 @@ impl<S: Step> AnyStep for S {
 
     fn equals(&self, other: &dyn Any) -> bool {
         other.downcast_ref() == Some(self)
+    }
+
+    fn is_same_work(&self, other: &dyn Any) -> bool {
+        other.downcast_ref().is_some_and(|other| Step::is_same_work(self, other))
     }
 }
 
@@ -122,6 +137,10 @@ impl FeatureStep {
 
     pub fn declare(&self) -> Declaration {
         self.step.declare()
+    }
+
+    pub fn is_same_work(&self, other: &Self) -> bool {
+        self.step.is_same_work(&*other.step)
     }
 
     /// `None` if it belongs to another feature.

@@ -237,6 +237,3 @@ impl Spreader {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -114,6 +114,3 @@ pub fn is_alone(seen: View<'_, Address>) -> bool {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

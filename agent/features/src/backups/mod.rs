@@ -54,6 +54,3 @@ pub fn writes_heartbeat(seen: View<'_, Backups>) -> bool {
     // No machine may restore an older backup while the final one is on its way.
     seen.record.role() == Some(Role::Server) && seen.k3s.serves() || final_backup::has_stopped(seen)
 }
-
-#[cfg(test)]
-pub(crate) mod fake;

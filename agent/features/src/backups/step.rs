@@ -72,4 +72,8 @@ impl Step for BackupStep {
             writes: &[],
         }
     }
+
+    fn is_same_work(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Routine(_), Self::Routine(_)))
+    }
 }

@@ -27,7 +27,6 @@ const GROWTH: u64 = 5;
 /// The free space that justifies a defragmentation.
 const WORTH_FREEING: u64 = 10;
 
-const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// All servers see the alarm at once, so each claim must reach the others before one of them begins.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
 /// etcd reuses free pages, so a busy cluster needs no more than one turn a day.
@@ -42,11 +41,12 @@ pub struct EtcdSpace {
     pub usage: Option<Usage>,
     pub alarms: Vec<Alarm>,
     pub running: Option<SpaceStep>,
+    /// Whether the runner pauses after a failure. Other servers may go first meanwhile.
+    pub is_resting: bool,
     /// The fewest bytes in use since the last compaction.
     compacted_to: Option<u64>,
     defragmented: Option<Defragmented>,
     measured: Option<Duration>,
-    failed: Option<Duration>,
     /// Since when this server has waited to defragment under the alarm.
     waiting: Option<Duration>,
 }
@@ -131,12 +131,12 @@ impl EtcdSpace {
             self.compacted_to = self.compacted_to.map(|least| least.min(usage.in_use));
         }
 
-        let waits = self.is_idle(now) && usage.is_some_and(|usage| self.is_urgent(now, usage));
+        let waits = self.is_idle() && usage.is_some_and(|usage| self.is_urgent(now, usage));
         self.waiting = waits.then_some(self.waiting.unwrap_or(now));
     }
 
-    fn is_idle(&self, now: Duration) -> bool {
-        self.running.is_none() && self.failed.is_none_or(|at| now >= at + RETRY_DELAY)
+    fn is_idle(&self) -> bool {
+        self.running.is_none() && !self.is_resting
     }
 
     /// Whether the alarm is raised, and a defragmentation here may help.
@@ -167,11 +167,6 @@ impl EtcdSpace {
             Some(SpaceStep::Disarm { .. }) | None => {}
         }
     }
-
-    pub fn record_failure(&mut self, now: Duration) {
-        self.running = None;
-        self.failed = Some(now);
-    }
 }
 
 /// Whether Muster frees space on this machine, or only reports.
@@ -182,7 +177,7 @@ pub fn is_enabled(seen: View<'_, EtcdSpace>) -> bool {
 /// The usage, unless no step may begin now.
 fn usage_to_act_on(seen: View<'_, EtcdSpace>) -> Option<Usage> {
     let space = seen.own;
-    if !is_enabled(seen) || !space.is_idle(seen.now) {
+    if !is_enabled(seen) || !space.is_idle() {
         return None;
     }
     space.usage
@@ -276,6 +271,3 @@ pub fn is_watched(seen: View<'_, EtcdSpace>) -> bool {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -1,10 +1,12 @@
 //! The steps that free space in etcd. None of them changes a current value.
 
+use std::time::Duration;
+
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
 use muster_core::types::Rule;
 
-/// It runs in the background, and never fails a plan.
+/// One of them runs at a time, as a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceStep {
     Compact,
@@ -33,8 +35,12 @@ impl Step for SpaceStep {
             guard: Guard::Server,
             log,
             failure: Rule::EtcdDefragmentation,
-            retry: Retry::NextTick,
+            retry: Retry::After(Duration::from_secs(10)),
             writes: &[],
         }
+    }
+
+    fn is_same_work(&self, _: &Self) -> bool {
+        true
     }
 }

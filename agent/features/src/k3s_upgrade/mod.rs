@@ -38,8 +38,8 @@ pub struct K3sUpgrade {
     pub images: Option<String>,
     /// Whether the first attempt to fetch a missing archive has not ended yet.
     pub fetches_images: bool,
-    /// The release whose archive is missing, once an attempt to fetch it may begin.
-    pub lacks_images: Option<String>,
+    /// The step for a missing archive, once an attempt to fetch it may begin.
+    pub lacks_images: Option<FetchImages>,
     /// After a restore: the release that the backup needed, if this machine's image had another one.
     pub restored_release: Option<String>,
     /// The request of `muster upgrade k3s` on this machine.
@@ -51,7 +51,7 @@ impl Feature for K3sUpgrade {
     type Step = FetchImages;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FetchImages> {
-        Work::of(seen.own.lacks_images.clone().map(|release| FetchImages { release }))
+        Work::of(seen.own.lacks_images.clone())
     }
 
     fn plan_while_serving(seen: View<'_, Self>, role: Role) -> Work<FetchImages> {
@@ -198,6 +198,3 @@ fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, 
 
 #[cfg(test)]
 pub(crate) mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

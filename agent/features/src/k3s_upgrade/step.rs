@@ -1,5 +1,7 @@
 //! The step that prepares a release. The restart is the kernel's.
 
+use std::time::Duration;
+
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::types::Rule;
 
@@ -7,17 +9,25 @@ use muster_core::types::Rule;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchImages {
     pub release: String,
+    /// Whether the cluster runs that release already.
+    pub catches_up: bool,
 }
 
 impl Step for FetchImages {
     fn declare(&self) -> Declaration {
+        // For the cluster's present release, the operator's own archive may well be the right one.
+        let pause = Duration::from_secs(if self.catches_up { 600 } else { 30 });
         Declaration {
             admission: None,
             guard: Guard::Managed,
             log: None,
-            failure: Rule::K3sImagesMissing,
-            retry: Retry::NextTick,
+            failure: if self.catches_up { Rule::K3sImagesOld } else { Rule::K3sImagesMissing },
+            retry: Retry::After(pause),
             writes: &[],
         }
+    }
+
+    fn is_same_work(&self, _: &Self) -> bool {
+        true
     }
 }

@@ -381,6 +381,3 @@ fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -253,6 +253,3 @@ fn muster_is_on_trial(seen: View<'_, MusterUpgrade>) -> Option<Cow<'static, str>
 
 #[cfg(test)]
 pub(crate) mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

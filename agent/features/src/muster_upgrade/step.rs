@@ -1,6 +1,7 @@
 //! The steps towards a new Muster.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
@@ -22,7 +23,7 @@ impl Step for MusterStep {
                 guard: Guard::Managed,
                 log: None,
                 failure: Rule::MusterUpgrade,
-                retry: Retry::NextTick,
+                retry: Retry::After(Duration::from_secs(10)),
                 writes: &[],
             },
             Self::Try => Declaration {
@@ -34,5 +35,9 @@ impl Step for MusterStep {
                 writes: &[],
             },
         }
+    }
+
+    fn is_same_work(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Fetch { .. }, Self::Fetch { .. }))
     }
 }

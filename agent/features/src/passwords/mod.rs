@@ -170,6 +170,3 @@ fn passwords_change(seen: View<'_, Passwords>) -> Known<Why> {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -336,6 +336,3 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

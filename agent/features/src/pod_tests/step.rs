@@ -36,7 +36,7 @@ impl Step for Assignment {
             guard: Guard::Server,
             log: None,
             failure: Rule::PodTest,
-            retry: Retry::NextTick,
+            retry: Retry::BackOff,
             writes: WRITES,
         }
     }

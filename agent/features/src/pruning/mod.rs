@@ -39,6 +39,3 @@ pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Lineage> {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

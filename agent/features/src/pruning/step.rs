@@ -1,6 +1,7 @@
 //! The deletion of redundant data.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
@@ -23,8 +24,12 @@ impl Step for Prune {
             guard: Guard::MemberOf(self.lineage.clone()),
             log: Some(LogEntry::new("old data", "prune", detail)),
             failure: Rule::DiscardFailed,
-            retry: Retry::NextTick,
+            retry: Retry::After(Duration::from_secs(300)),
             writes: &[],
         }
+    }
+
+    fn is_same_work(&self, _: &Self) -> bool {
+        true
     }
 }

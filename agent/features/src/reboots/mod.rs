@@ -307,6 +307,3 @@ impl PastReboots {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

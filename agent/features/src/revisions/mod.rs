@@ -17,6 +17,8 @@ pub use step::RevisionStep;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
     pub revision: RevisionSeen,
+    /// Whether another machine has a copy that this one has neither fetched nor refused.
+    pub lacks_copy: bool,
 }
 
 impl Feature for ClusterSettings {
@@ -26,7 +28,8 @@ impl Feature for ClusterSettings {
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
         let Some(own) = &seen.own.revision.claim else { return Work::default() };
         if seen.record.certificate.is_some() {
-            return Work::of([RevisionStep::Follow]);
+            let fetch = seen.own.lacks_copy.then_some(RevisionStep::Fetch);
+            return Work::of([RevisionStep::Follow].into_iter().chain(fetch));
         }
         Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))
     }
@@ -39,6 +42,3 @@ impl Feature for ClusterSettings {
         condition.revision = self.revision.clone();
     }
 }
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -326,6 +326,3 @@ fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> 
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

@@ -1,5 +1,7 @@
 //! The steps towards a new key for Secrets.
 
+use std::time::Duration;
+
 use muster_core::decide::admission::Operation;
 use muster_core::decide::requests::{Expires, ReadAt};
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
@@ -53,7 +55,8 @@ impl Step for KeysStep {
                     guard: Guard::ServerWithQuorum,
                     log: Some(entry),
                     failure: Rule::SecretsKeyChanging,
-                    retry: Retry::NextTick,
+                    // A step takes this long to show on the Nodes.
+                    retry: Retry::AtMostEvery(Duration::from_secs(15)),
                     writes: &[],
                 }
             }

@@ -14,8 +14,6 @@ pub use step::RestartPods;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StrandedPods {
     pub addresses: Vec<IpAddr>,
-    /// False during a restart, and shortly after it.
-    pub is_restart_due: bool,
     /// How many restarts have begun since there were no such pods.
     pub restarts: u32,
     /// Why the last restart has failed.
@@ -29,7 +27,7 @@ impl Feature for StrandedPods {
     type Step = RestartPods;
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<RestartPods> {
-        let is_due = !seen.own.addresses.is_empty() && seen.own.is_restart_due;
+        let is_due = !seen.own.addresses.is_empty();
         let may_repair = !seen.k3s.damage.only_reports && !seen.kernel.is_paused();
         Work::of((is_due && may_repair).then_some(RestartPods)).explained(report(seen))
     }
@@ -72,6 +70,3 @@ fn report(seen: View<'_, StrandedPods>) -> Option<Why> {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

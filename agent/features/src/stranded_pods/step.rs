@@ -1,5 +1,7 @@
 //! The restart of stranded pods.
 
+use std::time::Duration;
+
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
 use muster_core::types::Rule;
@@ -15,7 +17,7 @@ impl Step for RestartPods {
             guard: Guard::Member,
             log: Some(LogEntry::new("pods", "restart-pods", detail)),
             failure: Rule::RemedyFailed,
-            retry: Retry::NextTick,
+            retry: Retry::AtMostEvery(Duration::from_secs(120)),
             writes: &[],
         }
     }

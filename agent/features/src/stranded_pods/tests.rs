@@ -11,7 +11,6 @@ fn stranded_pods_are_restarted_or_else_reported() {
         (find_step(&plan) == Some(RestartPods), plan.why.iter().any(|why| why.rule == Rule::PodNetwork))
     };
     let (mut seen, _) = healer(&ours);
-    facts_of::<StrandedPods>(&mut seen).is_restart_due = true;
     assert_eq!(restarts_and_reports(&seen), (false, false));
 
     facts_of::<StrandedPods>(&mut seen).addresses.push([10, 42, 3, 2].into());
@@ -25,13 +24,12 @@ fn stranded_pods_are_restarted_or_else_reported() {
     heal_of(&mut paused).pause = pause();
     assert_eq!(restarts_and_reports(&paused), (false, true));
 
-    facts_of::<StrandedPods>(&mut seen).is_restart_due = false;
     for (restarts, reports) in [(2, true), (1, false)] {
         facts_of::<StrandedPods>(&mut seen).restarts = restarts;
-        assert_eq!(restarts_and_reports(&seen), (false, reports));
+        assert_eq!(restarts_and_reports(&seen), (true, reports));
     }
     facts_of::<StrandedPods>(&mut seen).failure = Some("containerd does not answer".to_owned());
-    assert_eq!(restarts_and_reports(&seen), (false, true));
+    assert_eq!(restarts_and_reports(&seen), (true, true));
 
     facts_of::<StrandedPods>(&mut seen).addresses.clear();
     facts_of::<StrandedPods>(&mut seen).unread =

@@ -60,8 +60,6 @@ pub struct TokenSeen {
     pub next: Option<TokenChange>,
     /// A token that a server has just sent, and whether it succeeds the one on the disk.
     pub received: Option<(TokenChange, bool)>,
-    /// False while a request runs, and for a moment after it.
-    pub may_ask: bool,
     /// Whether a restart is scheduled.
     pub restarts: bool,
 }
@@ -141,7 +139,7 @@ fn asks(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<T
         holders(seen).filter(offers).map(|claim| SocketAddr::new(claim.address, settings.gossip_port));
     let remembered = seen.record.peers.values().filter(|_| seen.peers.retired).map(|peer| peer.address);
     let at: Vec<SocketAddr> = offered.chain(remembered).collect();
-    (own.may_ask && !at.is_empty()).then_some(TokenStep::Ask(at))
+    (!at.is_empty()).then_some(TokenStep::Ask(at))
 }
 
 /// Names the machines that a change waits for.
@@ -214,6 +212,3 @@ fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
 
 #[cfg(test)]
 mod tests;
-
-#[cfg(test)]
-pub(crate) mod fake;

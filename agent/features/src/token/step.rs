@@ -28,13 +28,21 @@ impl Step for TokenStep {
             LogEntry::new("token", "retire-token", "stop accepting the old cluster token")
                 .with_event("TokenChanged", "this machine has the new cluster token, and refuses the old one")
         });
+        let retry = match self {
+            Self::Ask(_) => Retry::AtMostEvery(Duration::from_secs(2)),
+            _ => Retry::NextTick,
+        };
         Declaration {
             admission: None,
             guard: Guard::Managed,
             log,
             failure: Rule::TokenChanging,
-            retry: Retry::NextTick,
+            retry,
             writes: &[],
         }
+    }
+
+    fn is_same_work(&self, other: &Self) -> bool {
+        self == other || matches!((self, other), (Self::Ask(_), Self::Ask(_)))
     }
 }

@@ -119,7 +119,7 @@ fn step(own: TokenSeen, others: &[Option<Stage>]) -> Option<TokenStep> {
 fn a_server_goes_from_asking_to_its_restart() {
     let (known, used) = (Some(Stage::Known), Some(Stage::Used));
     let at = |stage| TokenSeen { next: Some(change_to(NEW, stage)), ..TokenSeen::default() };
-    let idle = || TokenSeen { may_ask: true, ..TokenSeen::default() };
+    let idle = TokenSeen::default;
     assert_eq!(step(idle(), &[None, None]), None);
     assert!(matches!(step(idle(), &[known, None]), Some(TokenStep::Ask(servers)) if servers.len() == 1));
     assert_eq!(step(at(Stage::Known), &[known, None]), None);

@@ -47,6 +47,8 @@ ports:
         requestAcceptGraceTimeout: 8s
 ";
 
+pub const OLD_TRAEFIK_VALUES: [&str; 2] = [OLD_HEADING, VALUES];
+
 /// A `HelmChart` or a `HelmChartConfig`.
 type HelmObject = Object<HelmSpec, IgnoredAny, Managed>;
 
@@ -101,7 +103,7 @@ impl TraefikValues {
     /// A user may have applied a copy of the text. The API knows Muster 0.5.0 as the field manager `unknown`.
     fn find_old_config(&self) -> Option<&HelmObject> {
         self.config.as_ref().filter(|Object { metadata, spec, .. }| {
-            spec.values_content.as_ref().and_then(|text| text.strip_prefix(OLD_HEADING)) == Some(VALUES)
+            spec.values_content == Some(OLD_TRAEFIK_VALUES.concat())
                 && spec.values.is_none()
                 && spec.values_secrets.is_none()
                 && metadata.managed_fields.iter().all(|writer| writer.manager.as_deref() == Some("unknown"))

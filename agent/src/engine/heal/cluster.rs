@@ -15,12 +15,13 @@ use muster_k3s::config::own;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
 use muster_kube::objects::node::Node;
-use muster_kube::{CONTROL_PLANE, former_server, taints};
+use muster_kube::{CONTROL_PLANE, taints};
 use muster_sys::edge::clock;
 use serde_json::json;
 
-use super::census::{inspect_node, node_seen};
+use super::census::inspect_node;
 use super::leadership;
+use super::name_request::NameRequest;
 use super::survey::Surveyor;
 use crate::engine::Real;
 use crate::engine::k3s::member;
@@ -155,36 +156,13 @@ impl Real {
     ) -> anyhow::Result<Outcome> {
         let surveyor = self.surveyor();
         let api = surveyor.kube().required(NO_ADMIN)?;
-        let (what, deleted) = match api.node(name).await.into_result()? {
-            Some(node) if !seen_dead && !node_seen(&node).is_left_behind() => {
-                return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
-            }
-            Some(node) if is_agent && former_server::belongs_to(&node, by) => {
-                let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
-                let patch = |node: &_| former_server::for_an_agent(node, by, &k3s, &self.settings.labels);
-                api.edit_node(name, &node.uid, patch).await?;
-
-                let Some(uid) = api.node_password(name).await.into_result()? else {
-                    return Ok(Outcome::AlreadySo);
-                };
-                ("node password", api.delete_node_password(name, &uid).await?)
-            }
-            Some(node) => ("node", api.delete_node(name, &node.uid).await?),
-            None => match api.node_password(name).await.into_result()? {
-                Some(uid) => ("node password", api.delete_node_password(name, &uid).await?),
-                None => return Ok(Outcome::AlreadySo),
-            },
-        };
-        if !deleted {
-            return Ok(Outcome::AlreadySo);
+        let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
+        let outcome =
+            NameRequest { name, by, seen_dead, is_agent }.grant(&api, &k3s, &self.settings.labels).await?;
+        if outcome == Outcome::Done {
+            self.k3s.forget();
         }
-        tracing::warn!(
-            node = name,
-            new_identity = by.short(),
-            "{what} removed: a new machine of this name asks to join"
-        );
-        self.k3s.forget();
-        Ok(Outcome::Done)
+        Ok(outcome)
     }
 }
 
@@ -208,7 +186,7 @@ impl ClusterOps for Real {
             if self.healing.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
                 return Outcome::Begun;
             }
-            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers).await;
+            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.step_aside().await;
         }
         if member.seen.datastore == Datastore::Database {
@@ -240,7 +218,7 @@ impl ClusterOps for Real {
             return Outcome::Begun;
         }
         if node.name == self.node.name {
-            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers).await;
+            leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.step_aside().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {

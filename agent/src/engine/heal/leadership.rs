@@ -1,15 +1,23 @@
 //! Moves etcd's leadership away from a server that is about to leave or reboot, so that no write waits for an
 //! election.
 
+use std::sync::Arc;
+
+use muster_core::gossip::PeerView;
 use muster_core::types::Known;
 use muster_k3s::etcd::EtcdApi;
 use muster_sys::edge::http::Http;
+use tokio::sync::watch;
 
 use crate::engine::k3s::{K3s, member};
-use crate::engine::peers::Peers;
 
 /// A failure costs one election, so it is only logged.
-pub(in crate::engine) async fn pass_on(http: &Http, k3s: &K3s, own: &str, peers: &Peers) {
+pub(in crate::engine) async fn pass_on(
+    http: &Http,
+    k3s: &K3s,
+    own: &str,
+    peers: &watch::Receiver<Arc<PeerView>>,
+) {
     let Known::Yes(etcd) = EtcdApi::local(http, &k3s.paths) else { return };
 
     if k3s.settings.datastore.is_none()
@@ -19,14 +27,18 @@ pub(in crate::engine) async fn pass_on(http: &Http, k3s: &K3s, own: &str, peers:
     }
 }
 
-async fn transfer(etcd: &EtcdApi<'_>, own: &str, peers: &Peers) -> anyhow::Result<()> {
+async fn transfer(
+    etcd: &EtcdApi<'_>,
+    own: &str,
+    peers: &watch::Receiver<Arc<PeerView>>,
+) -> anyhow::Result<()> {
     let members = etcd.members().await?;
     let find_id = |name: &str| members.iter().find(|one| member(one).node == name).map(|one| one.id);
     if etcd.state().await?.leader != find_id(own) {
         return Ok(());
     }
 
-    let view = peers.view.borrow().clone();
+    let view = peers.borrow().clone();
     let candidates = view.live().filter(|claim| claim.serves() && find_id(&claim.name).is_some());
     let successor = candidates.min_by_key(|claim| claim.is_departing());
 

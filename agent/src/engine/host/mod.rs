@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{Limits, Settings};
-use muster_core::decide::{Fault, HostSeen, Obstacle};
+use muster_core::decide::{HostSeen, Obstacle};
 use muster_core::gossip::PeerView;
 use muster_core::profile::{Blocks, row};
 use muster_core::types::{Known, Rule, Why, chain};
@@ -20,7 +20,7 @@ use muster_sys::edge::clock;
 use tokio::sync::{Notify, watch};
 
 use self::path_mtu::PathSensor;
-use self::probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor, Repairs};
+use self::probes::{ClockSensor, DiskSensor, HazardSensor, PortSensor};
 use super::tasks::{Job, Probe};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
@@ -34,7 +34,6 @@ pub(super) struct Host {
     examined: Option<Examined>,
     limits: Limits,
     ports: Probe<PortSensor>,
-    repairs: Probe<Repairs>,
     hazards: Probe<HazardSensor>,
     clock: Probe<ClockSensor>,
     disk: Probe<DiskSensor>,
@@ -72,7 +71,6 @@ impl Host {
             examined: None,
             limits: Limits::default(),
             ports: Probe::new(wake),
-            repairs: Probe::new(wake),
             hazards: Probe::new(wake),
             clock: Probe::new(wake),
             disk: Probe::new(wake),
@@ -108,7 +106,6 @@ impl Host {
     pub(super) fn run_probes(&mut self, settings: &Settings) {
         let (prepared, wanted) = (self.last.seen.prepared, &self.last.wanted);
         self.ports.run_if(prepared, || PortSensor::new(settings, wanted, self.view.clone()));
-        self.repairs.run_if(prepared, || Repairs::new(settings, wanted));
         self.hazards.run_if(prepared, || HazardSensor::new(settings, wanted));
         let Some(examined) = &self.examined else { return };
         self.clock.run_if(true, || ClockSensor::new(settings.host.limits));
@@ -122,6 +119,16 @@ impl Host {
         seen.prepared &= self.last.is_for(release);
         seen.closed_ports = self.ports.output.peek(Clone::clone);
         seen
+    }
+
+    pub(super) fn profile(&self) -> Option<HostWanted> {
+        self.last.seen.prepared.then(|| HostWanted { k3s_runs: true, ..self.last.wanted.clone() })
+    }
+
+    #[cfg(test)]
+    pub(super) fn assume_prepared(&mut self, release: Option<&str>) {
+        self.last.seen.prepared = true;
+        self.last.release = release.map(str::to_owned);
     }
 
     /// Why a running k3s must not be restarted into this release yet.
@@ -150,7 +157,6 @@ impl Host {
         let mut warnings =
             Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
-        self.repairs.output.peek(|repairs| warnings.extend(repairs.iter().map(Fault::why)));
         for hazard in self.hazards.output.peek(|hazards| Vec::from_iter(hazards.iter().map(Obstacle::why))) {
             if warnings.iter().all(|known| known.rule != hazard.rule) {
                 warnings.push(hazard);

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use muster_core::config::{Limits, Settings};
 use muster_core::decide::shortcoming::{latency, offset};
-use muster_core::decide::{ClosedPort, Fault, Obstacle};
+use muster_core::decide::{ClosedPort, Obstacle};
 use muster_core::gossip::{PeerView, Role};
-use muster_core::ledger::{Data, Record};
+use muster_core::ledger::Data;
 use muster_core::types::{Known, chain};
-use muster_host::{Examined, HostWanted, LocalMachine, OpenPorts, ProbeTarget};
+use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
 use muster_k3s::upgrade::unpacked;
 use muster_sys::edge::clock::{self, Discipline};
 use muster_sys::ledger;
@@ -27,44 +27,6 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(20);
 /// The first and the longest interval between clock checks. A clock settles within minutes of a boot, and
 /// drifts over days.
 const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
-
-/// Maintains the host settings that a running k3s needs. This starts once k3s has data here: before that
-/// there is nothing to lose, and starting k3s prepares the host.
-pub(super) struct Repairs {
-    state_dir: PathBuf,
-    wanted: HostWanted,
-    upkeep: muster_host::Upkeep,
-}
-
-impl Repairs {
-    pub(super) fn new(settings: &Settings, wanted: &HostWanted) -> Self {
-        let wanted = HostWanted { k3s_runs: true, ..wanted.clone() };
-        Self { state_dir: settings.state_dir.clone(), wanted, upkeep: muster_host::Upkeep::default() }
-    }
-}
-
-impl Sensor for Repairs {
-    type Reading = Vec<Fault>;
-    const DELAY: Duration = muster_host::UPKEEP_INTERVAL;
-
-    async fn read(&mut self, output: &Output<Vec<Fault>>) -> Duration {
-        let has_data = |record: Option<Record>| record.is_some_and(|record| record.data != Data::None);
-        if ledger::peek(&self.state_dir).map_or(true, has_data) {
-            let resting = self.upkeep.resting(clock::since_boot());
-            match muster_host::repair(&mut LocalMachine::live(&self.state_dir), &self.wanted, &resting).await
-            {
-                Ok(found) => {
-                    self.upkeep.record(clock::since_boot(), &found);
-                    output.publish(self.upkeep.faults());
-                }
-                Err(error) => {
-                    tracing::warn!("the settings of this host could not be checked: {}", chain(&error))
-                }
-            }
-        }
-        muster_host::UPKEEP_INTERVAL
-    }
-}
 
 /// Finds the faults that a member's host has got since its last pass. It changes nothing, so that it undoes no
 /// person's work.

@@ -9,6 +9,8 @@ mod seen;
 mod sharing;
 pub(super) mod supervisors;
 mod sync;
+#[cfg(test)]
+mod testing;
 
 use std::net::IpAddr;
 use std::sync::Arc;

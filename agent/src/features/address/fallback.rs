@@ -55,7 +55,7 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) {
         // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
         (InitKind::OpenRc, Duty::KeepAddress) => return,
     };
-    let file = WantedFile { path: path.into(), content: Secret::new(text), mode: 0o644 };
+    let file = WantedFile { path: fs::on_host(path), content: Secret::new(text), mode: 0o644 };
     let init = Arc::clone(&context.k3s().init);
     spawn(async move {
         let failure = match place::put(&[file]) {

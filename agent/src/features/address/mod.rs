@@ -238,3 +238,6 @@ fn name_card(card: Hardware, seen: View<'_, Address>, settings: &Settings) -> Op
 
     seen.peers.live().chain(seen.heard()).find(has_card).map(|claim| claim.name.clone())
 }
+
+#[cfg(test)]
+mod stories;

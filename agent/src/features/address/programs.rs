@@ -51,7 +51,7 @@ pub(crate) async fn stop_unwanted(settings: &Settings, init: &Arc<dyn Init>) {
 /// Stops programs whose files are Muster's.
 async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
     for Program { name, file, .. } in programs {
-        let text = fs::known_text(Path::new(file)).assume_absent("the program may be somebody else's");
+        let text = fs::known_text(&fs::on_host(file)).assume_absent("the program may be somebody else's");
         if !text.is_some_and(|text| text.starts_with(KEPT.trim_end())) {
             continue;
         }

@@ -12,18 +12,17 @@ use muster_features::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalSte
 use muster_k3s::backup::Reason;
 use muster_sys::edge::clock;
 
+use super::BackupDriver;
 use super::worker::Worker;
 use crate::engine::context::Controls;
-use crate::engine::tasks::Job;
 
 #[derive(Default)]
 pub(super) struct FinalBackup {
-    job: Job<Attempt>,
     /// The stage to which the work so far belongs.
     stage: Option<Stage>,
     /// A backup whose upload has failed. It is not made again.
     unstored: Option<String>,
-    seen: FinalBackupSeen,
+    pub(super) seen: FinalBackupSeen,
 }
 
 enum Attempt {
@@ -32,31 +31,32 @@ enum Attempt {
 }
 
 impl FinalBackup {
-    pub(super) fn read(&mut self) -> FinalBackupSeen {
-        match self.job.poll() {
-            Some(Attempt::Stored) => {
+    fn keep_result(&mut self, result: Attempt) {
+        match result {
+            Attempt::Stored => {
                 self.seen = FinalBackupSeen {
                     has_snapshot: true,
                     has_database: self.stage == Some(Stage::Stopped),
                     ..Default::default()
                 };
             }
-            Some(Attempt::Failed { cause, unstored }) => {
+            Attempt::Failed { cause, unstored } => {
                 tracing::warn!(rule = %Rule::FinalBackup, "{cause:#}");
                 self.seen.failure =
                     Some(FailedAttempt { at: clock::since_boot(), cause: format!("{cause:#}") });
                 self.unstored = unstored;
             }
-            None => {}
         }
-        FinalBackupSeen { is_busy: self.job.runs(), ..self.seen.clone() }
     }
 
     /// A backup from an earlier stage may lack writes.
+    pub(super) fn is_outdated(&self, seen: View<'_, Backups>) -> bool {
+        !Stage::of(seen).zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier))
+    }
+
     pub(super) fn discard_outdated_work(&mut self, seen: View<'_, Backups>) {
-        let stage = Stage::of(seen);
-        if !stage.zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier)) {
-            *self = Self { stage, ..Self::default() };
+        if self.is_outdated(seen) {
+            *self = Self { stage: Stage::of(seen), ..Self::default() };
         }
     }
 
@@ -76,8 +76,9 @@ impl FinalBackup {
             k3s: controls.k3s().version(),
             step,
         };
-        self.job.begin(controls.wake, work.attempt(self.unstored.take()));
-        Ok(Outcome::Begun)
+        let attempt = work.attempt(self.unstored.take());
+        let keep = |driver: &mut BackupDriver, result| driver.final_backup.keep_result(result);
+        Ok(controls.begin_job(async { Ok(attempt.await) }, keep))
     }
 }
 

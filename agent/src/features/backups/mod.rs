@@ -35,14 +35,13 @@ use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::listen::Route;
 use crate::engine::store_search::BackupStore;
-use crate::engine::tasks::{Job, Probe};
+use crate::engine::tasks::Probe;
 
 pub(super) struct BackupDriver {
     /// None on a machine with a worker token, which cannot decrypt backups.
     worker: Option<Arc<Worker>>,
     /// Why there is no store although one is configured.
     unfit: Option<String>,
-    job: Job<Finished>,
     final_backup: final_backup::FinalBackup,
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
@@ -75,7 +74,10 @@ impl Driver for BackupDriver {
         driver
     }
 
-    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Backups {
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Backups {
+        let running = || context.attempts::<BackupStep>().filter(|(_, attempt)| attempt.is_running());
+        self.seen.busy = running().any(|(step, _)| matches!(step, BackupStep::Routine(_)));
+        self.final_backup.seen.is_busy = running().any(|(step, _)| matches!(step, BackupStep::Final(_)));
         Backups { here: self.read_directory(tick.record) }
     }
 
@@ -116,6 +118,10 @@ impl Driver for BackupDriver {
         }
     }
 
+    fn is_obsolete(&self, step: &BackupStep, seen: View<'_, Backups>, _: &Context<'_>) -> bool {
+        matches!(step, BackupStep::Final(_)) && self.final_backup.is_outdated(seen)
+    }
+
     fn show(&mut self, seen: View<'_, Backups>, context: &Context<'_>, status: &mut Status) {
         status.backup = self.status(seen, context.claim());
         status.notes.extend(self.warnings(context));
@@ -144,7 +150,6 @@ impl BackupDriver {
         Self {
             worker: worker.map(Arc::new),
             unfit: store.unfit.clone(),
-            job: Job::default(),
             final_backup: Default::default(),
             sources: Probe::new(wake),
             heartbeat: Probe::new(wake),
@@ -196,43 +201,37 @@ impl BackupDriver {
     }
 
     /// Starts a step in the background.
-    fn begin(&mut self, step: RoutineStep, context: &Context<'_>) -> Outcome {
+    fn begin(&mut self, step: RoutineStep, controls: &mut Controls<'_>) -> Outcome {
         // This tick's commit may have ended the cluster.
-        let Some(certificate) = context.record().certificate else { return Outcome::AlreadySo };
-        let k3s = context.k3s().version();
-        if let Some(worker) = self.worker.clone()
-            && self.job.begin(context.wake, async move { worker.run(step, &certificate, &k3s).await })
-        {
-            self.seen.began = clock::since_boot();
-        }
-        Outcome::Begun
+        let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
+        let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
+        let k3s = controls.k3s().version();
+        self.seen.began = clock::since_boot();
+        controls.begin_job(async move { Ok(worker.run(step, &certificate, &k3s).await) }, Self::keep_result)
     }
 
-    fn collect_result(&mut self) {
+    fn keep_result(&mut self, result: Finished) {
         let (seen, now) = (&mut self.seen, clock::since_boot());
-        match self.job.poll() {
-            Some(Finished::Pruned(names)) => self.pruned = names,
-            Some(Finished::MadeOrCopied(failed)) => {
+        match result {
+            Finished::Pruned(names) => self.pruned = names,
+            Finished::MadeOrCopied(failed) => {
                 let before = seen.attempted.map_or(0, |(_, failures)| failures);
                 let failures = if failed.is_some() { before.saturating_add(1) } else { 0 };
                 (seen.attempted, seen.causes.not_made) = (Some((now, failures)), failed);
             }
-            Some(Finished::Tested { failure, was_starved }) => {
+            Finished::Tested { failure, was_starved } => {
                 seen.record_test(clock::wall_seconds(), failure, was_starved);
             }
-            Some(Finished::Uploaded(id, failed)) => {
+            Finished::Uploaded(id, failed) => {
                 seen.unstored.take_if(|unstored| failed.is_none() && *unstored == id);
                 (seen.upload_failed, seen.causes.not_uploaded) =
                     (failed.is_some().then_some((now, id)), failed);
             }
-            None => {}
         }
     }
 
     /// The reading for a tick; `None` when backups are off.
     fn read_directory(&mut self, record: &Record) -> Option<BackupsSeen> {
-        // The result comes first: a step that has ended must show in the directory, or it would be repeated.
-        self.collect_result();
         let worker = self.worker.as_ref().filter(|worker| worker.settings.backups.on)?;
         let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
         // `muster backup now` writes there, too.
@@ -261,9 +260,9 @@ impl BackupDriver {
             drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
         let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
-        (seen.now_unix, seen.busy) = (clock::wall_seconds(), self.job.runs());
+        seen.now_unix = clock::wall_seconds();
         seen.store_check = self.store_check.output.peek(Clone::clone);
-        seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.read());
+        seen.final_backup = worker.finder.store.is_some().then(|| self.final_backup.seen.clone());
         Some(seen.clone())
     }
 
@@ -311,6 +310,9 @@ impl BackupDriver {
             .collect()
     }
 }
+
+#[cfg(test)]
+mod stories;
 
 #[cfg(test)]
 mod tests {

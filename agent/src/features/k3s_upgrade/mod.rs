@@ -12,7 +12,7 @@ use muster_features::k3s_upgrade::{FetchImages, K3sUpgrade};
 use muster_k3s::upgrade::kept;
 use muster_sys::edge::fs::state::StateFile;
 
-use self::images::Images;
+use self::images::{Images, stage_archive};
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::requests::{self, RequestFile};
@@ -25,6 +25,7 @@ impl requests::Request for Upgrade {
     );
 }
 
+#[derive(Default)]
 pub(super) struct UpgradeDriver {
     images: Images,
     /// The suppliers of the previous tick.
@@ -35,11 +36,8 @@ impl Driver for UpgradeDriver {
     type Feature = K3sUpgrade;
     const REQUESTS: &[RequestFile] = &[RequestFile::of::<Upgrade>()];
 
-    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self {
-            images: Images::new(context.wake.clone(), context.k3s().suppliers()),
-            suppliers: Suppliers::default(),
-        }
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self::default()
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> K3sUpgrade {
@@ -47,12 +45,23 @@ impl Driver for UpgradeDriver {
         let (k3s, state_dir) = (context.k3s(), &context.settings.state_dir);
         let release = &k3s.running;
         let (next, upgraded_to) = (upcoming(release, record, peers), k3s.upgraded_to(record, peers));
-        let images =
-            self.images.observe(now, &k3s.paths, release.runs.as_deref(), next, upgraded_to.as_deref());
+        let images = self.images.observe(&k3s.paths, release.runs.as_deref(), next, upgraded_to.as_deref());
 
+        let attempt =
+            context.attempts::<FetchImages>().find(|(step, _)| self.images.lacks() == Some(&step.release));
+        self.images.failure = attempt.and_then(|(_, attempt)| attempt.failure.clone());
+
+        // During an attempt and its pause, the warning in `supply` has better advice than the runner's.
+        let is_due = attempt.is_none_or(|(_, attempt)| attempt.is_over(now));
         // Both downloads would write the staged binary.
-        let may_begin = self.images.may_begin(now) && !k3s.fetch.is_busy();
+        let may_begin = is_due && !k3s.fetch.is_busy();
         let awaits_binary = self.images.catches_up && k3s.installed() != self.images.lacks();
+        let lacks_images = match self.images.lacks() {
+            Some(release) if may_begin && !awaits_binary => {
+                Some(FetchImages { release: release.to_owned(), catches_up: self.images.catches_up })
+            }
+            _ => None,
+        };
         let may_be_restored = record.is_member_server() && record.wanted().is_none();
         let read_restored = || RESTORED_RELEASE.read(state_dir).assume_absent("it is read again");
         K3sUpgrade {
@@ -60,15 +69,23 @@ impl Driver for UpgradeDriver {
             unfit: release.next.as_deref().and_then(|next| context.unfit_for(next)),
             images,
             fetches_images: self.images.is_in_first_attempt(),
-            lacks_images: self.images.lacks().filter(|_| may_begin && !awaits_binary).map(str::to_owned),
+            lacks_images,
             restored_release: may_be_restored.then(read_restored).flatten(),
             request: requests::current(state_dir, record).ok().flatten(),
         }
     }
 
     fn steer(&mut self, _: View<'_, K3sUpgrade>, context: &Context<'_>) {
-        let before = std::mem::replace(&mut self.suppliers, context.k3s().suppliers().borrow().clone());
-        self.images.retry_if(|release| self.suppliers.has_new_offer(&before, release));
+        self.suppliers = context.k3s().suppliers().borrow().clone();
+    }
+
+    /// A failure says nothing about another release, or about a server that has got the archive since.
+    fn is_obsolete(&self, step: &FetchImages, _: View<'_, K3sUpgrade>, context: &Context<'_>) -> bool {
+        if context.last_attempt::<FetchImages>().is_some_and(|attempt| attempt.is_running()) {
+            return false;
+        }
+        let has_new_offer = context.k3s().suppliers().borrow().has_new_offer(&self.suppliers, &step.release);
+        has_new_offer || self.images.lacks() != Some(&step.release)
     }
 
     async fn perform(
@@ -83,8 +100,9 @@ impl Driver for UpgradeDriver {
             if is_installed { k3s.paths.binary.clone() } else { kept::path(&k3s.paths.binary, release) };
         let runs = k3s.running.runs.as_deref().unwrap_or(release);
 
-        self.images.begin(k3s.fetch.settings_for(&controls.settings.k3s, release), &k3s.paths, binary, runs);
-        Ok(Outcome::Begun)
+        let settings = k3s.fetch.settings_for(&controls.settings.k3s, release);
+        let work = stage_archive(settings, k3s.paths.clone(), k3s.suppliers(), binary, runs.to_owned());
+        Ok(controls.begin_job(work, |_: &mut Self, ()| {}))
     }
 
     fn supply(&self, _: View<'_, K3sUpgrade>, supplies: &mut Supplies) {
@@ -93,3 +111,6 @@ impl Driver for UpgradeDriver {
         supplies.warnings.extend(self.images.why());
     }
 }
+
+#[cfg(test)]
+mod stories;

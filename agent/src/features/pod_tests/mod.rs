@@ -18,8 +18,8 @@ use muster_features::pod_tests::{Assignment, LogClues, PodAnswer, PodReading, Po
 use muster_k3s::service::proxy;
 use muster_k3s::service::repeated_error::find_repeated_error;
 use muster_kube::test_pod::is_fault_taint;
+use muster_sys::edge::clock;
 use muster_sys::edge::systemd::Init;
-use muster_sys::edge::{clock, task};
 use tokio::sync::{Semaphore, watch};
 
 use self::prober::Prober;
@@ -78,7 +78,12 @@ impl Driver for PodTestDriver {
     }
 
     async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> PodTests {
-        PodTests::new(self.read_own_test(context), self.running.keys().cloned().collect())
+        // A test that has failed stays in the plan, so that the runner reports it and tries again.
+        let attempts = context.attempts::<Assignment>().filter(|(_, attempt)| attempt.failure.is_none());
+        PodTests::new(
+            self.read_own_test(context),
+            attempts.map(|(assignment, _)| assignment.clone()).collect(),
+        )
     }
 
     fn steer(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
@@ -109,9 +114,8 @@ impl Driver for PodTestDriver {
             answers,
         };
 
-        task::spawn(tester.run());
         self.running.insert(step.into_inner(), receiver);
-        Ok(Outcome::Begun)
+        Ok(controls.begin_job(tester.run(), |_: &mut Self, ()| {}))
     }
 }
 
@@ -160,3 +164,6 @@ impl PodTestDriver {
         });
     }
 }
+
+#[cfg(test)]
+mod stories;

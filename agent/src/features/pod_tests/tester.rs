@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use muster_core::feature::PodResult;
 use muster_core::types::brief;
 use muster_features::pod_tests::{Assignment, Part, PodAnswer};
@@ -36,19 +37,28 @@ pub(super) struct Tester {
 }
 
 impl Tester {
-    pub(super) async fn run(self) {
-        tokio::select! {
-            () = self.answers.closed() => {}
-            () = self.test_and_answer() => {}
-        }
+    pub(super) async fn run(self) -> anyhow::Result<()> {
+        let result = tokio::select! {
+            () = self.answers.closed() => Ok(()),
+            result = self.test_and_answer() => result,
+        };
+        let node = &self.assignment.node;
+        let cleaned = self.clean_up_patiently().await;
 
-        for _ in 0..CLEANUP_ATTEMPTS {
-            if self.clean_up().await.is_ok() {
-                return;
+        result.with_context(|| format!("the pod test of {node} could not run"))?;
+        cleaned.with_context(|| format!("a test pod may stay until the next test of {node}"))
+    }
+
+    /// Once the request is withdrawn, no plan has this step, so the runner would not try again.
+    async fn clean_up_patiently(&self) -> anyhow::Result<()> {
+        for _ in 1..CLEANUP_ATTEMPTS {
+            let result = self.clean_up().await;
+            if result.is_ok() || !self.answers.is_closed() {
+                return result;
             }
             sleep(SLOW_INTERVAL).await;
         }
-        tracing::warn!(node = %self.assignment.node, "a test pod may stay until that machine's next test");
+        self.clean_up().await
     }
 
     fn connect(&self) -> anyhow::Result<TestPod<'_>> {
@@ -56,19 +66,17 @@ impl Tester {
         Ok(TestPod { api, assignment: &self.assignment })
     }
 
-    async fn test_and_answer(&self) {
+    async fn test_and_answer(&self) -> anyhow::Result<()> {
         let result = loop {
-            match self.make_attempt().await {
-                Ok(Some(result)) => break result,
-                Ok(None) => {}
-                Err(error) => tracing::debug!("the pod test is repeated: {error:#}"),
+            if let Some(result) = self.make_attempt().await? {
+                break result;
             }
             sleep(FAST_INTERVAL).await;
         };
 
         // The clean-up of an earlier test may remove the answer.
         loop {
-            self.send_answer(result.clone(), Part::default()).await;
+            self.send_answer(result.clone(), Part::default()).await?;
             sleep(REPEAT_INTERVAL).await;
         }
     }
@@ -82,10 +90,14 @@ impl Tester {
         let pod = self.connect()?;
         let began = clock::since_boot();
         let mut reported = None;
+        let mut answered = began;
 
         let result = loop {
             let progress = pod.advance().await;
             let lasted = clock::since_boot().saturating_sub(began);
+            if progress.is_ok() {
+                answered = clock::since_boot();
+            }
             let failure = match progress {
                 Ok(Progress::Passed) => break Some(PodResult::Passed),
                 Ok(Progress::Skipped(reason)) => {
@@ -98,12 +110,12 @@ impl Tester {
                 Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
                     Some((Part::Start, step.to_owned()))
                 }
+                Err(error) if clock::since_boot() >= answered + BLOCKED_TIMEOUT => return Err(error.into()),
                 Ok(_) | Err(_) => None,
             };
 
-            if let Some((part, cause)) = failure.filter(|(_, cause)| reported.as_ref() != Some(cause))
-                && self.send_answer(PodResult::Failed(cause.clone()), part).await
-            {
+            if let Some((part, cause)) = failure.filter(|(_, cause)| reported.as_ref() != Some(cause)) {
+                self.send_answer(PodResult::Failed(cause.clone()), part).await?;
                 tracing::warn!(node = %self.assignment.node, "the pod test fails: {cause}");
                 reported = Some(cause);
             }
@@ -118,19 +130,15 @@ impl Tester {
         Ok(result)
     }
 
-    /// Returns whether the machine can read the answer.
-    async fn send_answer(&self, result: PodResult, part: Part) -> bool {
+    async fn send_answer(&self, result: PodResult, part: Part) -> anyhow::Result<()> {
         let answer = PodAnswer { since: self.assignment.since, result, part };
         if self.is_own {
             self.answers.send_replace(Some(answer));
             self.wake.notify_one();
-            return true;
+            return Ok(());
         }
 
-        let written = async { anyhow::Ok(self.connect()?.write_answer(Some(&answer)).await?) }.await;
-        written
-            .inspect_err(|error| tracing::warn!(node = %self.assignment.node, ?answer, "{error:#}"))
-            .is_ok()
+        Ok(self.connect()?.write_answer(Some(&answer)).await?)
     }
 
     async fn clean_up(&self) -> anyhow::Result<()> {

@@ -21,7 +21,7 @@ use tokio::task::spawn_blocking;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::marker::{MARK, Mark, list_discarded};
-use crate::engine::tasks::{Job, Output, Probe, Sensor};
+use crate::engine::tasks::{Output, Probe, Sensor};
 
 /// How long the newest redundant data stays, for a person who looks for the cause.
 const KEEP_SECONDS: i64 = 30 * 86_400;
@@ -179,19 +179,17 @@ pub(super) struct PruningDriver {
     probe: Probe<Pruner>,
     /// The lineage for which the probe runs.
     lineage: Option<Lineage>,
-    deletion: Job<()>,
 }
 
 impl Driver for PruningDriver {
     type Feature = Pruning;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { probe: Probe::new(context.wake), lineage: None, deletion: Job::default() }
+        Self { probe: Probe::new(context.wake), lineage: None }
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Pruning {
-        self.deletion.poll();
-        Pruning { due: self.probe.get(tick.now).filter(|_| !self.deletion.runs()) }
+        Pruning { due: self.probe.get(tick.now) }
     }
 
     fn steer(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {
@@ -211,20 +209,16 @@ impl Driver for PruningDriver {
         _: View<'_, Pruning>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        // After a failure, the probe's next round finds the data again.
-        self.probe.output.amend(|reading| *reading = None);
-
         let data = step.into_inner();
         let pruner = Pruner { paths: controls.k3s().paths.clone(), lineage: data.lineage };
         let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
-        self.deletion.begin(controls.wake, async {
-            if let Ok(Err(error)) = spawn_blocking(delete).await {
-                tracing::warn!("old data could not be deleted: {error:#}");
-            }
-        });
-        Ok(Outcome::Begun)
+        let deletion = async { spawn_blocking(delete).await?.context("old data could not be deleted") };
+        Ok(controls.begin_job(deletion, |driver: &mut Self, ()| driver.probe.output.amend(|due| *due = None)))
     }
 }
+
+#[cfg(test)]
+mod stories;
 
 #[cfg(test)]
 mod tests;

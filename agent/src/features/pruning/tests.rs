@@ -130,3 +130,18 @@ fn looking_deletes_nothing_and_only_admitted_data_goes() {
     machine.pruner.delete(&due[..1], &no_mounts(), i64::MAX).unwrap();
     assert_eq!(machine.pruner.find_due(&no_mounts(), i64::MAX).unwrap(), [machine.aside(2)]);
 }
+
+#[test]
+fn no_link_is_followed() {
+    let machine = Machine::new();
+    machine.discard("server/token", Some(0));
+    let elsewhere = machine.pruner.paths.root.join("elsewhere");
+    put(&elsewhere.join("file"));
+    fs::remove_tree(&machine.aside(1).join("server")).unwrap();
+    for name in ["server", "agent"] {
+        fs::link_atomic(&elsewhere, &machine.aside(1).join(name)).unwrap();
+    }
+
+    assert!(machine.prune(KEEP_SECONDS).is_empty());
+    assert!(elsewhere.join("file").exists());
+}

@@ -3,7 +3,6 @@
 mod reboot_order;
 pub(crate) mod recent_reboots;
 
-use std::path::Path;
 use std::time::Duration;
 
 use muster_core::config;
@@ -25,6 +24,8 @@ const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
 pub(super) struct RebootDriver {
     /// Whether `muster reboot` names this machine, by the last reading of its Node.
     is_ordered: bool,
+    /// Attempts that fail must not use up the reboots of a day.
+    has_recorded: bool,
 }
 
 impl Driver for RebootDriver {
@@ -32,7 +33,7 @@ impl Driver for RebootDriver {
     const STATE_FILES: &[&dyn AnyStateFile] = &[&recent_reboots::FILE];
 
     async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { is_ordered: false }
+        Self { is_ordered: false, has_recorded: false }
     }
 
     async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> Reboots {
@@ -40,7 +41,7 @@ impl Driver for RebootDriver {
             self.is_ordered = reboot_order::is_given(node);
         }
         let is_set =
-            |flag: &&str| fs::known_there(Path::new(flag)).assume_absent("nothing reboots").is_some();
+            |flag: &&str| fs::known_there(&fs::on_host(flag)).assume_absent("nothing reboots").is_some();
         let setting = context.settings.healing.reboots;
         let is_needed =
             self.is_ordered || setting != config::Reboots::ByHand && REBOOT_FLAGS.iter().any(is_set);
@@ -48,7 +49,7 @@ impl Driver for RebootDriver {
         Reboots {
             is_needed,
             forced: setting == config::Reboots::Forced,
-            inhibitor: is_needed.then(|| inhibitor::of_reboot(Path::new("/"))).flatten(),
+            inhibitor: is_needed.then(|| inhibitor::of_reboot(&context.k3s().paths.root)).flatten(),
             past_reboots: is_needed
                 .then(|| recent_reboots::read(&context.settings.state_dir, clock::wall_seconds())),
             ..Reboots::default()
@@ -75,10 +76,13 @@ impl Driver for RebootDriver {
         }
 
         // Before version 257, systemd lets root reboot in spite of an inhibitor.
-        if let Some(obstacle) = inhibitor::of_reboot(Path::new("/")) {
+        if let Some(obstacle) = inhibitor::of_reboot(&controls.k3s().paths.root) {
             return Ok(Outcome::Refused(obstacle));
         }
-        recent_reboots::record(&controls.settings.state_dir, clock::wall_seconds())?;
+        if !self.has_recorded {
+            recent_reboots::record(&controls.settings.state_dir, clock::wall_seconds())?;
+            self.has_recorded = true;
+        }
         controls.step_aside().await;
         let (program, args): (_, &[_]) = match controls.k3s().init.kind() {
             InitKind::Systemd => ("systemctl", &["reboot"]),
@@ -86,6 +90,10 @@ impl Driver for RebootDriver {
         };
         exec::run(program, args, Duration::from_secs(30)).await?;
         controls.note_reboot();
+        self.has_recorded = false;
         Ok(Outcome::Done)
     }
 }
+
+#[cfg(test)]
+mod stories;

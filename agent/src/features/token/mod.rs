@@ -2,12 +2,12 @@
 
 mod handover;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use anyhow::{Context as _, ensure};
 use muster_config::token::next_token_file;
 use muster_core::config::next_token::NextToken;
 use muster_core::decide::admission::Admitted;
@@ -15,7 +15,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::{GroupToken, successor};
-use muster_core::types::{NodeId, Secret};
+use muster_core::types::Secret;
 use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, trusted};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
@@ -26,12 +26,9 @@ use self::handover::{Handover, TokenClient};
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::listen::{Route, route};
-use crate::engine::tasks::Job;
 
 /// How long machines that were off get the new token.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
-/// The interval between two requests for the token.
-const ASK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This machine's part in a change of the token.
 pub(super) struct TokenDriver {
@@ -43,8 +40,6 @@ pub(super) struct TokenDriver {
     next: Option<NextToken>,
     /// The file's modification time when it was last read.
     read: Option<SystemTime>,
-    job: Job<anyhow::Result<NextToken>>,
-    asked: Duration,
     turn: usize,
     http: Arc<Http>,
     signer: Arc<Signer>,
@@ -67,8 +62,6 @@ impl Driver for TokenDriver {
             began: settings.token.cluster().cloned(),
             next: None,
             read: None,
-            job: Job::default(),
-            asked: Duration::ZERO,
             turn: 0,
             http: Arc::clone(context.http),
             handover: Arc::new(Handover::new(&settings.cluster, &signer)),
@@ -79,7 +72,7 @@ impl Driver for TokenDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Token {
-        let tokens = tick.record.certificate.as_ref().and_then(|_| self.observe(tick.now));
+        let tokens = if tick.record.certificate.is_some() { self.observe() } else { None };
         Token { tokens, claim: self.claim() }
     }
 
@@ -97,15 +90,12 @@ impl Driver for TokenDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         let next = match step.into_inner() {
-            TokenStep::Ask(servers) => {
-                self.ask(&servers, trusted(&controls.record()), controls.wake);
-                None
-            }
+            TokenStep::Ask(servers) => return self.ask(&servers, controls),
             TokenStep::RestartAfter(wait) => {
                 self.restarts = Some(clock::since_boot() + wait);
                 None
             }
-            TokenStep::Accept => self.received.take(),
+            TokenStep::Accept => self.received.clone(),
             TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
@@ -133,22 +123,17 @@ impl Driver for TokenDriver {
 }
 
 impl TokenDriver {
-    fn observe(&mut self, now: Duration) -> Option<TokenSeen> {
+    fn observe(&mut self) -> Option<TokenSeen> {
         let began = self.began.clone()?;
         let written = self.modified_at();
         if written != self.read {
             self.read = written;
+            // It must not replace a token that a command has written since.
+            self.received = None;
             // A damaged file is reported, and the last token stays in use.
             if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
                 self.next = next.filter(|next| next.follows(&began));
             }
-        }
-        self.received = None;
-        match self.job.poll() {
-            Some(Ok(given)) if given.follows(&began) => self.received = Some(given),
-            Some(Ok(_)) => tracing::warn!("a server offers a token that does not follow this machine's"),
-            Some(Err(cause)) => tracing::debug!(%cause, "the new token has not been received yet"),
-            None => {}
         }
         let public = |next: &NextToken| TokenChange {
             id: self.id(&next.token),
@@ -161,7 +146,6 @@ impl TokenDriver {
             began: self.id(&began),
             next: self.next.as_ref().map(public),
             received: self.received.as_ref().map(|given| (public(given), succeeds(&given.token))),
-            may_ask: !self.job.runs() && now.saturating_sub(self.asked) >= ASK_INTERVAL,
             restarts: self.restarts.is_some(),
         })
     }
@@ -171,13 +155,23 @@ impl TokenDriver {
         file.assume_absent("it only says when to read the file again")?.modified().ok()
     }
 
-    fn ask(&mut self, servers: &[SocketAddr], trusted: BTreeSet<NodeId>, wake: &Arc<Notify>) {
-        self.asked = clock::since_boot();
+    fn ask(&mut self, servers: &[SocketAddr], controls: &mut Controls<'_>) -> anyhow::Result<Outcome> {
         self.turn = self.turn.wrapping_add(1);
         let at = servers[self.turn % servers.len()];
-        let (http, signer) = (Arc::clone(&self.http), Arc::clone(&self.signer));
-        let client = TokenClient { http, cluster: self.cluster.clone(), signer, trusted };
-        self.job.begin(wake, async move { client.ask(at).await });
+        let began = self.began.clone().context("this machine has a worker token")?;
+        let client = TokenClient {
+            http: Arc::clone(&self.http),
+            cluster: self.cluster.clone(),
+            signer: Arc::clone(&self.signer),
+            trusted: trusted(&controls.record()),
+        };
+
+        let request = async move {
+            let given = client.ask(at).await.context("the new token has not been received yet")?;
+            ensure!(given.follows(&began), "{at} offers a token that does not follow this machine's");
+            Ok(given)
+        };
+        Ok(controls.begin_job(request, |driver: &mut Self, given| driver.received = Some(given)))
     }
 
     /// A step counts once it is on the disk.
@@ -187,6 +181,7 @@ impl TokenDriver {
             tracing::info!(stage = ?next.stage, "the cluster's token is being changed");
         }
         self.next = Some(next);
+        self.received = None;
         wake.notify_one();
         Ok(Outcome::Done)
     }
@@ -202,3 +197,6 @@ impl TokenDriver {
         self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
     }
 }
+
+#[cfg(test)]
+mod stories;

@@ -1,19 +1,19 @@
 //! What a failed step holds up, and when it is tried again.
 
-use super::world::{CAUSE, Fault, Machine, TICK};
-use crate::muster_upgrade::fake::State;
+use crate::engine::testing::{CAUSE, Fault, Machine, Story, TICK, Target};
+use crate::features::muster_upgrade::stories::World;
 
-fn failing(name: &'static str) -> Machine<State> {
-    let mut machine = Machine::new(0);
-    machine.fault = Some(Fault::Fail(name));
+fn failing(name: &'static str) -> Machine<World> {
+    let mut machine = Machine::new(World::list().remove(0));
+    machine.set_fault(Some(Fault::Fail(Target::Step(name))));
     machine
 }
 
 /// The seconds at which a step is tried, while every tick reports its failure.
-fn list_attempts(machine: &mut Machine<State>, name: &str, ticks: u64) -> Vec<u64> {
+fn list_attempts(machine: &mut Machine<World>, name: &str, ticks: u64) -> Vec<u64> {
     let mut attempts = Vec::new();
     for tick in 0..ticks {
-        assert!(machine.tick().unwrap().plan.why.iter().any(|why| why.detail == CAUSE), "tick {tick}");
+        assert!(machine.tick().plan.why.iter().any(|why| why.detail == CAUSE), "tick {tick}");
         attempts.extend(machine.has_tried(name).then_some(tick * TICK.as_secs()));
     }
     attempts
@@ -24,11 +24,11 @@ fn a_step_that_backs_off_waits_twice_as_long_up_to_a_minute_and_starts_afresh_af
     let mut machine = failing("Early");
     assert_eq!(list_attempts(&mut machine, "Early", 40), [0, 5, 10, 20, 40, 75, 135, 195]);
 
-    let fault = machine.fault.take();
+    machine.set_fault(None);
     for _ in 0..36 {
         machine.tick();
     }
-    machine.fault = fault;
+    machine.set_fault(Some(Fault::Fail(Target::Step("Early"))));
     assert_eq!(list_attempts(&mut machine, "Early", 5), [0, 5, 10, 20]);
 }
 
@@ -59,7 +59,7 @@ fn a_failure_of_the_kernel_stops_its_own_steps_and_those_in_its_turn() {
         assert_eq!(["Enable", "Try", "Late"].map(|name| machine.has_tried(name)), [false, false, true]);
     }
 
-    machine.fault = None;
+    machine.set_fault(None);
     machine.tick();
     assert!(machine.has_tried("Enable") && machine.has_tried("Try"));
 }
@@ -69,7 +69,8 @@ fn only_a_failure_on_the_kernels_path_is_the_first_reason() {
     for (name, is_first) in [("Configure", true), ("Try", true), ("Early", false), ("Late", false)] {
         let mut machine = failing(name);
         machine.tick();
-        let reasons = machine.tick().unwrap().plan.why;
+        machine.tick();
+        let reasons = machine.tick().plan.why;
         assert_eq!(
             reasons.iter().position(|why| why.detail == CAUSE).map(|at| at == 0),
             Some(is_first),

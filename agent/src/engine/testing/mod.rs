@@ -1,0 +1,22 @@
+//! Runs a real driver behind the real loop, in virtual time and without root.
+//!
+//! A feature's `stories.rs` scripts what lies outside Muster. [`survives_every_fault`] does the rest.
+
+mod api;
+mod bystander;
+mod checks;
+mod idle;
+mod machine;
+mod outside;
+mod process;
+mod script;
+mod story;
+
+pub(crate) use api::{Request, relay, reply};
+pub(crate) use checks::survives_every_fault;
+pub(crate) use idle::Idle;
+pub(crate) use machine::Machine;
+pub(crate) use outside::Outside;
+pub(crate) use process::TICK;
+pub(crate) use script::{CAUSE, Fault, Target};
+pub(crate) use story::{Expected, Need, OwnFact, Story, claims_of, nodes_of, peers_act};

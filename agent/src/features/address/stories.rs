@@ -1,0 +1,100 @@
+//! A server enters the election and arranges for its absence. One that has become an agent leaves it.
+//! The election itself needs a network card, so only the lab runs it.
+
+use std::sync::Arc;
+
+use muster_core::config::Settings;
+use muster_core::decide::{Observed, Readings, UnitSeen};
+use muster_core::founding::testing::certificate;
+use muster_core::gossip::{Claim, Role};
+use muster_core::ledger::{Data, Record};
+use muster_core::types::Known;
+use muster_features::address::Address;
+
+use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
+
+const DROP_INS: [&str; 2] = [
+    "run/systemd/system/muster.service.d/keep-address.conf",
+    "etc/systemd/system/muster.service.d/answer-checks.conf",
+];
+
+#[derive(Default)]
+struct World {
+    /// It does so once it has taken part.
+    becomes_agent: bool,
+    is_agent: bool,
+    takes_part: bool,
+    has_entered_as_agent: bool,
+    /// The drop-ins that systemd has read.
+    loaded: [bool; 2],
+}
+
+impl Story for World {
+    type Driver = super::AddressDriver;
+    const STEPS: &[Expected] = &[
+        Expected::new("ArrangeFallback", &[]).also_in_pause(),
+        Expected::new("may: true", &[]).also_in_pause(),
+        Expected::new("may: false", &[]).also_in_pause(),
+    ];
+    const FACTS: &[OwnFact] = &[OwnFact {
+        name: "web ports",
+        make_unknown: |readings| readings.features.get_mut::<Address>().traffic.is_web_open = None,
+    }];
+
+    fn list() -> Vec<Self> {
+        vec![Self::default(), Self { becomes_agent: true, ..Self::default() }]
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
+        outside.has_balancer = !self.becomes_agent;
+    }
+
+    fn configure(&mut self, _: &Outside, settings: &mut Settings) {
+        settings.floating_address = Some([10, 0, 0, 100].into());
+    }
+
+    fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
+        if self.is_agent {
+            Arc::make_mut(&mut readings.record).data = Data::member(Role::Agent, &certificate(2));
+            readings.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+        }
+    }
+
+    fn run_command(&mut self, outside: &mut Outside, line: &str) -> Option<String> {
+        let on_disk = DROP_INS.map(|file| outside.has(file));
+        match line {
+            "systemctl daemon-reload" => {
+                self.loaded = on_disk;
+                Some(String::new())
+            }
+            "systemctl show --property=NeedDaemonReload muster.service" => {
+                Some(format!("NeedDaemonReload={}\n", if self.loaded == on_disk { "no" } else { "yes" }))
+            }
+            _ => None,
+        }
+    }
+
+    fn pass_time(&mut self, _: &mut Outside, _: &Claim, seen: &Observed) {
+        let takes_part = seen.features.get::<Address>().unwrap().floating.unwrap().works;
+        self.has_entered_as_agent |= self.is_agent && takes_part && !self.takes_part;
+        self.takes_part = takes_part;
+        self.is_agent |= self.becomes_agent && takes_part && self.loaded[0];
+    }
+
+    fn is_at_goal(&self, _: &Outside) -> bool {
+        if self.becomes_agent {
+            self.is_agent && !self.takes_part
+        } else {
+            self.takes_part && self.loaded == [true; 2]
+        }
+    }
+
+    fn is_safe(&self, _: &Outside) -> bool {
+        !self.has_entered_as_agent
+    }
+}
+
+#[test]
+fn the_driver_survives_every_fault() {
+    survives_every_fault::<World>();
+}

@@ -1,0 +1,93 @@
+//! Watches the host's settings in the background, and corrects them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use muster_core::decide::Fault;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::host_upkeep::{CorrectHost, HostUpkeep, is_watched};
+use muster_host::{Checked, HostWanted, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, repair, switched_off};
+use muster_sys::edge::clock;
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+struct HostCheck {
+    tree: Tree,
+    wanted: HostWanted,
+}
+
+impl Sensor for HostCheck {
+    type Reading = BTreeSet<&'static str>;
+    const DELAY: Duration = UPKEEP_INTERVAL;
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        output.publish(switched_off(&self.tree, &self.wanted));
+        UPKEEP_INTERVAL
+    }
+}
+
+pub(super) struct UpkeepDriver {
+    check: Probe<HostCheck>,
+    upkeep: Upkeep,
+}
+
+impl Driver for UpkeepDriver {
+    type Feature = HostUpkeep;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { check: Probe::new(context.wake), upkeep: Upkeep::default() }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
+        let off = self.check.get(tick.now);
+        let changed = &off - &self.upkeep.resting(tick.now);
+        self.upkeep.record(tick.now, &Checked::without_repairs(off));
+        HostUpkeep { changed }
+    }
+
+    fn steer(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
+        let Some(wanted) = context.host_profile() else { return self.check.stop() };
+        self.check
+            .run_if(is_watched(seen), || HostCheck { tree: Tree::new(&context.k3s().paths.root), wanted });
+    }
+
+    async fn perform(
+        &mut self,
+        _: Admitted<CorrectHost>,
+        seen: View<'_, HostUpkeep>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        // The kernel is preparing the host again.
+        let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
+        let resting = self.upkeep.resting(seen.now);
+        let mut machine = LocalMachine::live(&controls.settings.state_dir);
+
+        let work = async move {
+            repair(&mut machine, &wanted, &resting)
+                .await
+                .context("the settings of this host were not corrected")
+        };
+        Ok(controls.begin_job(work, Self::keep_result))
+    }
+
+    fn supply(&self, _: View<'_, HostUpkeep>, supplies: &mut Supplies) {
+        supplies.warnings.extend(self.upkeep.faults().iter().map(Fault::why));
+    }
+}
+
+impl UpkeepDriver {
+    fn keep_result(&mut self, found: Checked) {
+        let now = clock::since_boot();
+        self.upkeep.record(now, &found);
+        // A reading from before the step would repeat it.
+        self.check.output.amend(|off| *off = self.upkeep.resting(now));
+    }
+}
+
+#[cfg(test)]
+mod stories;

@@ -1,0 +1,39 @@
+//! Somebody has switched forwarding off under a running k3s.
+
+use muster_core::ledger::Record;
+
+use crate::engine::testing::{Expected, Outside, Story, survives_every_fault};
+
+const FORWARDING: &str = "proc/sys/net/ipv4/ip_forward";
+const WATCHES: &str = "proc/sys/fs/inotify/max_user_watches";
+
+struct World;
+
+impl Story for World {
+    type Driver = super::UpkeepDriver;
+
+    const STEPS: &[Expected] = &[Expected::new("CorrectHost", &[]).also_in_pause()];
+
+    fn list() -> Vec<Self> {
+        vec![Self]
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
+        outside.write(FORWARDING, "0");
+        outside.write(WATCHES, "100");
+    }
+
+    fn is_at_goal(&self, outside: &Outside) -> bool {
+        outside.read(FORWARDING).unwrap().trim() == "1"
+    }
+
+    /// A person's value stays if k3s can run with it.
+    fn is_safe(&self, outside: &Outside) -> bool {
+        outside.read(WATCHES).unwrap() == "100"
+    }
+}
+
+#[test]
+fn the_driver_survives_every_fault() {
+    survives_every_fault::<World>();
+}
