@@ -209,7 +209,7 @@ impl Knowledge {
             return OfferResult::Known;
         }
         let mut verdict = OfferResult::Known;
-        let echo = Echo { generation: claim.generation, counter: claim.counter };
+        let echo = Echo { generation: claim.generation, counter: claim.counter, address: claim.address };
         if self.echo.is_none_or(|known| echo > known) {
             self.echo = Some(echo);
             verdict = OfferResult::New;

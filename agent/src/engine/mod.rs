@@ -180,6 +180,7 @@ impl World for Real {
             ledger.commit(record).map_err(|error| Standstill::LedgerUnwritable.why(chain(&error)))?;
             (old, ledger.record().clone())
         };
+        self.peers.is_outdated |= old.rolled_back_unix != new.rolled_back_unix;
         // Log after the ledger is written, so that the log reports only what is on disk. After a crash in
         // between, the next start logs it.
         for decision in of_record(&self.node.id, &old, &new) {
@@ -251,6 +252,9 @@ impl World for Real {
         }
 
         let record = lock(&self.ledger).record().clone();
-        self.drivers.is_outdated() || self.reporter.is_outdated(&record) || self.has_better_address(&record)
+        self.peers.is_outdated
+            || self.drivers.is_outdated()
+            || self.reporter.is_outdated(&record)
+            || self.has_better_address(&record)
     }
 }

@@ -20,6 +20,8 @@ pub(super) struct Peers {
     pub(super) view: watch::Receiver<Arc<PeerView>>,
     /// The last published claim.
     pub(super) claim: Option<Claim>,
+    /// Whether gossip must start again, because the ledger has skipped generations after a rollback.
+    pub(super) is_outdated: bool,
     pub(super) shared: Arc<HashedParameters>,
     pub(super) duplicates: Duplicates,
     pub(super) supervisors: Supervisors,

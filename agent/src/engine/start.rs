@@ -116,6 +116,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
             old_tokens: OldTokens::new(settings),
             view,
             claim: None,
+            is_outdated: false,
             shared: Arc::new(settings.parameters().into()),
             duplicates: Duplicates::new(settings, &chosen.interface),
             supervisors: Supervisors::new(&http),

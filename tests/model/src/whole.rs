@@ -352,6 +352,7 @@ impl State {
             watch: Watch {
                 hung_since: None,
                 useless_since: None,
+                loaded_at: None,
                 stalled_since: None,
                 failed_joins: 0,
                 discarded_at: Duration::ZERO,

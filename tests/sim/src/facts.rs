@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::Observed;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
-use muster_core::decide::heal::{NodeSeen, Reach};
+use muster_core::decide::heal::NodeSeen;
 use muster_core::gossip::Role;
 use muster_core::types::{Datastore, Known, MemberSeen};
 
@@ -64,7 +64,7 @@ impl One<'_> {
             .collect();
         let answers = |member: &&MemberSeen| {
             let at = member.address.filter(|_| said.contains(member.node.as_str()));
-            at.is_some_and(|at| self.world.reach(self.number, at) == Reach::Answers)
+            at.is_some_and(|at| self.world.reach(self.number, at).proves_vote(true))
         };
         let own = std::iter::once(machine.name.clone());
         let alive = members.iter().filter(answers).map(|member| member.node.clone()).chain(own).collect();

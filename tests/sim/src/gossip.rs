@@ -380,7 +380,7 @@ impl Ears {
             return false;
         }
         let (generation, counter) = said.order();
-        let echo = Echo { generation, counter };
+        let echo = Echo { generation, counter, address: said.claim.address };
         let ahead = self.view.echo.is_none_or(|known| echo > known);
         let twin = !self.view.twin
             && self.said.first().is_some_and(|own| own.order().0 == generation && own.order().1 <= counter);

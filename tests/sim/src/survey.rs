@@ -320,7 +320,9 @@ impl World {
         }
         let serves = matches!(machine.disk.data, Data::Server { .. });
         match &machine.k3s {
-            Some(k3s) if serves && !k3s.hangs && self.now >= k3s.ready => Reach::Answers,
+            Some(k3s) if serves && !k3s.hangs && self.now >= k3s.ready => {
+                if self.api(machine.number).is_some() { Reach::Serves } else { Reach::Answers }
+            }
             Some(k3s) if serves && k3s.hangs => Reach::Silent,
             _ => Reach::Refuses,
         }
@@ -340,5 +342,5 @@ fn is_steady(found: &Found, target: usize) -> bool {
     found.lease.yes().is_some()
         && nodes().filter(|node| node.server).count() == target
         && nodes().all(well)
-        && found.reach.values().all(|reach| *reach == Reach::Answers)
+        && found.reach.values().all(|reach| *reach == Reach::Serves)
 }

@@ -1,5 +1,5 @@
 //! Repairs a machine that runs and whose k3s does not work, by the smallest step that helps: new files, a
-//! restart, a new member of etcd, and at last another server.
+//! restart, and a new member of etcd. If none helps, the healer replaces the server.
 //!
 //! **etcd's data moves only while a majority of the voters serves without this server, and while no other
 //! server is in trouble.** Nothing is deleted but image layers.
@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::admission::{Hazard, Moment, Operation, admit, hazard};
+use super::change::is_on_trial;
 use super::heal::quorum::{lists, majority, voters};
 use super::heal::quorum_lost;
 use super::observed::Observed;
@@ -15,9 +16,9 @@ use super::pause;
 use super::plan::{Act, FAST_TICK, Plan, RepairCause, WAITING_TICK, acts, ask_members, discards};
 use super::rules::{Case, RuleResult};
 use crate::backup::made_at;
+use crate::config::Settings;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::k3s::damage::{DamagedFile, time_to_load};
-use crate::ledger::Record;
 use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 
 /// The most repairs in an hour.
@@ -156,40 +157,45 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-/// Leaves this server's place to a spare, when it has not served for the grace although others do. Without a
-/// spare, a server whose etcd runs and does not vote rejoins empty: its log may have entries that the cluster never
-/// had, as after a rollback of all disks.
-pub(super) fn gives_way(case: &Case<'_>) -> Option<RuleResult> {
-    let Case { seen, settings, certificate, .. } = *case;
-    let useless = seen.age(seen.watch.useless_since);
-    let limit = settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes);
-    let is_due = useless >= limit && seen.datastore() == Datastore::Etcd;
-    let has_spare = || seen.live_in(certificate).any(|claim| claim.is_spare());
-    if !is_due || !(has_spare() || seen.k3s.voter == Known::Yes(false)) {
+/// For how long a server may run without serving. All servers have about the same etcd.
+pub(super) fn time_to_serve(seen: &Observed, settings: &Settings) -> Duration {
+    settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes)
+}
+
+/// Whether this server has tried in vain to serve for so long that another machine should.
+pub(super) fn is_useless(seen: &Observed, settings: &Settings) -> bool {
+    seen.age(seen.watch.useless_since) >= time_to_serve(seen, settings)
+}
+
+/// See [`Claim::is_excused`].
+pub fn is_excused(seen: &Observed) -> bool {
+    let is_loading = seen.watch.loaded_at.is_some_and(|at| seen.age(at) < HANG_TIMEOUT);
+    seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
+}
+
+/// Rejoins empty if etcd runs and has not voted for the grace, although others serve. Its log may have entries
+/// that the cluster never had, as after a rollback of all disks.
+pub(super) fn rejoins_without_vote(case: &Case<'_>) -> Option<RuleResult> {
+    let Case { seen, settings, .. } = *case;
+    if !is_useless(seen, settings)
+        || seen.datastore() != Datastore::Etcd
+        || seen.k3s.voter != Known::Yes(false)
+    {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
-    let detail = format!("this server has not served for {} s: {cause}", useless.as_secs());
-    // A server without a vote asks for the members in any case. One with a vote has its own list.
+    let seconds = seen.age(seen.watch.useless_since).as_secs();
+    let detail = format!("this server has not served for {seconds} s: {cause}");
     if let Err(next) = may_rejoin(case) {
         return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
     }
-    if !has_spare() {
-        if let Some(next) = holds_back(seen) {
-            let next = format!("{next}. To rejoin empty: muster reset");
-            return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
-        }
-        let then = "its data is moved aside, not deleted, and it joins again under the same name";
-        let plan = discards(&seen.record, Rule::ServerUseless, detail, then);
-        return RuleResult::plan(repaired(case, RepairCause::NotWorking, plan));
+    if let Some(next) = holds_back(seen) {
+        let next = format!("{next}. To rejoin empty: muster reset");
+        return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
     }
-    let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
-    let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
-    RuleResult::plan(repaired(
-        case,
-        RepairCause::NotWorking,
-        discards(&record, Rule::ServerUseless, detail, then),
-    ))
+    let then = "its data is moved aside, not deleted, and it joins again under the same name";
+    let plan = discards(&seen.record, Rule::ServerUseless, detail, then);
+    RuleResult::plan(repaired(case, RepairCause::NotWorking, plan))
 }
 
 /// Adds the step that stops k3s and records the repair.

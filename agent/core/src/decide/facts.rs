@@ -227,6 +227,8 @@ pub struct Watch {
     pub hung_since: Option<Duration>,
     /// Since when this server's k3s has tried in vain to serve, while another server serves.
     pub useless_since: Option<Duration>,
+    /// When a start of k3s last made progress with a large etcd.
+    pub loaded_at: Option<Duration>,
     /// How often it has moved its data aside since it was last Ready.
     pub failed_joins: u32,
     /// When it last moved its data aside.

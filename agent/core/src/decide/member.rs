@@ -44,7 +44,7 @@ const MEMBER: &[Step] = &[
     // A release or a setting that fails is no damage, so these come last.
     damage::rejoins,
     damage::restarts_hung,
-    damage::gives_way,
+    damage::rejoins_without_vote,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {

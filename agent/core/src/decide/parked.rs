@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::observed::Observed;
-use super::plan::{Plan, STEADY_TICK, WAITING_TICK, waits};
+use super::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
 use super::rules::{Check, RuleResult};
 use super::{retired, warnings};
 use crate::config::Settings;
@@ -14,11 +14,16 @@ use crate::types::{Phase, Rule, Why};
 /// How long a machine that polls may still count as live after its end.
 const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
+/// A rollback also takes back the note of the one before. So if it seems to repeat within so many seconds, a copy
+/// runs at the same address.
+const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
+
 /// The first matching rule decides. Each one stops everything, so the order only selects the message.
 const PARKED: &[Check] = &[
     // The machine does not match its configuration or its disk.
     cluster_was_renamed,
-    disk_was_rolled_back,
+    continues_after_rollback,
+    is_behind_its_claims,
     has_a_twin,
     |seen, settings| retired::parks(seen, settings).map(RuleResult::Plan),
     // These keep a newcomer out, and never stop a member.
@@ -48,7 +53,29 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResul
     parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY_TICK)
 }
 
-fn disk_was_rolled_back(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+/// The others ignore the claims of a rolled-back machine, and keep believing its last one. A member casts no more
+/// votes in a founding, so it can skip to a later generation. Its k3s is then repaired like any other.
+fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+    let echo = seen.peers.echo?;
+    let is_behind =
+        seen.peers.twin || (echo.generation, echo.counter) > (seen.node.generation, seen.node.counter);
+    if !is_behind || !seen.record.is_member() || echo.address != seen.node.address {
+        return None;
+    }
+    let now = seen.heal.now_unix;
+    if seen.record.rolled_back_unix.is_some_and(|last| last.abs_diff(now) < ROLLBACK_INTERVAL_SECONDS) {
+        return None;
+    }
+
+    let generation = echo.generation.saturating_add(1);
+    let next = Record { generation, rolled_back_unix: Some(now), ..Record::clone(&seen.record) };
+    let detail = "this machine's disk was rolled back to an earlier state";
+    let why =
+        Why::new(Rule::DiskRolledBack, detail, "it continues, and Muster repairs k3s if that is needed");
+    RuleResult::plan(commits(Phase::Degraded, why, next))
+}
+
+fn is_behind_its_claims(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let own = (seen.node.generation, seen.node.counter);
     let echo = seen.peers.echo.filter(|echo| (echo.generation, echo.counter) > own)?;
     let detail = format!(
@@ -122,7 +149,27 @@ mod tests {
     use super::super::decide;
     use super::super::tests::{alone, certified, claim, hears, record, rule, settings, view};
     use super::*;
-    use crate::gossip::Claim;
+    use crate::gossip::{Claim, Echo};
+
+    #[test]
+    fn only_a_member_at_its_own_address_continues_after_a_rollback_and_only_once() {
+        let ours = settings(&[]);
+        let (mut seen, born) = certified(&ours);
+        let echo = Echo { generation: 7, counter: 3, address: seen.node.address };
+        view(&mut seen).echo = Some(echo);
+        assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "it is no member");
+
+        record(&mut seen).data = Data::member(Role::Server, &born);
+        let written = decide(&seen, &ours).commit.unwrap();
+        assert_eq!((written.generation, &written.data), (8, &seen.record.data));
+
+        view(&mut seen).echo = Some(Echo { address: [10, 9, 9, 9].into(), ..echo });
+        assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "a copy runs elsewhere");
+
+        *record(&mut seen) = *written;
+        view(&mut seen).echo = Some(Echo { generation: 10, ..echo });
+        assert_eq!(rule(&decide(&seen, &ours)), "identity-cloned", "a copy has the same address");
+    }
 
     #[test]
     fn a_worker_is_not_told_to_rename_itself_until_its_former_self_would_be_silent() {

@@ -35,7 +35,7 @@ fn without_a_certificate_each_obstacle_has_its_name() {
         }),
         ("cluster-renamed", Phase::Parked, |seen, _, _| record(seen).cluster = "old".into()),
         ("identity-cloned", Phase::Parked, |seen, _, _| {
-            view(seen).echo = Some(Echo { generation: 2, counter: 0 })
+            view(seen).echo = Some(Echo { generation: 2, counter: 0, address: seen.node.address })
         }),
         ("identity-cloned", Phase::Parked, |seen, _, _| view(seen).twin = true),
         ("duplicate-name", Phase::Parked, |seen, ours, _| {
@@ -95,7 +95,7 @@ fn an_echo_that_is_not_ahead_is_no_clone() {
         [(1, 5, false), (1, 4, false), (0, 9, false), (1, 6, true), (2, 0, true)]
     {
         let mut seen = alone(&ours);
-        view(&mut seen).echo = Some(Echo { generation, counter });
+        view(&mut seen).echo = Some(Echo { generation, counter, address: seen.node.address });
         let rule = rule(&decide(&seen, &ours)).to_owned();
         assert_eq!(rule == "identity-cloned", cloned, "{generation} {counter}: {rule}");
     }

@@ -66,6 +66,7 @@ pub fn build_claim(
         certificate: record.certificate.clone(),
         log: crate::decide::damage::whole_log(seen).filter(|_| server),
         no_vote: seen.no_vote(record),
+        is_excused: (server && !seen.k3s.serves()).then(|| crate::decide::damage::is_excused(seen)),
         annulment: record.annulment.clone(),
         recovery: record.recovery.clone(),
         // k3s may still serve data that is being moved aside. The node is fenced only once the move is

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Outcome;
-use crate::decide::heal::{NodeSeen, Order, Remedy};
+use crate::decide::heal::{Loss, NodeSeen, Order, Remedy};
 use crate::types::{Known, MemberSeen};
 
 /// An etcd member, with the ID needed to remove it.
@@ -64,8 +64,9 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Known::Absent => None,
         Known::Unknown(unread) => return Outcome::Failed(unread.to_string()),
     };
-    if let Remedy::RemoveMember { address, uid, is_given_up, .. } = remedy {
-        let is_lost = |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*is_given_up || !node.is_ready());
+    if let Remedy::RemoveMember { address, uid, loss, .. } = remedy {
+        let is_lost =
+            |node: &NodeSeen| uid.as_ref() == Some(&node.uid) && (*loss != Loss::Silent || !node.is_ready());
         // A Node that is stuck in deletion no longer represents a machine.
         return match &node {
             Some(node) if !node.deleting && !is_lost(node) => {
@@ -259,7 +260,7 @@ mod tests {
             name: name(),
             address: at(n),
             uid: uid.map(str::to_owned),
-            is_given_up,
+            loss: if is_given_up { Loss::GivenUp } else { Loss::Silent },
             evidence: Vec::new(),
         };
         let member_of = |n| removal(n, None, false);

@@ -351,6 +351,10 @@ pub struct Claim {
     /// Why this server would not vote even if the others returned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_vote: Option<NoVote>,
+    /// Whether the others must not replace this server: a person has stopped its k3s, a change is on trial, or etcd
+    /// is loading. Published since 0.7.0, by servers that do not serve.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_excused: Option<bool>,
     /// The latest annulment it knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annulment: Option<Annulment>,
@@ -480,6 +484,7 @@ impl Claim {
             certificate: None,
             log: None,
             no_vote: None,
+            is_excused: None,
             annulment: None,
             recovery: None,
             fenced: false,

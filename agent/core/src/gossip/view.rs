@@ -35,6 +35,8 @@ impl Peer {
 pub struct Echo {
     pub generation: u64,
     pub counter: u64,
+    /// The address that the claim names.
+    pub address: std::net::IpAddr,
 }
 
 /// The maximum number of live gossip members that are not servers: enough to replace servers, and few enough

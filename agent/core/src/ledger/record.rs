@@ -188,6 +188,9 @@ pub struct Record {
     /// not try again for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gave_up: Option<u64>,
+    /// When this machine last found that its disk was rolled back, in seconds since 1970.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rolled_back_unix: Option<i64>,
     /// The last data that was moved aside while other servers held the same.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redundant: Option<Redundant>,

@@ -148,7 +148,7 @@ fn without_muster(seen: &Observed) -> Vec<String> {
     let answers = |claim: &Claim| {
         let silent_since = seen.heal.since.silent.get(&claim.owner);
 
-        seen.heal.reach.get(&claim.address) == Some(&Reach::Answers)
+        seen.heal.reach.get(&claim.address).copied().is_some_and(Reach::answers)
             && silent_since.is_some_and(|since| seen.now >= *since + MAX_PROBE_AGE)
             && seen.peers.live().all(|other| other.address != claim.address)
     };

@@ -41,8 +41,8 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
     })
     .await;
     until(&returned, "it sees everybody", |view| sees(view, 4)).await;
-    let echo = Some(muster_core::gossip::Echo { generation: 1, counter: 1 });
-    assert!([None, echo].contains(&returned.view().borrow().echo), "its earlier run at most");
+    let echo = returned.view().borrow().echo.map(|echo| (echo.generation, echo.counter));
+    assert!([None, Some((1, 1))].contains(&echo), "its earlier run at most");
 }
 
 #[tokio::test(start_paused = true)]

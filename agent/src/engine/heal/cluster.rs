@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::Observed;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
-use muster_core::decide::heal::{NodeSeen, Reach, Remedy};
+use muster_core::decide::heal::{NodeSeen, Remedy};
 use muster_core::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
@@ -45,7 +45,7 @@ impl Real {
     }
 
     /// Reads the members again. Only a healthy local etcd proves a quorum at this moment. Members that count
-    /// as live must answer now, too, because a newly started agent knows them only at second hand.
+    /// as live must prove it now, too, because their claims may be old.
     async fn quorum_now(&self) -> Known<Quorum> {
         let facts = self.k3s.probe_now().await;
         let live = try_yes!(facts.live.as_ref());
@@ -63,9 +63,12 @@ impl Real {
             .filter_map(|member| member.address)
             .collect();
         let reach = self.surveyor().reach_all(&ask).await;
-        let answers =
-            |member: &&MemberSeen| member.address.is_some_and(|at| reach.get(&at) == Some(&Reach::Answers));
-        let alive = members.iter().filter(answers).map(|member| member.node.clone()).chain(own).collect();
+        let is_own_api_ready = live.api_ready == Known::Yes(true);
+        let votes = |member: &&MemberSeen| {
+            let reach = member.address.and_then(|at| reach.get(&at));
+            reach.is_some_and(|reach| reach.proves_vote(is_own_api_ready))
+        };
+        let alive = members.iter().filter(votes).map(|member| member.node.clone()).chain(own).collect();
         Known::Yes(Quorum { members, alive })
     }
 

@@ -432,7 +432,7 @@ impl Surveyor {
         lease.yes().is_some()
             && nodes().filter(|node| node.server).count() == self.target
             && nodes().all(well)
-            && reach.values().all(|reach| *reach == Reach::Answers)
+            && reach.values().all(|reach| *reach == Reach::Serves)
     }
 
     /// Reads a Lease. Renews it if this server holds it, or takes it if it is free.
@@ -544,13 +544,13 @@ impl Surveyor {
         questions.join_all().await.into_iter().collect()
     }
 
-    /// Probes a server's supervisor, then its etcd. etcd speaks only gRPC there, so any reply to HTTP is a
-    /// sign of life. The cluster's CA is verified, so that no other program passes for it.
+    /// Probes a server's supervisor, then its API or its etcd. etcd speaks only gRPC there, so any reply to HTTP
+    /// is a sign of life. The cluster's CA is verified, so that no other program passes for it.
     pub(crate) async fn reach(&self, address: IpAddr) -> Reach {
         let supervisor = format!("{}/ping", server_url(address));
         let first = self.probe(&supervisor, &Trust::Anyone, Credentials::Nothing).await;
         if first == Reach::Answers {
-            return first;
+            return if self.is_api_ready(address).await { Reach::Serves } else { first };
         }
         let etcd = self.paths.data_dir.join("server/tls/etcd");
         let files = ["server-ca.crt", "client.crt", "client.key"].map(|name| etcd.join(name));
@@ -560,6 +560,12 @@ impl Surveyor {
             Reach::Answers => Reach::Answers,
             _ => first,
         }
+    }
+
+    async fn is_api_ready(&self, address: IpAddr) -> bool {
+        let at = locate_api(address, K3sRole::Server);
+        let Known::Yes(api) = KubeReader::local(&self.http, self.role, &self.paths, at) else { return false };
+        api.ready().await == Known::Yes(true)
     }
 
     async fn probe(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {

@@ -26,6 +26,7 @@ use super::turn_waits::{
 };
 use crate::decide::admission::{Operation, waits, waits_to_ask};
 use crate::decide::facts::Binary;
+use crate::decide::heal::Reach;
 use crate::decide::heal::quorum::{restart_stops_api, voters};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, RepairCause};
@@ -130,7 +131,11 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
     };
     let others = || members.iter().filter(|member| member.node != seen.node.name);
     let is_well = |name: &str| {
-        let serves = |claim: &Claim| claim.role == Role::Server && claim.is_ready();
+        let serves = |claim: &Claim| {
+            // The claim may be old. The guard probes once more, also if the survey has not yet.
+            let is_refuted = seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
+            claim.role == Role::Server && claim.is_ready() && !is_refuted
+        };
         seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
     };
     let away = others().find(|member| member.learner || !is_well(&member.node));

@@ -177,17 +177,35 @@ fn a_hung_k3s_is_restarted_later_each_time_and_not_while_it_waits_for_a_quorum()
 }
 
 #[test]
-fn a_useless_server_gives_way_after_the_grace_and_only_to_a_spare() {
+fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place_to_a_spare() {
     let ours = settings(&[]);
     let (mut seen, born) = unwell(3, &ours);
-    let grace = ours.healing.grace.max(SHORTEST_GRACE);
-    seen.watch.useless_since = Some(seen.now - grace);
-    assert!(!moves_data(&decide(&seen, &ours)));
+    seen.watch.useless_since = Some(seen.now - time_to_serve(&seen, &ours));
+    seen.watch.voteless_since = seen.watch.useless_since;
     hears(&mut seen, Claim { role: Role::Agent, eligible: true, ..server(4, &born, &ours) }, &ours);
+    assert!(!moves_data(&decide(&seen, &ours)));
+
+    let Known::Yes(members) = &mut seen.members else { panic!("the members are known") };
+    members.retain(|member| member.node != "node1");
     let plan = decide(&seen, &ours);
     assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_some());
-    seen.now -= Duration::from_secs(1);
-    assert!(!moves_data(&decide(&seen, &ours)));
+
+    seen.watch.useless_since = Some(seen.now);
+    let plan = decide(&seen, &ours);
+    assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_none(), "it was only away");
+}
+
+#[test]
+fn a_stop_by_hand_and_a_loading_etcd_excuse_a_server() {
+    let (mut seen, _) = unwell(3, &settings(&[]));
+    seen.watch.loaded_at = Some(seen.now);
+    assert!(is_excused(&seen));
+
+    seen.now += HANG_TIMEOUT;
+    assert!(!is_excused(&seen));
+
+    seen.k3s.stopped_by_hand = true;
+    assert!(is_excused(&seen));
 }
 
 #[test]

@@ -1,9 +1,11 @@
 //! Turns verdicts into action: one remedy at a time, each with its reason, or the reason why nothing is done.
 
+use std::time::Duration;
+
 use super::healer::{Healer, SETTLE_PERIOD, is_stuck};
 use super::own::of_old_name;
 use super::quorum::{self, MemberChange};
-use super::remedy::{Advice, Remedy};
+use super::remedy::{Advice, Loss, Remedy};
 use super::shape::{surplus, vacancy};
 use super::succession::order_successor;
 use super::verdict::{Judged, SPLIT_DELAY, Verdict};
@@ -14,10 +16,13 @@ use crate::decide::hand_over::is_unattended;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
-use crate::decide::{features, pause, take_over};
+use crate::decide::{damage, features, pause, take_over};
 use crate::feature::Occasion;
 use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::types::{Known, Phase, Rule, Why};
+
+/// An ordinary start of k3s takes less. Until then, a server that does not serve holds up nothing.
+const START_TIME: Duration = Duration::from_secs(120);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
@@ -236,6 +241,7 @@ fn has_too_many_servers(healer: &Healer<'_>) -> Option<Advice> {
 fn is_lost(healer: &Healer<'_>, one: &Judged) -> bool {
     match one.verdict {
         Verdict::Dead => healer.age(one) >= healer.settings.healing.grace.max(SETTLE_PERIOD),
+        Verdict::Failing => healer.age(one) >= damage::time_to_serve(healer.seen, healer.settings),
         Verdict::Gone => healer.age(one) >= SETTLE_PERIOD,
         _ => false,
     }
@@ -296,18 +302,23 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
 /// Finds a lost server and decides whether to remove it now.
 fn lost(healer: &Healer<'_>) -> Option<Advice> {
     let mut waiting = None;
-    let bad = healer.judged.iter().filter(|one| matches!(one.verdict, Verdict::Dead | Verdict::Gone));
-    for one in bad {
+    for one in healer.judged {
         let (age, name) = (healer.age(one), &one.name);
-        let evidence = one.evidence.lines();
-        let what =
-            if one.verdict == Verdict::Gone { "has been gone" } else { "has been silent and not Ready" };
-        let diagnosis = format!("{name} {what} for {} s ({})", age.as_secs(), evidence.join("; "));
+        let what = match one.verdict {
+            Verdict::Gone => "has been gone",
+            Verdict::Dead => "has been silent and not Ready",
+            Verdict::Failing if age >= START_TIME => "has not served",
+            _ => continue,
+        };
+        let diagnosis =
+            format!("{name} {what} for {} s ({})", age.as_secs(), one.evidence.lines().join("; "));
         if !is_lost(healer, one) {
-            let next = format!(
-                "replaced after {} s without a sign of life",
-                healer.settings.healing.grace.as_secs()
-            );
+            let next = if one.verdict == Verdict::Failing {
+                let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
+                format!("replaced after {limit} s. For the cause, run there: muster why")
+            } else {
+                format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
+            };
             let next = pause::holds(healer.seen).unwrap_or(next.into());
             waiting.get_or_insert(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
             continue;
@@ -375,11 +386,18 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
     let has_given_up = |node: &NodeSeen| {
         healer.live().any(|claim| node.is_kept_for(claim) && node.addresses.contains(&claim.address))
     };
+    let loss = if one.verdict == Verdict::Failing {
+        Loss::Failing
+    } else if present.is_some_and(has_given_up) {
+        Loss::GivenUp
+    } else {
+        Loss::Silent
+    };
     let remedy = Remedy::RemoveMember {
         name: one.name.clone(),
         address,
         uid: present.map(|node| node.uid.clone()),
-        is_given_up: present.is_some_and(has_given_up),
+        loss,
         evidence: one.evidence.lines(),
     };
     Ok(Advice::act(Why::new(rule, diagnosis, next), remedy))

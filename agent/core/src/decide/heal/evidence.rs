@@ -4,18 +4,34 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
+use crate::gossip::{Claim, NoVote};
 use crate::types::{Known, NodeReady};
 
 /// The result of probing a server's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reach {
-    /// Its supervisor, or its etcd, answers.
+    /// Its API is ready, which needs a read through its etcd's quorum.
+    Serves,
+    /// Its supervisor or its etcd answers, and its API is not ready.
     Answers,
     /// The machine refuses the connection.
     Refuses,
     /// No answer at all.
     Silent,
+}
+
+impl Reach {
+    pub fn answers(self) -> bool {
+        matches!(self, Reach::Serves | Reach::Answers)
+    }
+
+    /// Whether a step may count on this server's vote. Its claim may be old, and an etcd that keeps crashing
+    /// answers, too. Only a server whose own API is down accepts less: the cause may be one that all share, and
+    /// its restart may be the fix.
+    pub fn proves_vote(self, is_own_api_ready: bool) -> bool {
+        if is_own_api_ready { self == Reach::Serves } else { self.answers() }
+    }
 }
 
 /// The conclusion about a server.
@@ -26,6 +42,8 @@ pub enum Verdict {
     Healthy,
     /// The witnesses disagree.
     Suspect,
+    /// Its machine runs, and two witnesses agree that it does not serve.
+    Failing,
     /// Gossip, the probe and Kubernetes agree: it does not serve.
     Dead,
     /// Its machine is permanently gone: terminated, or another machine has taken its place.
@@ -56,6 +74,8 @@ pub struct Judged {
 pub struct Evidence {
     /// Whether its machine is live in gossip; `None` if it was never seen.
     pub gossip: Option<bool>,
+    /// The report of its own Muster, if that is live.
+    pub report: Option<OwnReport>,
     /// The probe's result, if it was probed.
     pub reach: Option<Reach>,
     /// Its Node's Ready condition; absent when there is no such Node.
@@ -66,6 +86,26 @@ pub struct Evidence {
     pub terminated: Option<String>,
     /// The live machine that replaced it, or its own claim that it is no longer a server.
     pub replaced: Option<String>,
+}
+
+/// What a server's own Muster reports about its k3s.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OwnReport {
+    Serves,
+    Fails,
+    /// k3s is down for a reason that a replacement must not cut short.
+    Excused,
+}
+
+impl OwnReport {
+    pub fn of(claim: &Claim) -> Self {
+        if claim.serves() {
+            return Self::Serves;
+        }
+        // Before 0.7.0, a server gives up its place by itself, unless it cannot write.
+        let is_excused = claim.is_excused.unwrap_or(claim.no_vote != Some(NoVote::ReadOnly));
+        if is_excused { Self::Excused } else { Self::Fails }
+    }
 }
 
 /// The place of a server in its cluster's etcd.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::quorum::{self, MemberChange};
-use super::{NodeSeen, Reach, Remedy};
+use super::{Loss, NodeSeen, Reach, Remedy};
 use crate::types::{Known, MemberSeen, Unread};
 
 /// A fact to fetch again before an irreversible step.
@@ -24,7 +24,7 @@ pub enum Question {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Quorum {
     pub members: Vec<MemberSeen>,
-    /// Names of the members that answer, including this server if it votes.
+    /// Names of the members that have just proved their vote, including this server if it votes.
     pub alive: BTreeSet<String>,
 }
 
@@ -103,13 +103,21 @@ pub fn holds(
     }
     let members = "the members of etcd";
     let silent = |name: &str| match needed(reach, "whether it answers")? {
-        Reach::Answers => Err(Refusal::no(format!("{name} answers again: nothing is removed"))),
+        Reach::Serves | Reach::Answers => {
+            Err(Refusal::no(format!("{name} answers again: nothing is removed")))
+        }
         Reach::Refuses | Reach::Silent => Ok(()),
     };
     match remedy {
         Remedy::Remove { name, address, .. } => {
             if address.is_some() {
                 silent(name)?;
+            }
+            needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
+        }
+        Remedy::RemoveMember { name, loss: Loss::Failing, .. } => {
+            if *needed(reach, "whether it serves")? == Reach::Serves {
+                return Err(Refusal::no(format!("{name} serves again: nothing is removed")));
             }
             needed(quorum, members)?.allows(&MemberChange::RemoveDead(name))
         }
@@ -134,7 +142,7 @@ pub fn holds(
             // A machine that refuses connections is up, and its pods may run.
             match address.map(|_| needed(reach, "whether it answers")).transpose()? {
                 None | Some(Reach::Silent) => Ok(()),
-                Some(Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
+                Some(Reach::Serves | Reach::Answers | Reach::Refuses) => Err(Refusal::no(format!(
                     "{name} was reported as destroyed, but a machine answers at its address. If that is another one: kubectl delete node {name}"
                 ))),
             }
@@ -179,13 +187,15 @@ mod tests {
         let unread = || Known::unknown("the members of etcd", "no answer");
         let demotes = |name: &str| Remedy::Demote { name: name.into(), uid: String::new() };
         let leaves = |name: &str| Remedy::Leave { name: name.into(), stuck: false };
-        let member = Remedy::RemoveMember {
+        let lost = |loss| Remedy::RemoveMember {
             name: "c".into(),
             address: [10, 0, 0, 3].into(),
             uid: None,
-            is_given_up: false,
+            loss,
             evidence: Vec::new(),
         };
+        let member = lost(Loss::Silent);
+        let failing = || lost(Loss::Failing);
         let silent = || Known::Yes(Reach::Silent);
         let all = quorum(&["a", "b", "c"], &["a", "b", "c"]);
         let two = quorum(&["a", "b", "c"], &["a", "b"]);
@@ -202,6 +212,9 @@ mod tests {
             ("a member without a Node", member.clone(), true, two.clone(), silent(), true),
             ("its quorum is lost", member.clone(), true, quorum(&["a", "b", "c"], &["a"]), silent(), false),
             ("its cluster is unread", member.clone(), true, unread(), silent(), false),
+            ("it only answers", failing(), true, two.clone(), Known::Yes(Reach::Answers), true),
+            ("it serves again", failing(), true, two.clone(), Known::Yes(Reach::Serves), false),
+            ("two fail", failing(), true, quorum(&["a", "b", "c"], &["a"]), silent(), false),
             ("one that answers", member, true, two, Known::Yes(Reach::Answers), false),
             ("a surplus server", demotes("c"), true, all.clone(), Known::Absent, true),
             ("the last one", demotes("c"), true, quorum(&["c"], &["c"]), Known::Absent, false),
@@ -247,6 +260,12 @@ mod tests {
         assert!(!said(Some(4), true, Known::Yes(Reach::Silent), Known::Absent));
         let asked = asks(&frees(Some(4)));
         assert_eq!(asked, [Question::Reach([10, 0, 0, 4].into()), Question::Node("node4".into())]);
+    }
+
+    #[test]
+    fn a_server_that_serves_counts_only_on_others_that_do() {
+        assert!(Reach::Serves.proves_vote(true) && !Reach::Answers.proves_vote(true));
+        assert!(Reach::Answers.proves_vote(false) && !Reach::Refuses.proves_vote(false));
     }
 
     #[test]

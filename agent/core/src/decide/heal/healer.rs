@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::NodeSeen;
 use super::quorum::{MemberChange, QuorumRefusal, allows, lists, voters};
-use super::verdict::Judged;
+use super::verdict::{Judged, Verdict};
 use crate::config::Settings;
 use crate::decide::count_wanted_servers;
 use crate::decide::hand_over::claim_departure;
@@ -39,6 +39,9 @@ pub(in crate::decide) struct Healer<'a> {
 impl Healer<'_> {
     /// How long a server has had its verdict.
     pub(in crate::decide) fn age(&self, judged: &Judged) -> Duration {
+        if judged.verdict == Verdict::Failing {
+            return self.seen.age(self.seen.heal.since.failing.get(&judged.name).copied());
+        }
         match self.seen.heal.since.verdicts.get(&judged.name) {
             Some((verdict, since)) if *verdict == judged.verdict => self.seen.age(*since),
             _ => Duration::ZERO,
@@ -68,7 +71,11 @@ impl Healer<'_> {
 
     /// Checks that a majority of voters is live both before and after a change.
     pub(in crate::decide) fn allows(&self, change: &MemberChange<'_>) -> Result<(), QuorumRefusal> {
-        allows(self.members, &self.seen.alive(self.certificate), change)
+        let mut alive = self.seen.alive(self.certificate);
+        for failing in self.judged.iter().filter(|one| one.verdict == Verdict::Failing) {
+            alive.remove(&failing.name);
+        }
+        allows(self.members, &alive, change)
     }
 
     /// The cluster's other live machines.

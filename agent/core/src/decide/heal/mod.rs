@@ -47,7 +47,7 @@ pub(super) use own::{frees, is_one_server_too_many, marks, voters_changed, was_p
 pub use proof::GoneProof;
 pub use quorum::VACANCY_DELAY;
 pub(super) use quorum_lost::{quorum_lost, servers_lost};
-pub use remedy::{Advice, Remedy};
+pub use remedy::{Advice, Loss, Remedy};
 pub use seen::{
     HealSeen, Held, Holder, LeaveRequest, NodeSeen, Order, OwnSeen, Reach, ReleaseSeen, Requests,
     RestartSeen, RestoreSeen,

@@ -25,8 +25,7 @@ pub enum Remedy {
         address: IpAddr,
         /// The UID of the judged Node, if it has one.
         uid: Option<String>,
-        /// Whether the machine itself has given up the member. Its Node may then still be Ready.
-        is_given_up: bool,
+        loss: Loss,
         evidence: Vec<String>,
     },
     /// Drain a surplus server and remove its member. Its Node stays, and the machine joins again as an agent.
@@ -76,6 +75,18 @@ pub enum Remedy {
     Forget { name: String, uid: String },
     /// Undo `Free`, because the machine is back.
     Readmit { name: String },
+}
+
+/// How a member was lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Loss {
+    /// Nothing answers there, and its Node is not Ready.
+    Silent,
+    /// The machine itself has given up the member. Its Node may still be Ready.
+    GivenUp,
+    /// It has not served for the grace. It may still answer, and its Node may be Ready.
+    Failing,
 }
 
 impl Remedy {

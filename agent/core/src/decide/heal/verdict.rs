@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use super::evidence::OwnReport;
 use super::quorum::lists;
 use super::{GoneProof, HealSeen, NodeSeen, Reach};
-use crate::gossip::{Ask, Claim, NoVote, Peer, Role};
+use crate::gossip::{Ask, Claim, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
@@ -22,6 +23,7 @@ impl Verdict {
         match self {
             Verdict::Healthy => "healthy",
             Verdict::Suspect => "suspect",
+            Verdict::Failing => "failing",
             Verdict::Dead => "dead",
             Verdict::Gone => "gone",
             Verdict::Returned => "returned",
@@ -47,7 +49,8 @@ impl Evidence {
             None => "never heard",
         };
         let reach = match self.reach {
-            Some(Reach::Answers) => "answers",
+            Some(Reach::Serves) => "answers",
+            Some(Reach::Answers) => "its API is not ready",
             Some(Reach::Refuses) => "nothing listens",
             Some(Reach::Silent) => "no answer",
             None => "not yet",
@@ -108,6 +111,7 @@ pub fn judge(
             },
             evidence: Evidence {
                 gossip: Some(true),
+                report: Some(OwnReport::of(claim)),
                 reach: seen.reach.get(&claim.address).copied(),
                 node: Known::Absent,
                 etcd: (datastore == Datastore::Etcd).then_some(Seat::None),
@@ -158,8 +162,7 @@ fn of_member(
     } else if of_it.is_empty() {
         None
     } else {
-        // A server that cannot write is replaced like a silent one.
-        Some(of_it.iter().any(|peer| peer.live && peer.claim.no_vote != Some(NoVote::ReadOnly)))
+        Some(of_it.iter().any(|peer| peer.live))
     };
     // Without a mark, the newest identity at this name and address may be a replacement. Its phase shows
     // that.
@@ -213,6 +216,7 @@ fn of_member(
     let seat = if member.learner { Seat::Learner } else { Seat::Voter };
     let evidence = Evidence {
         gossip,
+        report: living().next().map(OwnReport::of),
         reach,
         node: node_ready(seen, node),
         etcd: (member.datastore == Datastore::Etcd).then_some(seat),
@@ -246,7 +250,7 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
     if impostor {
         return Verdict::Impostor;
     }
-    let answers = evidence.reach == Some(Reach::Answers);
+    let answers = evidence.reach.is_some_and(Reach::answers);
     let silent = matches!(evidence.reach, Some(Reach::Silent | Reach::Refuses));
     if evidence.replaced.is_some() && !answers {
         return Verdict::Gone;
@@ -259,11 +263,28 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
         Known::Absent => Some(true),
         Known::Unknown(_) => None,
     };
+    let is_down = evidence.reach.is_some_and(|reach| reach != Reach::Serves);
     match (evidence.gossip, silent, answers, not_ready) {
-        (Some(true), false, _, Some(false)) => Verdict::Healthy,
+        (Some(true), _, _, Some(false)) if !is_down => Verdict::Healthy,
         (Some(false) | None, true, _, Some(true)) => Verdict::Dead,
         (Some(false) | None, false, false, _) | (_, _, _, None) => Verdict::Unknown,
+        (_, _, _, Some(not_ready)) if is_down && is_failure_confirmed(evidence, not_ready) => {
+            Verdict::Failing
+        }
         _ => Verdict::Suspect,
+    }
+}
+
+/// A failed probe needs a second witness, because the fault may be in this server's own link.
+fn is_failure_confirmed(evidence: &Evidence, is_node_unready: bool) -> bool {
+    // A learner never serves, and etcd removes a slow one itself.
+    if evidence.etcd == Some(Seat::Learner) {
+        return false;
+    }
+    match evidence.report {
+        Some(OwnReport::Excused) => false,
+        Some(OwnReport::Fails) => true,
+        Some(OwnReport::Serves) | None => is_node_unready,
     }
 }
 
@@ -272,17 +293,25 @@ mod tests {
     use super::*;
 
     fn evidence(gossip: Option<bool>, reach: Option<Reach>, node: Known<NodeReady>) -> Evidence {
-        Evidence { gossip, reach, node, etcd: Some(Seat::Voter), terminated: None, replaced: None }
+        Evidence {
+            gossip,
+            report: None,
+            reach,
+            node,
+            etcd: Some(Seat::Voter),
+            terminated: None,
+            replaced: None,
+        }
     }
 
     #[test]
     fn all_witnesses_must_agree_on_a_death() {
-        use Reach::{Answers, Refuses, Silent};
+        use Reach::{Answers, Refuses, Serves, Silent};
         let (well, not_ready) = (|| Known::Yes(NodeReady::Ready), || Known::Yes(NodeReady::NotReady));
         let lost = || Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
         let unread = || Known::unknown("the servers' Nodes", "no answer");
         let cases = [
-            (Some(true), Some(Answers), well(), Verdict::Healthy),
+            (Some(true), Some(Serves), well(), Verdict::Healthy),
             // Not probed yet, and everything else is healthy.
             (Some(true), None, well(), Verdict::Healthy),
             (Some(false), Some(Silent), lost(), Verdict::Dead),
@@ -291,10 +320,12 @@ mod tests {
             (None, Some(Silent), lost(), Verdict::Dead),
             (Some(false), Some(Silent), Known::Absent, Verdict::Dead),
             // A single witness that reports a sign of life is enough.
-            (Some(false), Some(Answers), lost(), Verdict::Suspect),
-            (Some(true), Some(Silent), lost(), Verdict::Suspect),
+            (Some(false), Some(Answers), lost(), Verdict::Failing),
+            (Some(true), Some(Silent), lost(), Verdict::Failing),
+            (Some(false), Some(Serves), lost(), Verdict::Suspect),
+            (Some(true), Some(Answers), well(), Verdict::Suspect),
             (Some(false), Some(Silent), well(), Verdict::Suspect),
-            (Some(true), Some(Answers), not_ready(), Verdict::Suspect),
+            (Some(true), Some(Serves), not_ready(), Verdict::Suspect),
             // Unknown never counts as dead.
             (Some(false), Some(Silent), unread(), Verdict::Unknown),
             (Some(false), None, lost(), Verdict::Unknown),

@@ -6,10 +6,11 @@ use crate::decide::heal::quorum::{majority, voters};
 use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, WAITING_TICK, acts, ask_members, discards, waits};
-use crate::decide::recover;
 use crate::decide::rules::{Case, RuleResult};
+use crate::decide::{damage, recover};
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Role};
+use crate::ledger::Record;
 use crate::types::{Datastore, Known, Phase, Rule, Why};
 
 /// How long k3s must report the removal without a break. The fetched lists can be a few seconds old, and a
@@ -143,6 +144,13 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
         // It is listed at its address, so k3s keeps trying and the plan shows k3s's messages.
         Some(_) => return None,
     };
+    // As a server it would fail again, and keep a spare from the place.
+    let has_spare = seen.live_in(certificate).any(Claim::is_spare);
+    if has_spare && damage::is_useless(seen, case.settings) {
+        let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
+        let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
+        return RuleResult::plan(discards(&record, Rule::Rejoining, reason, then));
+    }
     let then = "its data is moved aside, not deleted, and it joins as a new node";
     RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))
 }

@@ -10,6 +10,8 @@ use crate::types::NodeId;
 pub struct Since {
     /// Each server's verdict, by name.
     pub verdicts: BTreeMap<String, (Verdict, Duration)>,
+    /// Servers that run and do not serve, by name.
+    pub failing: BTreeMap<String, Duration>,
     /// Machines that are joining as servers, by name.
     pub on_way: BTreeMap<String, Duration>,
     pub silent: BTreeMap<NodeId, Duration>,

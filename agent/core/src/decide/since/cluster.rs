@@ -17,6 +17,9 @@ use crate::ledger::Data;
 use crate::types::recovery::number;
 use crate::types::{Datastore, Known};
 
+/// A k3s that keeps crashing looks dead between its starts. After a longer silence, its machine was off.
+const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
+
 /// The server's mark comes with the label, so only a removal leaves the mark alone.
 fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
     seen.datastore() == Datastore::Database
@@ -95,6 +98,10 @@ impl Since {
                 heal.judged = Some(judged);
             }
         }
+        // The cause may be one that all servers share, so the others get their whole grace afterwards.
+        if !seen.serves() {
+            self.failing.clear();
+        }
         heal.since = self.clone();
     }
 
@@ -115,12 +122,26 @@ impl Since {
             since.insert(name.to_owned(), (verdict, at));
         }
         self.verdicts = since;
+        self.update_failing(now);
         follow(&mut self.on_way, now, on_way.into_iter().map(str::to_owned));
         if let Some(order) = uneven {
             let turned = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
             self.uneven.take_if(|_| turned);
             lasts(&mut self.uneven, now, order.is_ne());
         }
+    }
+
+    fn update_failing(&mut self, now: Duration) {
+        let mut failing = Vec::new();
+        for (name, (verdict, since)) in &self.verdicts {
+            let is_between_starts = *verdict == Verdict::Dead
+                && self.failing.contains_key(name)
+                && now < *since + LONGEST_CRASH_PAUSE;
+            if *verdict == Verdict::Failing || is_between_starts {
+                failing.push(name.clone());
+            }
+        }
+        follow(&mut self.failing, now, failing);
     }
 
     /// Updates the ages of live voters that this server does not list. They do not grow while the list cannot
@@ -140,6 +161,23 @@ mod tests {
     use std::cmp::Ordering;
 
     use super::*;
+
+    #[test]
+    fn a_failure_outlasts_the_pauses_of_a_crash_loop_but_not_a_machine_that_was_off() {
+        let mut since = Since::default();
+        let mut look = |second, verdict| {
+            since.update_verdicts(Duration::from_secs(second), [("a", verdict)], [], None);
+            since.failing.get("a").map(Duration::as_secs)
+        };
+        assert_eq!(look(1, Verdict::Dead), None);
+        assert_eq!(look(2, Verdict::Failing), Some(2));
+        assert_eq!(look(3, Verdict::Dead), Some(2));
+        assert_eq!(look(8, Verdict::Failing), Some(2));
+        assert_eq!(look(9, Verdict::Dead), Some(2));
+        assert_eq!(look(69, Verdict::Dead), None);
+        assert_eq!(look(70, Verdict::Failing), Some(70));
+        assert_eq!(look(71, Verdict::Healthy), None);
+    }
 
     #[test]
     fn a_stranger_gets_no_older_while_the_list_of_members_cannot_be_read() {

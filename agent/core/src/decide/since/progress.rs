@@ -81,6 +81,7 @@ impl Progress {
         if watch.hung_since.is_none() && !is_useless {
             self.loading = Loading::default();
         } else if self.loading.detect_progress(&k3s.damage) {
+            watch.loaded_at = Some(now);
             watch.hung_since = watch.hung_since.and(Some(now));
             watch.useless_since = watch.useless_since.and(Some(now));
         }

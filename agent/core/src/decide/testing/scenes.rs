@@ -189,7 +189,7 @@ pub fn healer(ours: &Settings) -> (Observed, Arc<Certificate>) {
             until: Some(seen.now + Duration::from_secs(5)),
         }),
         nodes: Known::Yes((1..=3).map(node).collect()),
-        reach: [2, 3].map(|n| (address(n), Reach::Answers)).into(),
+        reach: [2, 3].map(|n| (address(n), Reach::Serves)).into(),
         own: OwnSeen { marked: Known::Yes(id(1)), ..Default::default() },
         ..HealSeen::default()
     };

@@ -265,9 +265,13 @@ rules! {
             | "parks, unless this machine holds data"
             | "give this machine a host name of its own, or set `node-name`";
         IdentityCloned "identity-cloned" Either:
-            "this machine's disk is a copy of another machine's disk, or an old snapshot of its own"
+            "this machine's disk is a copy of another machine's disk, or a snapshot from before it joined"
             | "parks the copy, or both machines; k3s of the original keeps running"
             | "on the copy: `muster reset`, or switch it off. Then restart `muster` on the original, again while it still reports this";
+        DiskRolledBack "disk-rolled-back" Muster:
+            "this member's disk was put back to a snapshot"
+            | "continues. A server whose etcd has lost entries rejoins empty"
+            | "";
         MachineIdShared "machine-id-shared" Either:
             "another live machine has the same `/etc/machine-id`: both were copied from one image"
             | "keeps running"
@@ -657,11 +661,11 @@ rules! {
     }
     "Healing" STEPS {
         ServerSilent "server-silent" Muster(Healing):
-            "a server does not answer, or its cloud terminated it seconds ago"
+            "a server does not answer or does not serve, or its cloud terminated it seconds ago"
             | "waits for `healing.grace-s`, then replaces it"
             | "nothing; or start it";
         ServerRemoved "server-removed" Muster:
-            "a server has not answered for `healing.grace-s`, or its machine is gone for good"
+            "a server has not served for `healing.grace-s`, or its machine is gone for good"
             | "removes its etcd member, and keeps its Node. With an external database, it deletes the Node"
             | "";
         VolumesFreed "volumes-freed" Muster:
@@ -689,7 +693,7 @@ rules! {
             | "waits a minute for k3s. Then it removes this member if it is dead, and others if they are terminated"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
         NoSpare "no-spare" Either:
-            "a server is dead, and no machine can take its place"
+            "a server is dead or does not serve, and no machine can take its place"
             | "keeps it as a member"
             | "[add a machine](create.md), for example with `muster invite`";
         RemovalRefused "removal-refused" Either:
@@ -873,8 +877,8 @@ rules! {
             | "restarts it"
             | "if it lasts, read `journalctl -u k3s -u k3s-agent`";
         ServerUseless "server-useless" Muster:
-            "this server has not served for `healing.grace-s`, and a spare is ready or its etcd does not vote"
-            | "moves its data aside. It joins as an agent if there is a spare, and otherwise as a new server"
+            "this server has not served for `healing.grace-s`, and its etcd does not vote"
+            | "moves its data aside, and joins again"
             | "";
         DiskFailing "disk-failing" Person:
             "this machine was damaged twice in a week, or its disk is read-only"

@@ -2,6 +2,7 @@
 
 mod drill;
 mod gone;
+pub(super) mod half_alive;
 mod hand_over;
 pub(super) mod heal;
 mod heal_long;
@@ -15,6 +16,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     heal::SCENARIOS,
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,
+    half_alive::SCENARIOS,
     hand_over::SCENARIOS,
     gone::SCENARIOS,
     recover::SCENARIOS,

@@ -8,12 +8,14 @@ use super::client::{WEB_PODS, budget};
 use super::{Life, disk};
 use crate::host::{Host, Running};
 use crate::pods;
+use crate::scenarios::healing::half_alive::Ailment;
 
 pub(super) enum Fault {
     /// The operator has stopped this unit of k3s, during this boot.
     Stopped(Host, &'static str, Option<Running>),
     Off(Vec<Host>),
     Isolated,
+    HalfAlive(Host, Ailment),
     FullDisk(Host),
     LateDisk(Host),
     /// A disruption budget holds the reboot that would end this boot.
@@ -56,7 +58,11 @@ impl Life<'_> {
                 "{} rebooted although a disruption budget held its pod",
                 host.name
             ),
-            Fault::Off(_) | Fault::Isolated | Fault::FullDisk(_) | Fault::LateDisk(_) => {}
+            Fault::Off(_)
+            | Fault::HalfAlive(..)
+            | Fault::Isolated
+            | Fault::FullDisk(_)
+            | Fault::LateDisk(_) => {}
         }
         Ok(())
     }
@@ -68,6 +74,7 @@ impl Life<'_> {
             }
             Fault::Stopped(..) => Ok(()),
             Fault::Off(hosts) => self.lab.start(hosts),
+            Fault::HalfAlive(host, ailment) => host.shell(ailment.end).map(drop),
             Fault::Isolated => self.lab.heal(),
             Fault::FullDisk(host) => disk::free(host),
             Fault::LateDisk(host) => {

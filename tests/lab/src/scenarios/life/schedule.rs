@@ -56,6 +56,8 @@ pub enum Kind {
     LateDisk,
     /// Cut the power of a machine, and damage its files.
     Damage,
+    /// Keep a server from serving: cut its etcd off, freeze its k3s, or keep killing it.
+    HalfAlive,
 }
 
 impl Kind {
@@ -80,6 +82,8 @@ impl Kind {
             Damage => matches!(other, Remove | Reimage | Restore),
             // Both would handle the same machine.
             Blackout => !other.keeps_budgets() && other != Restore || other == Maintenance,
+            // The other step could choose the server whose Muster is stopped for its commands.
+            HalfAlive => !matches!(other, Add | PowerCut | Partition),
             _ => false,
         };
         // A held reboot demands that all pods answer when it begins.
@@ -91,6 +95,8 @@ impl Kind {
             Self::PowerCut | Self::Partition => &[5, 30, GRACE_SECONDS + 60],
             Self::Maintenance | Self::FullDisk => &[20, 60],
             Self::Blackout | Self::LateDisk => &[10, 30],
+            // A server that runs gets at least four minutes.
+            Self::HalfAlive => &[30, 360],
             _ => &[0],
         }
     }
@@ -195,7 +201,7 @@ impl Schedule {
         Some(Step {
             kind,
             seconds: *kind.durations().choose(&mut self.dice)?,
-            prefers_server: self.dice.random_ratio(3, 4),
+            prefers_server: self.dice.random_ratio(3, 4) || kind == Kind::HalfAlive,
             position: self.dice.random::<u8>().into(),
         })
     }

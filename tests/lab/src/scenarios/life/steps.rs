@@ -15,6 +15,7 @@ use super::{DRAIN_SECONDS, Life, disk};
 use crate::damage::{self, Harm};
 use crate::host::{Host, Running};
 use crate::run::last_lines;
+use crate::scenarios::healing::half_alive::AILMENTS;
 use crate::{faults, lab, pods};
 
 /// How long Muster may take for work that goes from machine to machine. A changed setting waits five minutes
@@ -89,6 +90,12 @@ impl Life<'_> {
             }
             Kind::LateDisk => self.mount_late(host, step.seconds),
             Kind::Damage => self.damage(host, step),
+            Kind::HalfAlive => {
+                let ailment = step.variant(&AILMENTS);
+                host.shell(ailment.begin)?;
+                self.impose(Fault::HalfAlive(host.clone(), ailment), step.seconds);
+                Ok(())
+            }
         }
     }
 

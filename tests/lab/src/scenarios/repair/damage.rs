@@ -91,7 +91,7 @@ fn with_role(lab: &Lab, wanted: &str) -> Result<Host> {
 }
 
 /// Writes an object that no controller touches.
-fn write(ctx: &Context, server: &Host, name: &str) -> Result<()> {
+pub(crate) fn write(ctx: &Context, server: &Host, name: &str) -> Result<()> {
     let spec = json!({ "schedulerName": "none", "containers": [{ "name": "never", "image": "none" }] });
     let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": name }, "spec": spec });
     // A new cluster refuses pods until it has made its service account.
@@ -428,7 +428,7 @@ fn replaced(ctx: &mut Context) -> Result<()> {
         Ok(failing.shell("muster why; true")?.contains("disk may be failing").then_some(()))
     })?;
     let others: Vec<Host> = lab.hosts.iter().filter(|host| host.index != failing.index).cloned().collect();
-    ctx.formed(&lab, &others, 3, 240)?;
+    ctx.formed(&lab, &others, 3, 600)?;
     ctx.fact_seconds("read_only_seconds", broken);
     let mut servers = others.iter().filter(|host| role(host) == "server");
     servers.try_for_each(|server| server.shell("kubectl get pod first -o json").map(drop))

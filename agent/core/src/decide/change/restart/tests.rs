@@ -132,3 +132,15 @@ fn the_survivor_of_a_recovery_keeps_its_ledger() {
     ledger.data = Data::Recovering { cluster, number: 1, attempt: 1, step };
     assert!(may_undo(ledger).is_err(), "the recovery is under way");
 }
+
+#[test]
+fn no_restart_rests_on_the_claim_of_a_server_that_only_answers() {
+    let mut seen = in_its_turn();
+    heal_of(&mut seen).restart.changed = vec!["tls-san".to_owned()];
+    let restarts = |seen: &Observed| acts(seen).iter().any(|act| matches!(act, Act::Restart { .. }));
+    assert!(restarts(&seen));
+
+    let address = seen.peers.peers[&id(3)].claim.address;
+    heal_of(&mut seen).reach.insert(address, super::Reach::Answers);
+    assert!(!restarts(&seen));
+}

@@ -76,7 +76,7 @@ fn world(servers: u8, agents: u8) -> World {
     };
     for n in 2..=servers {
         world.hears(claim(n, Role::Server), true);
-        world.seen.reach.insert(address(n), Reach::Answers);
+        world.seen.reach.insert(address(n), Reach::Serves);
     }
     for n in servers + 1..=servers + agents {
         world.hears(claim(n, Role::Agent), true);
@@ -197,7 +197,7 @@ fn one_sign_of_life_keeps_a_server() {
     let signs: [Sign; 3] = [
         |world| world.peers.get_mut(&id(3)).unwrap().live = true,
         |world| {
-            world.seen.reach.insert(address(3), Reach::Answers);
+            world.seen.reach.insert(address(3), Reach::Serves);
         },
         |world| world.node(3).ready = Known::Yes(NodeReady::Ready),
     ];
@@ -270,7 +270,7 @@ fn a_server_that_rejoins_keeps_its_node_in_either_role() {
         let (phase, why) = (Phase::Joining, "name-held".into());
         world.hears(Claim { eligible, phase, why, ..claim(3, Role::Undecided) }, true);
 
-        assert!(matches!(world.at(8).remedy, Some((_, Remedy::RemoveMember { is_given_up: true, .. }))));
+        assert!(matches!(world.at(8).remedy, Some((_, Remedy::RemoveMember { loss: Loss::GivenUp, .. }))));
     }
 }
 
@@ -284,7 +284,7 @@ fn with_healing_off_only_a_server_that_rejoins_loses_its_member() {
     let (phase, why) = (Phase::Joining, "name-held".into());
     world.hears(Claim { phase, why, ..claim(3, Role::Undecided) }, true);
     let (_, remedy) = world.at(10_000).remedy.unwrap();
-    assert!(matches!(remedy, Remedy::RemoveMember { name, is_given_up: true, .. } if name == "node3"));
+    assert!(matches!(remedy, Remedy::RemoveMember { name, loss: Loss::GivenUp, .. } if name == "node3"));
 }
 
 #[test]
@@ -297,7 +297,7 @@ fn a_lost_server_loses_its_member_and_keeps_its_node() {
 
         let (_, remedy) = world.at(300).remedy.unwrap();
         assert!(
-            matches!(remedy, Remedy::RemoveMember { uid: Some(_), is_given_up: false, .. }),
+            matches!(remedy, Remedy::RemoveMember { uid: Some(_), loss: Loss::Silent, .. }),
             "{remedy:?}"
         );
     }
@@ -489,7 +489,7 @@ fn a_machine_that_waits_for_its_name_is_believed_where_no_node_bears_a_mark() {
     assert_eq!(wiped("name-held").advice_after(8), acts("member-without-node", 3));
     assert_eq!(wiped("asking-members").at(10_000).remedy, None, "it does not say so");
     let mut answers = wiped("name-held");
-    answers.seen.reach.insert(address(3), Reach::Answers);
+    answers.seen.reach.insert(address(3), Reach::Serves);
     assert_eq!(answers.at(10_000).remedy, None, "something serves there");
     // Another token holder makes that claim in its place, while the server itself is live.
     let mut lied = wiped("name-held");
@@ -806,7 +806,7 @@ fn a_promoted_agent_keeps_its_node_when_a_former_member_has_its_name() {
     world.hears(Claim { phase, why, voter: None, ..claim(3, Role::Server) }, true);
 
     let remedy = world.at(10).remedy.map(|(_, remedy)| remedy);
-    assert!(matches!(remedy, Some(Remedy::RemoveMember { is_given_up: true, .. })), "{remedy:?}");
+    assert!(matches!(remedy, Some(Remedy::RemoveMember { loss: Loss::GivenUp, .. })), "{remedy:?}");
 }
 
 #[test]
@@ -831,6 +831,7 @@ fn labels_are_set_when_there_is_nothing_else_to_do() {
 #[test]
 fn evidence_names_every_witness() {
     let evidence = Evidence {
+        report: None,
         gossip: Some(false),
         reach: Some(Reach::Silent),
         node: Known::Yes(NodeReady::NotReady),
@@ -845,4 +846,51 @@ fn evidence_names_every_witness() {
     );
     let lines = Evidence { etcd: None, ..evidence }.lines().join("; ");
     assert_eq!(lines, "gossip: silent; asked directly: no answer; Kubernetes: not Ready; terminated: aws");
+}
+
+/// Server 3 has answered without serving since second 0. Its Node is Ready, and its claim is that it serves.
+fn half_alive(agents: u8) -> World {
+    let mut world = world(3, agents);
+    world.seen.reach.insert(address(3), Reach::Answers);
+    world.seen.since.failing.insert(name(3), Duration::ZERO);
+    world
+}
+
+#[test]
+fn a_server_that_does_not_serve_is_replaced_whatever_its_muster_does() {
+    for is_live in [true, false] {
+        let mut world = half_alive(1);
+        world.hears(claim(3, Role::Server), is_live);
+        assert_eq!(world.at(3_000).remedy, None, "the probe is the only witness");
+
+        world.node(3).ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
+        assert_eq!(world.advice_after(119), waits(""));
+        assert_eq!(world.advice_after(299), waits("server-silent"));
+        assert!(matches!(world.at(300).remedy, Some((_, Remedy::RemoveMember { loss: Loss::Failing, .. }))));
+
+        world.peers.remove(&id(4));
+        assert_eq!(world.advice_after(300), waits("no-spare"));
+    }
+}
+
+#[test]
+fn a_server_with_an_excuse_or_an_older_muster_is_left_alone() {
+    let read_only = Some(crate::gossip::NoVote::ReadOnly);
+    let cases =
+        [(Some(false), None, true), (Some(true), None, false), (None, None, false), (None, read_only, true)];
+    for (is_excused, no_vote, is_replaced) in cases {
+        let mut world = half_alive(1);
+        world.hears(Claim { api: Some(false), is_excused, no_vote, ..claim(3, Role::Server) }, true);
+        assert_eq!(world.at(300).remedy.is_some(), is_replaced, "{is_excused:?} {no_vote:?}");
+    }
+}
+
+#[test]
+fn a_cause_that_most_servers_share_replaces_none() {
+    let mut world = half_alive(2);
+    world.seen.reach.insert(address(2), Reach::Answers);
+    for n in [2, 3] {
+        world.hears(Claim { api: Some(false), is_excused: Some(false), ..claim(n, Role::Server) }, true);
+    }
+    assert_eq!(world.advice_after(3_000), waits("removal-refused"));
 }
