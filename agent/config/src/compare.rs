@@ -16,7 +16,8 @@ use super::sources::revision::masked;
 use super::{Loaded, SetBy, ShownSetting, argument_name, items};
 
 /// Muster 0.3.0 lacks these keys, so their defaults are no difference.
-const NEWER_KEYS: [&str; 3] = ["healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
+const NEWER_KEYS: [&str; 4] =
+    ["healing.fast-failover", "healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
 /// Rows that describe one machine, or that are compared in another way.
 const UNCOMPARED: [&str; 5] = ["token", "token-file", "node-name", "node-ip", "k3s.version"];
 

@@ -40,6 +40,8 @@ pub enum Field<'a> {
     Annotation(&'a str),
     Spec(&'a str),
     Condition(&'a str),
+    /// The list in an EndpointSlice.
+    Endpoints,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -10,6 +10,7 @@ pub mod add_ons;
 pub mod address;
 pub mod backups;
 pub mod etcd_space;
+pub mod failover;
 pub mod host_upkeep;
 pub mod k3s_upgrade;
 pub mod local_volumes;
@@ -42,6 +43,7 @@ pub fn list() -> Features {
         .with::<backups::Backups>()
         .with::<address::Address>()
         .with::<host_upkeep::HostUpkeep>()
+        .with::<failover::Failover>()
         .with::<token::Token>()
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()

@@ -74,6 +74,8 @@ pub struct HostWanted {
     pub foreign: Option<(String, &'static str)>,
     /// Whether this member of an older cluster reserves no memory; for the doctor.
     pub lacks_memory_reserve: bool,
+    /// Whether the cluster is older than fast failover, and nobody has chosen.
+    pub lacks_fast_failover: bool,
     /// Data that was moved aside, if it is large; for the doctor.
     pub aside: Option<String>,
     /// Where k3s keeps its data; none for the usual place.

@@ -4,8 +4,10 @@
 //! CoreDNS leaves out, such as `replicas`, keep their values. Helm resets Traefik's Deployment, so Traefik gets
 //! values for Helm.
 
+mod pings;
 mod traefik;
 
+use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::types::url_encoded;
 use muster_features::add_ons::{
     AddOn, AddOnPod, AddOnSeen, AddOnStep, Author, ClusterSeen, MARK, NEW_CLUSTER_AGE, REPLICAS,
@@ -25,7 +27,7 @@ use super::{KubeApi, KubeError, KubeReader};
 
 /// The annotation with which k3s names the manifest of an object.
 const MANIFEST: &str = "objectset.rio.cattle.io/owner-name";
-const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
+pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
 const AUTOSCALERS: &str = "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers";
@@ -44,6 +46,12 @@ fn encode_selector(deployment: &Deployment) -> String {
 
 fn is_from_k3s(metadata: &Managed, add_on: AddOn) -> bool {
     metadata.annotation(MANIFEST) == Some(add_on.name())
+}
+
+/// Whether the cluster of this `kube-system` has just been created. Times in this format sort like their texts.
+pub(crate) fn is_young(namespace: &Object) -> bool {
+    let oldest_new = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
+    namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= oldest_new)
 }
 
 fn name_budget(add_on: AddOn) -> String {
@@ -193,6 +201,7 @@ impl AddOnObjects {
             is_autoscaled: autoscalers.iter().any(|one| one.spec.scale_target_ref.name == add_on.name()),
             has_stop_delay: add_on == AddOn::CoreDns && has_musters_stop_delay(deployment),
             is_rolling_out: add_on == AddOn::CoreDns && is_rolling_out(deployment),
+            pings: pings::read(deployment),
             has_budget: self.find_budget(add_on).is_some(),
             has_users_budget: users_budgets.any(|budget| selects_pods(budget, template)),
             pods: pods.iter().filter_map(read_pod).collect(),
@@ -234,11 +243,9 @@ impl KubeReader<'_> {
             return Ok(found);
         }
 
-        // Times in this format sort like their texts.
         let namespace: Object = self.read_object(NAMESPACE).await?;
-        let oldest_new = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
-        found.seen.is_young =
-            namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= oldest_new);
+        found.seen.is_young = is_young(&namespace);
+        found.seen.is_marked_for_failover = namespace.metadata.annotation(FAST_FAILOVER).is_some();
         found.seen.is_marked_as_new = namespace.metadata.annotation(MARK).is_some();
 
         found.budgets = self.read_items(BUDGETS).await?;
@@ -293,6 +300,11 @@ impl KubeApi<'_> {
             }
             AddOnStep::Release { add_on: AddOn::Traefik, .. } => {
                 self.remove_traefik_values(found.traefik_values()?).await
+            }
+            AddOnStep::SetPings { add_on, are_short } => {
+                let patch = pings::build_patch(found.deployment_of(*add_on)?, *are_short);
+                self.put(WriteMode::StrategicMerge, &format!("{DEPLOYMENTS}/{}", add_on.name()), &patch, WHAT)
+                    .await
             }
             AddOnStep::AddBudget(add_on) => {
                 let budget = build_budget(*add_on, found.deployment_of(*add_on)?);

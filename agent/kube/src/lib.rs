@@ -9,6 +9,7 @@
 pub mod add_ons;
 mod client;
 pub mod drain;
+pub mod failover;
 pub mod former_server;
 pub mod heal;
 pub mod local_volumes;

@@ -153,6 +153,8 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
                 && settings.host.reserves_memory.is_none()
                 && memory_reserve::is_on(&Paths::of(&settings)).yes() == Some(&false);
             wanted.counts = Some((settings.servers, settings.founders));
+            wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
+                && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));
             let address = match node_address(&settings) {
                 Ok(choice) => {
                     let description = choice.to_string();

@@ -18,6 +18,7 @@ mod health;
 mod host;
 mod jobs;
 pub(crate) mod k3s;
+pub(crate) mod kubelets;
 pub(crate) mod listen;
 pub(crate) mod marker;
 mod neighbours;

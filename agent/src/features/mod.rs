@@ -5,6 +5,7 @@ mod add_ons;
 pub(crate) mod address;
 mod backups;
 mod etcd_space;
+mod failover;
 mod host_upkeep;
 mod k3s_upgrade;
 mod local_volumes;
@@ -32,6 +33,7 @@ pub fn list() -> DriverList {
         .with::<backups::BackupDriver>()
         .with::<address::AddressDriver>()
         .with::<host_upkeep::UpkeepDriver>()
+        .with::<failover::FailoverDriver>()
         .with::<token::TokenDriver>()
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()

@@ -64,8 +64,9 @@ fn a_driver_reaches_neither_the_kernel_nor_another_feature() {
 
 #[test]
 fn only_the_requests_of_a_feature_import_it_into_a_client() {
-    const REQUESTS: [&str; 5] = [
+    const REQUESTS: [&str; 6] = [
         "kube/src/add_ons",
+        "kube/src/failover",
         "kube/src/local_volumes",
         "kube/src/network_targets",
         "kube/src/test_pod",

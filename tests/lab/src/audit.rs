@@ -149,7 +149,7 @@ fn list_keys(object: &Value) -> impl Iterator<Item = &str> {
 fn find_undeclared_part(patch: &Value, declared: &[Field<'_>]) -> Option<String> {
     // `uid` and `resourceVersion` are preconditions.
     let known: [(&Value, &[&str]); 3] = [
-        (patch, &["metadata", "spec", "status"]),
+        (patch, &["metadata", "spec", "status", "endpoints"]),
         (&patch["metadata"], &["labels", "annotations", "uid", "resourceVersion"]),
         (&patch["status"], &["conditions"]),
     ];
@@ -161,6 +161,7 @@ fn find_undeclared_part(patch: &Value, declared: &[Field<'_>]) -> Option<String>
     let mut changed = (list_keys(&patch["metadata"]["labels"]).map(Field::Label))
         .chain(list_keys(&patch["metadata"]["annotations"]).map(Field::Annotation))
         .chain(list_keys(&patch["spec"]).map(Field::Spec))
+        .chain(patch.get("endpoints").map(|_| Field::Endpoints))
         .chain(conditions.map(|condition| Field::Condition(condition["type"].as_str().unwrap_or_default())));
     let may_be_configured = |field: &Field<'_>| {
         matches!(field, Field::Label(key) if !key.starts_with("muster."))

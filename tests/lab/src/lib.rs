@@ -19,6 +19,7 @@ pub mod damage;
 pub mod database;
 pub mod disk;
 pub mod ends;
+pub mod false_alarms;
 pub mod faults;
 pub mod host;
 pub mod inside;

@@ -348,6 +348,11 @@ impl<'a> Checker<'a> {
                 "off" => Spreading::Off,
                 _ => Spreading::Auto,
             },
+            fast_failover: match self.keyword(Key::HealingFastFailover) {
+                "on" => Some(true),
+                "auto" if !is_off => None,
+                _ => Some(false),
+            },
             notices: self.keyword(Key::HealingNotices) == "leave",
             reboots: match self.keyword(Key::HostReboots) {
                 word @ ("in-turn" | "forced") if is_off => {

@@ -239,6 +239,8 @@ pub struct Healing {
     /// Whether a machine must show that it runs a pod.
     pub tests_pods: bool,
     pub spreading: Spreading,
+    /// `None` means that only a cluster that was created with it has it.
+    pub fast_failover: Option<bool>,
     pub reboots: Reboots,
 }
 
@@ -277,6 +279,7 @@ impl Default for Healing {
             notices: true,
             tests_pods: true,
             spreading: Spreading::Auto,
+            fast_failover: None,
             reboots: Reboots::ByHand,
         }
     }

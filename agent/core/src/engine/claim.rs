@@ -105,6 +105,7 @@ pub fn build_claim(
         only_reports: settings.healing.mode == HealingMode::Off,
         has_given_up: !server && record.gave_up.is_some(),
         traffic: TrafficClaim::default(),
+        failover: None,
         backup: None,
         restores: requested_backup(seen, record).filter(|_| record.certificate.is_none()),
         adoption: adoption::claim(seen, record),

@@ -287,6 +287,14 @@ impl TrafficClaim {
     }
 }
 
+/// A server's part in fast failover.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct FailoverClaim {
+    /// The machines from which its probes get no answer, not even a refusal.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<IpAddr>,
+}
+
 /// The form in which versions before 0.4.0 publish and read a receipt that needs a person.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
@@ -423,6 +431,9 @@ pub struct Claim {
     pub hands_over: bool,
     #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]
     pub traffic: TrafficClaim,
+    /// Published by servers while fast failover is on. Agents follow them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failover: Option<Box<FailoverClaim>>,
     /// Whether it is new, and has yet to check that it could replace a server with its settings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub checks_settings: bool,
@@ -521,6 +532,7 @@ impl Claim {
             only_reports: false,
             has_given_up: false,
             traffic: TrafficClaim::default(),
+            failover: None,
             balances: false,
             answers: false,
             why: "".into(),

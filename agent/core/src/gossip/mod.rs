@@ -12,8 +12,9 @@ pub mod testing;
 mod view;
 
 pub use claim::{
-    AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Departure, Fitness, KeysClaim, NoVote,
-    PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, TokenClaim, TrafficClaim, Unusable, Unwell,
+    AgentsWait, Ask, BackupClaim, BackupData, Claim, Defragmentation, Departure, FailoverClaim, Fitness,
+    KeysClaim, NoVote, PodNetworkClaim, PodTestClaim, RefusalClaim, RestartClaim, TokenClaim, TrafficClaim,
+    Unusable, Unwell,
 };
 pub use role::{Role, WantedRole, role_or_unknown};
 pub use service::Service;

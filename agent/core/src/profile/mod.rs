@@ -197,6 +197,7 @@ pub enum Check {
     Configuration,
     /// An odd number of servers.
     OddServers,
+    FastFailover,
     /// Disk latency within its limit.
     DiskLatency,
     /// Not much data that was moved aside.
@@ -373,6 +374,7 @@ impl Check {
             Check::ProductUuid => "`/sys/class/dmi/id/product_uuid`".into(),
             Check::HardwareAddress => "`/sys/class/net/*/address` of the node's interface".into(),
             Check::Configuration => "doctor: every source of the configuration".into(),
+            Check::FastFailover => "doctor: the status of the running Muster".into(),
             Check::OddServers => {
                 "doctor: the voters that a running Muster knows; else `servers`, `founders`".into()
             }

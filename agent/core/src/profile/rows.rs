@@ -323,6 +323,12 @@ pub const ROWS: &[Row] = &[
         "without it, one pod that leaks memory can stop k3s",
     ),
     wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
+    wished(
+        "fast-failover",
+        check(FastFailover),
+        Muster,
+        "without it, requests go to a dead machine for about a minute",
+    ),
     needed("port.6443", check(Port(Tcp, 6443)), K3s, Server, "supervisor and API server").server(),
     needed(
         "port.6444",

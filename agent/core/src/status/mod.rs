@@ -72,6 +72,9 @@ pub struct Status {
     #[serde(default, deserialize_with = "or_default")]
     pub wanted: StatusWanted,
     pub k3s: StatusK3s,
+    /// Whether fast failover is on; none while that is unknown.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub fast_failover: Option<bool>,
     /// The floating address, as a server sees it.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub floating_address: Option<StatusFloating>,

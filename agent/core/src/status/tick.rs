@@ -210,6 +210,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         history: Vec::new(),
         refusal: None,
         receipts: Vec::new(),
+        fast_failover: None,
         floating_address: None,
         discarded: Discarded::default(),
         discovery: Vec::new(),

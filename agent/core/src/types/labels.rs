@@ -24,6 +24,9 @@ pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
 pub const EXPENDABLE: &str = "muster.internal/expendable";
 /// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
 pub const POD_TEST: &str = "muster.internal/pod-test";
+/// An annotation on `kube-system` in a cluster that was created with fast failover, and on each add-on whose
+/// pings Muster has shortened.
+pub const FAST_FAILOVER: &str = "muster.internal/fast-failover";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 

@@ -1,4 +1,5 @@
-//! Gives CoreDNS and Traefik two pods each, on different machines. k3s runs one.
+//! Gives CoreDNS and Traefik two pods each, on different machines. k3s runs one. With fast failover, it also
+//! makes them notice a dead API server sooner.
 //!
 //! The server with the healer's Lease takes one step at a time. Anything that a user has configured wins.
 //! **Muster's disruption budget exists only while an evicted pod could start elsewhere**, so it never holds the
@@ -44,6 +45,8 @@ impl Feature for AddOns {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Mandate {
     pub setting: Spreading,
+    /// `healing.fast-failover`.
+    pub fast_failover: Option<bool>,
     pub was_adopted: bool,
     /// Whether pods may be started and stopped. Budgets follow the cluster in a pause, too.
     pub may_change_pods: bool,
@@ -58,6 +61,7 @@ pub fn find_mandate(seen: View<'_, AddOns>, settings: &Settings) -> Option<Manda
 
     is_in_charge.then(|| Mandate {
         setting: settings.healing.spreading,
+        fast_failover: settings.healing.fast_failover,
         was_adopted: seen.record.adoption.is_some(),
         may_change_pods: seen.kernel.waits(Operation::Heal).is_none(),
         is_draining: seen.nodes.is_unknown()
@@ -71,6 +75,7 @@ pub struct ClusterSeen {
     /// Whether it is younger than [`NEW_CLUSTER_AGE`].
     pub is_young: bool,
     pub is_marked_as_new: bool,
+    pub is_marked_for_failover: bool,
     /// Only those that k3s itself has deployed.
     pub add_ons: Vec<AddOnSeen>,
 }
@@ -87,6 +92,15 @@ pub enum Author {
     User,
 }
 
+/// How often an add-on checks its connection to the API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pings {
+    Default,
+    /// Muster has set them.
+    Short,
+    Users,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddOnSeen {
     pub add_on: AddOn,
@@ -97,6 +111,7 @@ pub struct AddOnSeen {
     pub has_stop_delay: bool,
     /// Whether Kubernetes is replacing its pods.
     pub is_rolling_out: bool,
+    pub pings: Pings,
     pub has_budget: bool,
     /// Kubernetes evicts no pod that has two budgets.
     pub has_users_budget: bool,
@@ -151,6 +166,16 @@ impl AddOnSeen {
         }
     }
 
+    /// The step replaces its pods. On a single machine, a new pod might not start next to the old one.
+    fn choose_pings(&self, mandate: &Mandate, are_short: bool) -> Option<AddOnStep> {
+        let is_due = match self.pings {
+            Pings::Default => are_short && self.has_room_for(2),
+            Pings::Short => !are_short,
+            Pings::Users => false,
+        };
+        (is_due && mandate.may_change_pods).then_some(AddOnStep::SetPings { add_on: self.add_on, are_short })
+    }
+
     fn find_ready_pair(&self) -> Option<[&AddOnPod; 2]> {
         let [first, second] = &self.pods[..] else { return None };
         (first.is_ready && second.is_ready).then_some([first, second])
@@ -173,7 +198,11 @@ impl Spreader {
         }
 
         let is_wanted = mandate.setting == Spreading::On || mandate.setting == Spreading::Auto && is_new;
-        cluster.add_ons.iter().filter_map(|seen| self.choose_step(mandate, is_wanted, seen)).collect()
+        let fails_over = mandate.fast_failover.unwrap_or(cluster.is_marked_for_failover);
+        let choose = |seen: &AddOnSeen| {
+            self.choose_step(mandate, is_wanted, seen).or_else(|| seen.choose_pings(mandate, fails_over))
+        };
+        cluster.add_ons.iter().filter_map(choose).collect()
     }
 
     fn choose_step(&self, mandate: &Mandate, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {

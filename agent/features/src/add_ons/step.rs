@@ -6,11 +6,12 @@ use muster_core::footprint::Field::{Annotation, Spec};
 use muster_core::footprint::Verb::{Create, Delete};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::Rule;
+use muster_core::types::labels::FAST_FAILOVER;
 
 /// An annotation on `kube-system` in a new cluster, and on CoreDNS's Deployment once Muster has scaled it.
 pub const MARK: &str = "muster.internal/spread-add-ons";
 
-pub(super) const WRITES: &[Write] = &[NEW_CLUSTER, SECOND_POD, OLD_VALUES];
+pub(super) const WRITES: &[Write] = &[NEW_CLUSTER, SECOND_POD, OLD_VALUES, SHORT_PINGS];
 
 const NEW_CLUSTER: Write = Write {
     requests: &[patch("namespaces", "kube-system", &[Annotation(MARK)])],
@@ -45,6 +46,18 @@ const OLD_VALUES: Write = Write {
     },
 };
 
+const SHORT_PINGS: Write = Write {
+    requests: &[
+        patch("deployments", "kube-system/coredns", &[Annotation(FAST_FAILOVER), Spec("template")]),
+        patch("deployments", "kube-system/traefik", &[Annotation(FAST_FAILOVER), Spec("template")]),
+    ],
+    purpose: Purpose {
+        why: "Two variables make CoreDNS and Traefik leave a dead API server within seconds",
+        stopped_by: "`healing.fast-failover = \"off\"`",
+        undone: "By that setting",
+    },
+};
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddOn {
     CoreDns,
@@ -74,6 +87,10 @@ pub enum AddOnStep {
         add_on: AddOn,
         scales_down: bool,
     },
+    SetPings {
+        add_on: AddOn,
+        are_short: bool,
+    },
     AddBudget(AddOn),
     RemoveBudget(AddOn),
     /// Evicts one of two pods on the same machine. The scheduler puts its successor on another one.
@@ -91,6 +108,10 @@ impl AddOnStep {
             Self::MoveValues => (AddOn::Traefik, "move Muster's values out of the place for yours"),
             Self::RemoveStopDelay => (AddOn::CoreDns, "remove the pause before its pods stop"),
             Self::Release { add_on, .. } => (*add_on, "remove Muster's configuration"),
+            Self::SetPings { add_on, are_short: true } => {
+                (*add_on, "make it notice a dead API server sooner")
+            }
+            Self::SetPings { add_on, are_short: false } => (*add_on, "remove Muster's shorter pings"),
             Self::AddBudget(add_on) => (*add_on, "add Muster's disruption budget"),
             Self::RemoveBudget(add_on) => (*add_on, "remove Muster's disruption budget"),
             Self::Move { add_on, .. } => (*add_on, "evict one of its two pods on the same machine"),
@@ -105,12 +126,16 @@ impl Step for AddOnStep {
             Self::Double(_)
             | Self::MoveValues
             | Self::RemoveStopDelay
+            | Self::SetPings { .. }
             | Self::Move { .. }
             | Self::Release { scales_down: true, .. } => Some(Operation::Heal),
             Self::MarkAsNew | Self::AddBudget(_) | Self::RemoveBudget(_) | Self::Release { .. } => None,
         };
-        let writes: &[Write] =
-            if *self == Self::MarkAsNew { &[NEW_CLUSTER] } else { &[SECOND_POD, OLD_VALUES] };
+        let writes: &[Write] = match self {
+            Self::MarkAsNew => &[NEW_CLUSTER],
+            Self::SetPings { .. } => &[SHORT_PINGS],
+            _ => &[SECOND_POD, OLD_VALUES],
+        };
         Declaration {
             admission,
             guard: Guard::Healer,

@@ -20,6 +20,7 @@ pub(super) fn as_deployed(machines: &str) -> AddOnSeen {
         is_autoscaled: false,
         has_stop_delay: false,
         is_rolling_out: false,
+        pings: Pings::Default,
         has_budget: false,
         has_users_budget: false,
         pods: Vec::new(),
@@ -36,7 +37,7 @@ pub(super) fn doubled(pods_on: &str, machines: &str) -> AddOnSeen {
 }
 
 fn new_cluster(seen: AddOnSeen) -> ClusterSeen {
-    ClusterSeen { is_young: false, is_marked_as_new: true, add_ons: vec![seen] }
+    ClusterSeen { is_marked_as_new: true, add_ons: vec![seen], ..ClusterSeen::default() }
 }
 
 fn steps_for(seen: AddOnSeen) -> Vec<AddOnStep> {
@@ -51,6 +52,23 @@ fn only_the_healer_works_on_the_add_ons() {
 
     heal_of(&mut seen).lease = Known::Absent;
     assert_eq!(find_mandate(view_of(&seen), &ours), None);
+}
+
+#[test]
+fn pings_follow_fast_failover_unless_a_user_has_set_them() {
+    let steps = |fast_failover, is_marked_for_failover, pings| {
+        let seen = AddOnSeen { pings, ..doubled("a b", "a b") };
+        let cluster = ClusterSeen { is_marked_for_failover, ..new_cluster(seen) };
+        Spreader::default().list_steps(&Mandate { fast_failover, ..mandate(Spreading::Auto) }, &cluster)
+    };
+    let set = |are_short| [AddOnStep::SetPings { add_on: CoreDns, are_short }];
+
+    assert_eq!(steps(None, true, Pings::Default), set(true));
+    assert_eq!(steps(None, false, Pings::Default), []);
+    assert_eq!(steps(Some(true), false, Pings::Default), set(true));
+    assert_eq!(steps(Some(false), true, Pings::Short), set(false));
+    assert_eq!(steps(Some(true), true, Pings::Users), []);
+    assert_eq!(steps(Some(false), true, Pings::Users), []);
 }
 
 #[test]

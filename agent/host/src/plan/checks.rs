@@ -33,6 +33,12 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Multipath => runtime::multipath(files, wanted),
         Check::MachineId => unique(machine::machine_id(facts), Rule::MachineIdShared, wanted),
         Check::Configuration => measured::configuration(wanted),
+        Check::FastFailover => wanted.lacks_fast_failover.then(|| {
+            RowResult::missing(
+                "fast failover is off, so requests go to a dead machine for about a minute",
+                "this replaces the pods of Traefik and CoreDNS once: muster config set healing.fast-failover on",
+            )
+        }),
         Check::OddServers => measured::odd_servers(wanted),
         Check::OtherK3s => other_k3s(live?, wanted),
         Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(reported),

@@ -59,6 +59,16 @@ pub struct Container {
     pub name: String,
     /// Only compared as a whole.
     pub lifecycle: Option<Value>,
+    #[serde(default)]
+    pub env: Vec<Variable>,
+    #[serde(default, rename = "envFrom")]
+    pub env_from: Vec<serde::de::IgnoredAny>,
+}
+
+#[derive(Deserialize)]
+pub struct Variable {
+    pub name: String,
+    pub value: Option<String>,
 }
 
 #[derive(Deserialize)]

@@ -3,7 +3,6 @@
 mod census;
 pub(super) mod cluster;
 pub(super) mod instances;
-mod kubelets;
 pub(super) mod leadership;
 pub(crate) mod leave_order;
 mod name_request;

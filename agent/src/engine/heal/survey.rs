@@ -22,8 +22,8 @@ use muster_sys::edge::http::{Credentials, Http, HttpError, HttpRequest, MutualTl
 use tokio::sync::{Notify, watch};
 
 use super::census::{SilentServers, take_census};
-use super::kubelets::KubeletLeases;
 use crate::engine::client::{Reader, locate_api};
+use crate::engine::kubelets::KubeletLeases;
 use crate::engine::tasks::{Job, Output, Probe, Sensor};
 
 /// The interval while the cluster is healthy.

@@ -1,8 +1,9 @@
-//! An add-on gets its second pod, has the values of an older Muster, or is given back.
+//! An add-on gets its second pod or shorter pings, has the values of an older Muster, or is given back.
 
 use muster_core::decide::Observed;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
+use muster_core::types::labels::FAST_FAILOVER;
 use muster_features::add_ons::{AddOns, MARK};
 use muster_kube::add_ons::OLD_TRAEFIK_VALUES;
 use muster_sys::edge::clock;
@@ -24,6 +25,7 @@ enum World {
     Doubles,
     MovesValues,
     GivesBack,
+    ShortensPings,
 }
 
 impl World {
@@ -57,6 +59,7 @@ impl Story for World {
         Expected::new("AddBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("RemoveBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("RemoveStopDelay", &[Own("cluster"), Lease, Answers]),
+        Expected::new("SetPings", &[Own("cluster"), Lease, Answers]),
         Expected::new("Release", &[Own("cluster"), Lease, Answers]),
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
@@ -65,7 +68,7 @@ impl Story for World {
     }];
 
     fn list() -> Vec<Self> {
-        vec![Self::Doubles, Self::MovesValues, Self::GivesBack]
+        vec![Self::Doubles, Self::MovesValues, Self::GivesBack, Self::ShortensPings]
     }
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
@@ -82,6 +85,11 @@ impl Story for World {
                 outside
                     .api
                     .put(OLD_CONFIG, json!({ "spec": { "valuesContent": OLD_TRAEFIK_VALUES.concat() } }));
+            }
+            Self::ShortensPings => {
+                outside
+                    .api
+                    .merge(NAMESPACE, &json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } }));
             }
             Self::GivesBack => {
                 deployment["metadata"]["annotations"][MARK] = json!("true");
@@ -116,6 +124,7 @@ impl Story for World {
         let spec = &api.get(&self.deployment())["spec"];
         match self {
             Self::Doubles => api.has(&self.budget()) && api.has(&format!("{NAMESPACE}/pods/third")),
+            Self::ShortensPings => spec["template"]["spec"]["containers"][0]["env"][1]["value"] == "3",
             Self::MovesValues => !api.has(OLD_CONFIG),
             Self::GivesBack => {
                 spec["replicas"] == 1 && spec["template"]["spec"]["containers"][0]["lifecycle"].is_null()

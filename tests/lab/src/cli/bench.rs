@@ -9,7 +9,9 @@ use serde_json::Value;
 
 use super::{Output, Source, prepare};
 use crate::bench::group::{self, GroupBench};
-use crate::bench::{Bench, HealingBench, HostBench, carry, founding, gossip, healing, probes, rejoin};
+use crate::bench::{
+    Bench, HealingBench, HostBench, carry, failover, founding, gossip, healing, probes, rejoin,
+};
 use crate::budget::Budget;
 use crate::scenarios::{
     ADDRESS_BENCH, BACKUP_BENCH, Context, DAMAGE_BENCH, HEALTH_BENCH, Scenario, every, large_database, runner,
@@ -81,6 +83,14 @@ enum What {
         /// The earlier `muster` binary, for the idle traffic.
         #[arg(long, value_name = "PATH")]
         baseline: Option<PathBuf>,
+    },
+    /// For how long a site's requests fail after a power cut of each kind of machine, next to k3s with Keepalived.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Failover {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: failover::Options,
     },
     /// A vacancy and a restore until three servers vote, next to an earlier Muster.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
@@ -256,6 +266,23 @@ impl BenchArgs {
                     HealingBench { binaries: &binaries, rootfs: &rootfs, tell: &tell, only, runs: *runs }
                         .run()?;
                 let text = healing::table(&result);
+                (result, text)
+            }
+            What::Failover { source, options } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let mut result = Value::Null;
+                for (name, side) in [("muster", group::Side::Muster), ("baseline", group::Side::Baseline)] {
+                    if options.side.is_some_and(|only| only != side) {
+                        continue;
+                    }
+                    let mut ctx =
+                        Context::new(&binaries, &rootfs, format!("s{}-{name}", std::process::id()), 1);
+                    let report = runner::play("failover-bench", &mut ctx, false, |ctx| {
+                        failover::measure(ctx, side, options)
+                    });
+                    result[name] = of_report(report)?.0;
+                }
+                let text = table(&result);
                 (result, text)
             }
             What::Backup { source } => of_scenario(BACKUP_BENCH, source, &tell)?,

@@ -28,7 +28,7 @@ fn object_of(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-/// Kubernetes' strategic merge, for the lists that nodes have: conditions and addresses merge by `type`,
+/// Kubernetes' strategic merge, for some lists: conditions and addresses merge by `type`, containers by `name`,
 /// finalizers add up; other lists are replaced.
 pub fn strategic(target: &mut Value, patch: &Value) {
     let Value::Object(changes) = patch else {
@@ -46,7 +46,8 @@ pub fn strategic(target: &mut Value, patch: &Value) {
         }
         let slot = object.entry(key.clone()).or_insert(Value::Null);
         match (key.as_str(), change) {
-            ("conditions" | "addresses", Value::Array(items)) => merge_by_type(slot, items),
+            ("conditions" | "addresses", Value::Array(items)) => merge_by("type", slot, items),
+            ("containers", Value::Array(items)) => merge_by("name", slot, items),
             ("finalizers", Value::Array(items)) => {
                 let mut all = slot.as_array().cloned().unwrap_or_default();
                 all.extend(items.iter().filter(|i| !all.contains(i)).cloned().collect::<Vec<_>>());
@@ -57,10 +58,10 @@ pub fn strategic(target: &mut Value, patch: &Value) {
     }
 }
 
-fn merge_by_type(slot: &mut Value, items: &[Value]) {
+fn merge_by(key: &str, slot: &mut Value, items: &[Value]) {
     let mut all = slot.as_array().cloned().unwrap_or_default();
     for item in items {
-        match all.iter_mut().find(|old| old["type"] == item["type"]) {
+        match all.iter_mut().find(|old| old[key] == item[key]) {
             Some(old) => strategic(old, item),
             None => all.push(item.clone()),
         }

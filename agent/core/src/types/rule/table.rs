@@ -960,6 +960,10 @@ rules! {
             "this server could not write its identity on its Node"
             | "tries again"
             | "";
+        FailoverFailed "failover-failed" Muster:
+            "Muster could not take traffic away from a dead machine early"
+            | "retries. Kubernetes does it after about a minute"
+            | "";
         AddOnUnchanged "add-on-unchanged" Either:
             "the API has refused a change of CoreDNS or Traefik"
             | "retries"

@@ -7,6 +7,8 @@ pub mod netif;
 #[cfg(target_os = "linux")]
 pub mod path;
 #[cfg(target_os = "linux")]
+pub mod presence;
+#[cfg(target_os = "linux")]
 pub mod sockets;
 
 use std::net::IpAddr;

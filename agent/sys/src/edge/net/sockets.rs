@@ -1,14 +1,21 @@
-//! Lists the listening sockets of this machine with `sock_diag`, as `ss` does. The kernel then reads only its
-//! table of listeners. For `/proc/net/tcp` it reads the table of all connections, which takes milliseconds on
-//! a machine with much memory.
+//! Lists and closes this machine's sockets with `sock_diag`, as `ss` does. For listeners, the kernel then reads
+//! only their table. For `/proc/net/tcp` it reads the table of all connections, which takes milliseconds on a
+//! machine with much memory.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::{
+    NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
+};
 use netlink_packet_sock_diag::SockDiagMessage;
-use netlink_packet_sock_diag::constants::{AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP};
-use netlink_packet_sock_diag::inet::{ExtensionFlags, InetRequest, SocketId, StateFlags};
+use netlink_packet_sock_diag::constants::{
+    AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DESTROY, SOCK_DIAG_BY_FAMILY,
+};
+use netlink_packet_sock_diag::inet::{
+    ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags, Timer,
+};
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
 use netlink_sys::{Socket, SocketAddr};
 
@@ -25,9 +32,6 @@ pub struct ListeningSocket {
 
 /// All listening sockets in this process's network namespace.
 pub fn listening() -> io::Result<Vec<ListeningSocket>> {
-    let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
     let mut all = Vec::new();
     for (family, socket_id) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
         for (tcp, protocol, states) in
@@ -35,31 +39,87 @@ pub fn listening() -> io::Result<Vec<ListeningSocket>> {
         {
             let (socket_id, extensions) = (socket_id.clone(), ExtensionFlags::empty());
             let request = InetRequest { family, protocol, extensions, states, socket_id };
-            ask(&socket, request, tcp, &mut all)?;
+            for one in ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)? {
+                let SocketId { source_address: address, source_port: port, .. } = one.socket_id;
+                all.push(ListeningSocket { tcp, address, port, inode: one.inode.into() });
+            }
         }
     }
     Ok(all)
 }
 
-fn ask(socket: &Socket, request: InetRequest, tcp: bool, all: &mut Vec<ListeningSocket>) -> io::Result<()> {
+/// The machines to whose TCP port this one has had to send a packet again, and still waits for the answer.
+pub fn list_stalled(port: u16) -> io::Result<BTreeSet<IpAddr>> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return Ok(seam.run_command("ss --stalled")?.lines().filter_map(|line| line.parse().ok()).collect());
+    }
+    let mut connections = list_connections(port)?;
+    connections.retain(|one| matches!(one.timer, Some(Timer::Retransmit(_, 1..))));
+    Ok(connections.iter().map(|one| one.socket_id.destination_address.to_canonical()).collect())
+}
+
+/// Aborts the TCP connections of every program to this port of another machine, and the attempts to connect.
+///
+/// # Errors
+/// `Unsupported` if the kernel was built without `CONFIG_INET_DIAG_DESTROY`.
+pub fn abort_connections(address: IpAddr, port: u16) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    if let Some(seam) = crate::edge::seam::current() {
+        return seam.run_command(&format!("ss --kill {address}")).map(drop);
+    }
+    for one in list_connections(port)? {
+        if one.socket_id.destination_address.to_canonical() != address {
+            continue;
+        }
+        match ask(SOCK_DESTROY, NLM_F_ACK, request_connections(one.family, one.socket_id)) {
+            // It has ended meanwhile.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            result => drop(result?),
+        }
+    }
+    Ok(())
+}
+
+fn list_connections(destination_port: u16) -> io::Result<Vec<InetResponseHeader>> {
+    let mut all = Vec::new();
+    for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
+        let request = request_connections(family, SocketId { destination_port, ..any });
+        all.extend(ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)?);
+    }
+    // Linux filters by the port, but does not document that.
+    all.retain(|one| one.socket_id.destination_port == destination_port);
+    Ok(all)
+}
+
+fn request_connections(family: u8, socket_id: SocketId) -> InetRequest {
+    let states = StateFlags::ESTABLISHED | StateFlags::SYN_SENT;
+    InetRequest { family, protocol: IPPROTO_TCP, extensions: ExtensionFlags::empty(), states, socket_id }
+}
+
+fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<InetResponseHeader>> {
+    let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
     let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | NLM_F_DUMP;
+    header.flags = NLM_F_REQUEST | flags;
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
     message.finalize();
+    message.header.message_type = message_type;
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
+    let mut all = Vec::new();
     loop {
         let (answer, _) = socket.recv_from_full()?;
         let mut rest = answer.as_slice();
         while !rest.is_empty() {
             let message = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
             match message.payload {
-                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => {
-                    let SocketId { source_address: address, source_port: port, .. } = one.header.socket_id;
-                    all.push(ListeningSocket { tcp, address, port, inode: one.header.inode.into() });
-                }
-                NetlinkPayload::Done(_) => return Ok(()),
+                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => all.push(one.header),
+                NetlinkPayload::Done(_) => return Ok(all),
+                // An acknowledgement.
+                NetlinkPayload::Error(error) if error.code.is_none() => return Ok(all),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 _ => {}
             }

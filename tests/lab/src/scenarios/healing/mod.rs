@@ -1,6 +1,7 @@
 //! Clusters that lose machines or their quorum.
 
 mod drill;
+mod failover;
 mod gone;
 pub(super) mod half_alive;
 mod hand_over;
@@ -18,6 +19,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     heal_long::SCENARIOS,
     half_alive::SCENARIOS,
     hand_over::SCENARIOS,
+    failover::SCENARIOS,
     gone::SCENARIOS,
     recover::SCENARIOS,
     drill::SCENARIOS,

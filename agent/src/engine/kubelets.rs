@@ -20,13 +20,13 @@ struct Renewal {
 }
 
 #[derive(Default)]
-pub(super) struct KubeletLeases {
+pub(crate) struct KubeletLeases {
     renewals: BTreeMap<String, Renewal>,
     listed: Duration,
 }
 
 impl KubeletLeases {
-    pub(super) async fn refresh(&mut self, api: &KubeReader<'_>) {
+    pub(crate) async fn refresh(&mut self, api: &KubeReader<'_>) {
         let now = clock::since_boot();
         let count = u32::try_from(self.renewals.len()).unwrap_or(u32::MAX);
         if now < self.listed + PAUSE_PER_LEASE * count {
@@ -52,7 +52,7 @@ impl KubeletLeases {
     }
 
     /// The names of the overdue Nodes that fell silent last.
-    pub(super) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
+    pub(crate) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
         let measure_silence = |renewal: &Renewal| self.listed.saturating_sub(renewal.first_seen);
 
         let mut overdue = Vec::from_iter(&self.renewals);

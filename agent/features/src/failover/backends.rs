@@ -1,0 +1,115 @@
+//! Which of a dead machine's pods leave their Services.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// The unreachable machines that Kubernetes still takes for Ready, their pods, and the Services next to those.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Backends {
+    pub machines: Vec<MachineSeen>,
+    pub pods: Vec<PodSeen>,
+    pub slices: Vec<SliceSeen>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MachineSeen {
+    pub name: String,
+    pub address: IpAddr,
+    /// The version of its kubelet's Lease.
+    pub lease: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PodSeen {
+    /// `namespace/name`, like every name of an object here.
+    pub name: String,
+    pub uid: String,
+    pub is_ready: bool,
+    pub has_claim: bool,
+}
+
+/// An EndpointSlice that Kubernetes computes from readiness. Nothing would undo a mark in any other.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SliceSeen {
+    pub name: String,
+    pub service: String,
+    pub kind: ServiceKind,
+    /// Only those that are ready.
+    pub endpoints: Vec<EndpointSeen>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceKind {
+    Ordinary,
+    /// Each machine uses only its own pods, so no other pod can take their requests.
+    Local,
+    /// The Service `kubernetes`, whose endpoints are the servers.
+    Api,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EndpointSeen {
+    /// Its place in the slice's list.
+    pub index: usize,
+    pub address: IpAddr,
+    pub node: Option<String>,
+    pub pod_uid: Option<String>,
+}
+
+impl EndpointSeen {
+    fn is_on(&self, machine: &MachineSeen) -> bool {
+        self.node.as_ref() == Some(&machine.name) || self.address == machine.address
+    }
+}
+
+/// The objects that become not ready.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Marks {
+    pub pods: BTreeSet<String>,
+    /// Each as the name of its slice, and its index there.
+    pub endpoints: BTreeSet<(String, usize)>,
+}
+
+impl Backends {
+    pub fn choose_marks(&self, machine: &MachineSeen) -> Marks {
+        let covered = self.list_covered_services();
+        let mut spared = BTreeSet::new();
+        let mut candidates = Vec::new();
+        for slice in &self.slices {
+            for endpoint in slice.endpoints.iter().filter(|endpoint| endpoint.is_on(machine)) {
+                if covered.contains(slice.service.as_str()) {
+                    candidates.push((slice, endpoint));
+                } else {
+                    // A pod is ready in all its Services, or in none.
+                    spared.extend(&endpoint.pod_uid);
+                }
+            }
+        }
+
+        let mut marks = Marks::default();
+        for (slice, endpoint) in candidates {
+            if slice.kind != ServiceKind::Api {
+                let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
+                let Some(pod) = pod else { continue };
+                // An operator may fail a database over when its pod is not ready, which nothing takes back.
+                if pod.has_claim || spared.contains(&pod.uid) {
+                    continue;
+                }
+                if pod.is_ready {
+                    marks.pods.insert(pod.name.clone());
+                }
+            }
+            marks.endpoints.insert((slice.name.clone(), endpoint.index));
+        }
+        marks
+    }
+
+    /// The Services that could answer every request without the unreachable machines.
+    fn list_covered_services(&self) -> BTreeSet<&str> {
+        let is_elsewhere =
+            |endpoint: &EndpointSeen| !self.machines.iter().any(|machine| endpoint.is_on(machine));
+        let is_covered =
+            |slice: &&SliceSeen| slice.kind != ServiceKind::Local && slice.endpoints.iter().any(is_elsewhere);
+        self.slices.iter().filter(is_covered).map(|slice| slice.service.as_str()).collect()
+    }
+}

@@ -1,0 +1,205 @@
+//! Takes traffic away from a dead machine within seconds. Kubernetes does the same after about a minute.
+//!
+//! **Nothing here needs Muster to undo it.** A kubelet that lives sets its pods Ready again, Kubernetes computes
+//! the endpoints from the pods, and k3s reconnects. So any server acts, without a Lease.
+
+mod backends;
+mod step;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::footprint::Write;
+use muster_core::gossip::{Claim, FailoverClaim, Peer, Role};
+use muster_core::status::Status;
+
+pub use backends::{Backends, EndpointSeen, MachineSeen, Marks, PodSeen, ServiceKind, SliceSeen};
+pub use step::FailoverStep;
+
+/// By then, Kubernetes has noticed a silent machine itself.
+const SUSPICION_PERIOD: Duration = Duration::from_secs(180);
+/// A larger outage is left to Kubernetes, which limits its own pace.
+const MOST_SUSPECTS: usize = 16;
+/// A kubelet renews its Lease every 10 s.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Whether the cluster has had fast failover from its start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// It has just been created, and has no mark yet.
+    Young,
+    Marked,
+    Older,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Failover {
+    /// `healing.fast-failover`.
+    pub setting: Option<bool>,
+    /// `None` until a server has read it.
+    pub origin: Option<Origin>,
+    /// On a server: the Nodes whose kubelet has missed a renewal of its Lease.
+    pub overdue: BTreeSet<String>,
+    /// On an agent: the API servers that have stopped acknowledging its packets.
+    pub stalled: BTreeSet<IpAddr>,
+    /// The suspects that have answered this machine earlier, and now do not even refuse a connection.
+    pub unreachable: BTreeSet<IpAddr>,
+    /// `None` until the unreachable machines' pods have been read, and again after a step.
+    pub backends: Option<Backends>,
+    /// The Leases of the unreachable machines' kubelets.
+    pub renewals: BTreeMap<IpAddr, Renewal>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Renewal {
+    version: Option<String>,
+    /// When the Lease was last seen to change.
+    at: Option<Duration>,
+}
+
+impl Feature for Failover {
+    const NAME: &str = "failover";
+    const WRITES: &[Write] = step::WRITES;
+    type Step = FailoverStep;
+
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        self.renewals.clone_from(&earlier.renewals);
+        for machine in self.backends.iter().flat_map(|backends| &backends.machines) {
+            let first = Renewal { version: machine.lease.clone(), at: None };
+            let last = self.renewals.entry(machine.address).or_insert(first);
+            if last.version != machine.lease {
+                *last = Renewal { version: machine.lease.clone(), at: Some(seen.now) };
+            }
+        }
+        self.renewals.retain(|address, _| self.unreachable.contains(address));
+    }
+
+    /// In any phase, because no machine is Ready while etcd elects a leader.
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FailoverStep> {
+        if seen.kernel.is_paused() || !seen.record.is_member() {
+            return Work::default();
+        }
+        let mut work = match is_on(seen) {
+            Some(true) if seen.record.is_member_server() => Work::of(plan_marks(seen)),
+            Some(true) => Work::of(plan_disconnect(seen)),
+            Some(false) | None => Work::default(),
+        };
+        if seen.own.origin == Some(Origin::Young) && seen.record.adoption.is_none() && seen.kernel.serves() {
+            work.steps.push(FailoverStep::MarkAsNew);
+        }
+        work
+    }
+
+    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+        if seen.record.is_member_server() && is_on(seen) == Some(true) {
+            let unreachable = seen.own.unreachable.iter().copied().collect();
+            claim.failover = Some(Box::new(FailoverClaim { unreachable }));
+        }
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.fast_failover = is_on(seen);
+    }
+}
+
+/// `None` while that is unknown.
+pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
+    if !seen.record.is_member() || seen.record.adopting().is_some() {
+        return None;
+    }
+    if seen.own.setting.is_some() {
+        return seen.own.setting;
+    }
+    if !seen.record.is_member_server() {
+        // A server that has just started does not know it yet, so a missing claim proves nothing.
+        return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
+    }
+    match seen.own.origin? {
+        Origin::Marked => Some(true),
+        Origin::Young => Some(seen.record.adoption.is_none()),
+        Origin::Older => Some(false),
+    }
+}
+
+/// The machines that this one looks after.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Targets {
+    /// Each is probed once while it lives. A firewall may hide a machine, and its silence then means nothing.
+    pub all: BTreeSet<IpAddr>,
+    /// A server probes these all the time. Each has the name of its Node.
+    pub suspects: BTreeMap<IpAddr, String>,
+    /// Whether some do not gossip, so that only their kubelets' Leases can raise a suspicion.
+    pub has_workers: bool,
+    /// Whether they are the servers of this agent, so that its own connections raise a suspicion.
+    pub are_own_servers: bool,
+}
+
+pub fn list_targets(seen: View<'_, Failover>) -> Targets {
+    let is_server = seen.record.is_member_server();
+    let mut targets = Targets { are_own_servers: !is_server, ..Targets::default() };
+    for peer in seen.peers.peers.values() {
+        let claim = &peer.claim;
+        let is_target = claim.role == Role::Server || is_server && claim.role == Role::Agent;
+        if !is_target || seen.kernel.silent_for(claim) >= SUSPICION_PERIOD {
+            continue;
+        }
+        targets.all.insert(claim.address);
+        targets.has_workers |= peer.quiet;
+        if is_server && is_suspect(seen, peer) {
+            targets.suspects.insert(claim.address, claim.name.clone());
+        }
+    }
+    if targets.suspects.len() > MOST_SUSPECTS {
+        targets.suspects.clear();
+    }
+    targets
+}
+
+fn is_suspect(seen: View<'_, Failover>, peer: &Peer) -> bool {
+    !peer.live || peer.quiet && seen.own.overdue.contains(&peer.claim.name)
+}
+
+fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
+    let backends = seen.own.backends.as_ref()?;
+    let unreachable = &seen.own.unreachable;
+    // The fault is then more likely in the network, and the rest could not carry the load.
+    let machines = list_targets(seen).all.len() + 1;
+    if 2 * unreachable.len() >= machines {
+        return None;
+    }
+
+    for machine in backends.machines.iter().filter(|machine| unreachable.contains(&machine.address)) {
+        let renewed = seen.own.renewals.get(&machine.address).and_then(|renewal| renewal.at);
+        // Its kubelet reaches some server, and would set its pods Ready again and again.
+        if renewed.is_some_and(|at| seen.age(at) < RENEWAL_TIMEOUT) {
+            continue;
+        }
+        let Some(witness) = find_witness(seen, machine.address) else { continue };
+        let marks = backends.choose_marks(machine);
+        if !marks.endpoints.is_empty() {
+            let cause = format!("neither {} nor {} can reach {}", seen.node.name, witness.name, machine.name);
+            return Some(FailoverStep::Mark { machine: machine.name.clone(), cause, marks });
+        }
+    }
+    None
+}
+
+/// Another server that cannot reach this machine either.
+fn find_witness(seen: View<'_, Failover>, address: IpAddr) -> Option<&Claim> {
+    seen.other_servers()
+        .find(|server| server.failover.as_ref().is_some_and(|its| its.unreachable.contains(&address)))
+}
+
+/// An agent needs no witness: a server that it cannot reach is of no use to it.
+fn plan_disconnect(seen: View<'_, Failover>) -> Option<FailoverStep> {
+    let unreachable = &seen.own.unreachable;
+    let server = *seen.own.stalled.intersection(unreachable).next()?;
+    let has_another = seen.other_servers().any(|other| !unreachable.contains(&other.address));
+    has_another.then_some(FailoverStep::Disconnect { server })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,70 @@
+//! The variables with which Kubernetes's Go client notices a dead API server after 5 s instead of 45.
+//!
+//! Helm and k3s merge a container's variables by name, so these two outlast their updates.
+
+use muster_core::types::labels::FAST_FAILOVER;
+use muster_features::add_ons::Pings;
+use serde_json::{Value, json};
+
+use crate::objects::deployment::Deployment;
+
+const VARIABLES: [(&str, &str); 2] =
+    [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "2"), ("HTTP2_PING_TIMEOUT_SECONDS", "3")];
+
+pub(super) fn read(deployment: &Deployment) -> Pings {
+    let Some(container) = deployment.first_container() else { return Pings::Users };
+    let find = |name: &str| container.env.iter().find(|variable| variable.name == name);
+
+    if deployment.metadata.annotation(FAST_FAILOVER).is_some() {
+        let is_unchanged =
+            |(name, value)| find(name).is_some_and(|found| found.value.as_deref() == Some(value));
+        return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::Users };
+    }
+    // A variable would override one from the user's ConfigMap or Secret.
+    let may_be_set = !container.env_from.is_empty() || VARIABLES.iter().any(|(name, _)| find(name).is_some());
+    if may_be_set { Pings::Users } else { Pings::Default }
+}
+
+/// The patch fails if the Deployment has changed since it was read.
+pub(super) fn build_patch(deployment: &Deployment, are_short: bool) -> Value {
+    let variables = VARIABLES.map(|(name, value)| {
+        if are_short {
+            json!({ "name": name, "value": value })
+        } else {
+            json!({ "name": name, "$patch": "delete" })
+        }
+    });
+    let container = deployment.first_container().map(|container| &container.name);
+
+    json!({
+        "metadata": {
+            "resourceVersion": deployment.metadata.resource_version,
+            "annotations": { FAST_FAILOVER: are_short.then_some("true") },
+        },
+        "spec": { "template": { "spec": { "containers": [{ "name": container, "env": variables }] } } },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::testing::stored;
+
+    #[test]
+    fn pings_are_musters_only_with_its_mark_and_its_values() {
+        let plain =
+            stored(json!({ "spec": { "template": { "spec": { "containers": [{ "name": "a" }] } } } }));
+        assert_eq!(read(&plain), Pings::Default);
+
+        let patched = build_patch(&plain, true);
+        assert_eq!(read(&stored(patched.clone())), Pings::Short);
+
+        let mut unmarked = patched.clone();
+        unmarked["metadata"] = json!({});
+        assert_eq!(read(&stored(unmarked)), Pings::Users);
+
+        let mut changed = patched;
+        changed["spec"]["template"]["spec"]["containers"][0]["env"][0]["value"] = json!("10");
+        assert_eq!(read(&stored(changed)), Pings::Users);
+    }
+}

@@ -1,0 +1,253 @@
+//! Reads the pods and Services of unreachable machines, and sets pods and endpoints to not ready.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use muster_core::types::labels::FAST_FAILOVER;
+use muster_core::types::{Known, NodeReady, url_encoded};
+use muster_features::failover::{
+    Backends, EndpointSeen, MachineSeen, Marks, Origin, PodSeen, ServiceKind, SliceSeen,
+};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use super::add_ons::{NAMESPACE, is_young};
+use super::objects::pod::Pod;
+use super::objects::{Namespaced, Object};
+use super::{KubeApi, KubeError, KubeReader, NodeInfo};
+
+const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
+const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces";
+const API_SLICE: &str = "default/kubernetes";
+
+type Service = Object<ServiceSpec, IgnoredAny, Namespaced>;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct ServiceSpec {
+    publish_not_ready_addresses: bool,
+    internal_traffic_policy: Option<String>,
+    external_traffic_policy: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct EndpointSlice {
+    metadata: Namespaced,
+    /// A patch replaces the whole list, so it must write every field back.
+    endpoints: Option<Vec<Value>>,
+}
+
+/// One reading. The marks apply only to the objects as they were then.
+#[derive(Default)]
+pub struct BackendObjects {
+    pub seen: Backends,
+    pods: Vec<Pod>,
+    slices: Vec<EndpointSlice>,
+}
+
+fn full_name(metadata: &Namespaced) -> String {
+    format!("{}/{}", metadata.namespace, metadata.name)
+}
+
+fn describe_pod(pod: &Pod) -> PodSeen {
+    let has_own_claim = pod.spec.volumes.iter().any(|volume| volume.other_fields.contains_key("ephemeral"));
+    PodSeen {
+        name: full_name(&pod.metadata),
+        uid: pod.metadata.uid.clone(),
+        is_ready: pod.status.conditions.is_ready(),
+        has_claim: has_own_claim || pod.list_claims().next().is_some(),
+    }
+}
+
+/// `None` if it is not ready. A missing condition means ready.
+fn describe_endpoint((index, endpoint): (usize, &Value)) -> Option<EndpointSeen> {
+    if endpoint["conditions"]["ready"] == false {
+        return None;
+    }
+    Some(EndpointSeen {
+        index,
+        address: endpoint["addresses"][0].as_str()?.parse().ok()?,
+        node: endpoint["nodeName"].as_str().map(str::to_owned),
+        pod_uid: endpoint["targetRef"]["uid"].as_str().map(str::to_owned),
+    })
+}
+
+fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec>) -> Option<SliceSeen> {
+    let metadata = &slice.metadata;
+    let name = full_name(metadata);
+    let service = metadata.label("kubernetes.io/service-name")?;
+    let kind = if name == API_SLICE {
+        ServiceKind::Api
+    } else {
+        let spec = services.get(service)?;
+        let manager = metadata.label("endpointslice.kubernetes.io/managed-by");
+        if spec.publish_not_ready_addresses || manager != Some("endpointslice-controller.k8s.io") {
+            return None;
+        }
+        let policies = [spec.internal_traffic_policy.as_deref(), spec.external_traffic_policy.as_deref()];
+        if policies.contains(&Some("Local")) { ServiceKind::Local } else { ServiceKind::Ordinary }
+    };
+
+    let endpoints = slice.endpoints.iter().flatten().enumerate().filter_map(describe_endpoint).collect();
+    Some(SliceSeen { name, service: format!("{}/{service}", metadata.namespace), kind, endpoints })
+}
+
+/// `None` if the slice has none of the marks.
+fn build_slice_patch(slice: &EndpointSlice, marks: &Marks) -> Option<Value> {
+    let name = full_name(&slice.metadata);
+    let mut endpoints = slice.endpoints.clone()?;
+    for (_, index) in marks.endpoints.iter().filter(|(slice, _)| *slice == name) {
+        let conditions = &mut endpoints.get_mut(*index)?["conditions"];
+        conditions["ready"] = json!(false);
+        conditions["serving"] = json!(false);
+    }
+    if Some(&endpoints) == slice.endpoints.as_ref() {
+        return None;
+    }
+    Some(
+        json!({ "metadata": { "resourceVersion": slice.metadata.resource_version }, "endpoints": endpoints }),
+    )
+}
+
+impl KubeReader<'_> {
+    pub async fn read_origin(&self) -> Result<Origin, KubeError> {
+        let namespace: Object = self.read_object(NAMESPACE).await?;
+        Ok(match namespace.metadata.annotation(FAST_FAILOVER) {
+            Some(_) => Origin::Marked,
+            None if is_young(&namespace) => Origin::Young,
+            None => Origin::Older,
+        })
+    }
+
+    /// # Errors
+    /// If any object cannot be read. No partial reading is returned.
+    pub async fn read_backends(
+        &self,
+        machines: &BTreeMap<IpAddr, String>,
+    ) -> Result<BackendObjects, KubeError> {
+        let mut found = BackendObjects::default();
+        for (address, name) in machines {
+            let node: Option<NodeInfo> =
+                self.find_object(&format!("/api/v1/nodes/{}", url_encoded(name))).await?;
+            let Some(node) = node else { continue };
+            // Kubernetes has noticed it itself, or another machine has the name now.
+            if node.ready != Known::Yes(NodeReady::Ready) || !node.addresses.contains(&address.to_string()) {
+                continue;
+            }
+            let lease: Option<Object> = self.find_object(&format!("{LEASES}/{}", node.name)).await?;
+            let lease = lease.map(|lease| lease.metadata.resource_version);
+            let selector = url_encoded(&format!("spec.nodeName={}", node.name));
+            found.pods.extend(self.read_items(&format!("/api/v1/pods?fieldSelector={selector}")).await?);
+            found.seen.machines.push(MachineSeen { name: node.name, address: *address, lease });
+        }
+        if found.seen.machines.is_empty() {
+            return Ok(found);
+        }
+
+        found.seen.pods = found.pods.iter().map(describe_pod).collect();
+        let mut namespaces = BTreeSet::from(["default"]);
+        namespaces.extend(found.pods.iter().map(|pod| pod.metadata.namespace.as_str()));
+        for namespace in namespaces {
+            let slices: Vec<EndpointSlice> =
+                self.read_items(&format!("{SLICES}/{namespace}/endpointslices")).await?;
+            let services: Vec<Service> =
+                self.read_items(&format!("/api/v1/namespaces/{namespace}/services")).await?;
+            let services =
+                services.into_iter().map(|service| (service.metadata.name, service.spec)).collect();
+            found.seen.slices.extend(slices.iter().filter_map(|slice| describe_slice(slice, &services)));
+            found.slices.extend(slices);
+        }
+        Ok(found)
+    }
+}
+
+impl KubeApi<'_> {
+    pub async fn mark_origin(&self) -> Result<(), KubeError> {
+        let patch = json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } });
+        self.put(WriteMode::Merge, NAMESPACE, &patch, "the mark of a new cluster").await
+    }
+
+    /// The pods come first, because a controller manager that runs
+    /// computes the endpoints from them again.
+    pub async fn mark_not_ready(
+        &self,
+        found: &BackendObjects,
+        marks: &Marks,
+        cause: &str,
+    ) -> Result<(), KubeError> {
+        let condition = json!({
+            "type": "Ready", "status": "False", "reason": "MachineUnreachable",
+            "message": format!("Muster: {cause}."), "lastTransitionTime": clock::wall_text(),
+        });
+        for pod in found.pods.iter().filter(|pod| marks.pods.contains(&full_name(&pod.metadata))) {
+            let Namespaced { namespace, name, uid, resource_version, .. } = &pod.metadata;
+            let patch = json!({
+                "metadata": { "uid": uid, "resourceVersion": resource_version },
+                "status": { "conditions": [condition] },
+            });
+            let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
+            self.patch_unchanged(WriteMode::StrategicMerge, &path, &patch).await?;
+        }
+
+        for slice in &found.slices {
+            let Some(patch) = build_slice_patch(slice, marks) else { continue };
+            let path =
+                format!("{SLICES}/{}/endpointslices/{}", slice.metadata.namespace, slice.metadata.name);
+            self.patch_unchanged(WriteMode::Merge, &path, &patch).await?;
+        }
+        Ok(())
+    }
+
+    /// Another server or a controller may be faster. The next reading shows what is left.
+    async fn patch_unchanged(&self, mode: WriteMode, path: &str, patch: &Value) -> Result<(), KubeError> {
+        match self.put(mode, path, patch, path).await {
+            Err(KubeError::Status { status: 404 | 409, .. }) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::objects::testing::stored;
+
+    fn slice(manager: &str) -> EndpointSlice {
+        let labels =
+            json!({ "kubernetes.io/service-name": "web", "endpointslice.kubernetes.io/managed-by": manager });
+        let endpoints = json!([
+            { "addresses": ["10.42.0.5"], "conditions": { "ready": false } },
+            { "addresses": ["10.42.1.5"], "conditions": { "terminating": false }, "zone": "a" },
+        ]);
+        stored(json!({ "metadata": { "labels": labels }, "endpoints": endpoints }))
+    }
+
+    #[test]
+    fn only_slices_that_kubernetes_computes_from_readiness_count() {
+        let kind = |manager, spec| {
+            let services = [("web".to_owned(), serde_json::from_value(spec).unwrap())].into();
+            describe_slice(&slice(manager), &services).map(|seen| seen.kind)
+        };
+        let own = "endpointslice-controller.k8s.io";
+
+        assert_eq!(kind(own, json!({})), Some(ServiceKind::Ordinary));
+        assert_eq!(kind(own, json!({ "externalTrafficPolicy": "Local" })), Some(ServiceKind::Local));
+        assert_eq!(kind(own, json!({ "publishNotReadyAddresses": true })), None);
+        assert_eq!(kind("a-service-mesh", json!({})), None);
+    }
+
+    #[test]
+    fn a_patch_changes_two_conditions_and_names_the_version_that_was_read() {
+        let marks = Marks { endpoints: [("n/test".into(), 1)].into(), ..Marks::default() };
+        let patch = build_slice_patch(&slice(""), &marks).unwrap();
+
+        let conditions = json!({ "ready": false, "serving": false, "terminating": false });
+        let marked = json!({ "addresses": ["10.42.1.5"], "conditions": conditions, "zone": "a" });
+        assert_eq!(patch["endpoints"], json!([slice("").endpoints.unwrap()[0], marked]));
+        assert_eq!(patch["metadata"]["resourceVersion"], "1");
+        assert_eq!(build_slice_patch(&slice(""), &Marks::default()), None);
+    }
+}

@@ -1,0 +1,149 @@
+//! Probes the machines that have fallen silent, and takes traffic away from the dead ones.
+
+mod prober;
+mod sensors;
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::failover::{Failover, FailoverStep, Origin, Targets, is_on, list_targets};
+use muster_kube::failover::BackendObjects;
+use muster_sys::edge::clock;
+use muster_sys::edge::net::sockets;
+use tokio::sync::watch;
+
+use self::prober::{API_PORT, Prober};
+use self::sensors::{BackendSensor, OriginSensor, OverdueSensor};
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::kubelets::KubeletLeases;
+use crate::engine::tasks::Probe;
+
+/// k3s dials the same server again until its next check, a second later. Each such attempt would wait for 10 s.
+const ABORT_ROUNDS: u32 = 6;
+const ABORT_INTERVAL: Duration = Duration::from_millis(250);
+const NO_ADMIN: &str = "there is no admin certificate";
+
+pub(super) struct FailoverDriver {
+    origin: Probe<OriginSensor>,
+    overdue: Probe<OverdueSensor>,
+    prober: Probe<Prober>,
+    targets: watch::Sender<Targets>,
+    backends: Probe<BackendSensor>,
+    /// The machines that `backends` reads.
+    unreachable: BTreeMap<IpAddr, String>,
+    /// The objects from which this tick's marks follow.
+    found: Option<Arc<BackendObjects>>,
+    /// A reading that began earlier does not show the last marks.
+    valid_from: Duration,
+}
+
+impl Driver for FailoverDriver {
+    type Feature = Failover;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self {
+            origin: Probe::new(context.wake),
+            overdue: Probe::new(context.wake),
+            prober: Probe::new(context.wake),
+            targets: watch::Sender::default(),
+            backends: Probe::new(context.wake),
+            unreachable: BTreeMap::new(),
+            found: None,
+            valid_from: Duration::ZERO,
+        }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Failover {
+        let probed = self.prober.get(tick.now);
+        // A reading that lacks a dead machine would count on its pods.
+        let is_complete = self.unreachable.keys().eq(&probed.unreachable);
+        let reading =
+            self.backends.get(tick.now).filter(|reading| is_complete && reading.began >= self.valid_from);
+        self.found = reading.map(|reading| reading.objects);
+
+        Failover {
+            setting: context.settings.healing.fast_failover,
+            origin: self.origin.get(tick.now),
+            overdue: self.overdue.get(tick.now),
+            stalled: probed.stalled,
+            unreachable: probed.unreachable,
+            backends: self.found.as_ref().map(|found| found.seen.clone()),
+            renewals: BTreeMap::new(),
+        }
+    }
+
+    fn steer(&mut self, seen: View<'_, Failover>, context: &Context<'_>) {
+        self.origin.run_if(seen.record.is_member_server(), || OriginSensor(context.reader()));
+
+        let is_on = is_on(seen) == Some(true);
+        let targets = if is_on { list_targets(seen) } else { Targets::default() };
+        self.overdue.run_if(targets.has_workers, || OverdueSensor {
+            reader: context.reader(),
+            leases: KubeletLeases::default(),
+        });
+
+        let mut unreachable = targets.suspects.clone();
+        unreachable.retain(|address, _| seen.own.unreachable.contains(address));
+        if unreachable != self.unreachable {
+            self.backends.stop();
+            self.unreachable = unreachable;
+        }
+        self.backends.run_if(!self.unreachable.is_empty(), || BackendSensor {
+            reader: context.reader(),
+            machines: self.unreachable.clone(),
+        });
+
+        if *self.targets.borrow() != targets {
+            self.targets.send_replace(targets);
+        }
+        self.prober.run_if(is_on, || Prober::new(self.targets.subscribe(), context.settings.gossip_port));
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<FailoverStep>,
+        _: View<'_, Failover>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        match step.get().clone() {
+            FailoverStep::MarkAsNew => {
+                let writer = controls.reader().into_writer(&step)?;
+                writer.kube().required(NO_ADMIN)?.mark_origin().await?;
+                self.origin.output.publish(Some(Origin::Marked));
+                Ok(Outcome::Done)
+            }
+            FailoverStep::Mark { cause, marks, .. } => {
+                let found = self.found.clone().context("the pods were not read")?;
+                let writer = controls.reader().into_writer(&step)?;
+                let mark = async move {
+                    writer.kube().required(NO_ADMIN)?.mark_not_ready(&found, &marks, &cause).await?;
+                    Ok(clock::since_boot())
+                };
+                Ok(controls.begin_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))
+            }
+            FailoverStep::Disconnect { server } => {
+                Ok(controls.begin_job(disconnect(server), |_: &mut Self, ()| {}))
+            }
+        }
+    }
+}
+
+async fn disconnect(server: IpAddr) -> anyhow::Result<()> {
+    tracing::info!(%server, "this server is unreachable, so the connections to its API are closed");
+    for _ in 0..ABORT_ROUNDS {
+        sockets::abort_connections(server, API_PORT)
+            .with_context(|| format!("the kernel does not close the connections to {server}"))?;
+        tokio::time::sleep(ABORT_INTERVAL).await;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod stories;

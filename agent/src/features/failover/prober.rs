@@ -1,0 +1,106 @@
+//! Finds the machines that have stopped answering this one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_features::failover::Targets;
+use muster_sys::edge::clock;
+use muster_sys::edge::net::presence::{Presence, probe_all};
+use muster_sys::edge::net::sockets;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::engine::tasks::{Output, Sensor};
+
+pub(super) const API_PORT: u16 = 6443;
+const KUBELET_PORT: u16 = 10250;
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// A firewall may be opened later.
+const HIDDEN_INTERVAL: Duration = Duration::from_secs(300);
+const MOST_FIRST_PROBES: usize = 8;
+
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Probed {
+    pub stalled: BTreeSet<IpAddr>,
+    pub unreachable: BTreeSet<IpAddr>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum History {
+    HasAnswered,
+    Hidden { probed: Duration },
+}
+
+pub(super) struct Prober {
+    targets: watch::Receiver<Targets>,
+    /// Muster's port comes first, because the kubelet logs each connection that ends without a handshake.
+    ports: [u16; 2],
+    histories: BTreeMap<IpAddr, History>,
+}
+
+impl Prober {
+    pub(super) fn new(targets: watch::Receiver<Targets>, gossip_port: u16) -> Self {
+        Self { targets, ports: [gossip_port, KUBELET_PORT], histories: BTreeMap::new() }
+    }
+
+    fn needs_first_probe(&self, address: &IpAddr) -> bool {
+        match self.histories.get(address) {
+            None => true,
+            Some(History::Hidden { probed }) => clock::since_boot() >= *probed + HIDDEN_INTERVAL,
+            Some(History::HasAnswered) => false,
+        }
+    }
+
+    async fn find_unreachable(&mut self, addresses: Vec<IpAddr>) -> BTreeSet<IpAddr> {
+        let mut unreachable = BTreeSet::new();
+        for (address, presence) in probe_all(addresses, self.ports).await {
+            if presence == Presence::Answers {
+                self.histories.insert(address, History::HasAnswered);
+            } else if self.histories.get(&address) != Some(&History::HasAnswered) {
+                self.histories.insert(address, History::Hidden { probed: clock::since_boot() });
+            } else if presence == Presence::Silent {
+                unreachable.insert(address);
+            }
+        }
+        unreachable
+    }
+}
+
+fn list_stalled(servers: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
+    match sockets::list_stalled(API_PORT) {
+        Ok(stalled) => &stalled & servers,
+        Err(error) => {
+            tracing::debug!(%error, "the connections to the servers were not listed");
+            BTreeSet::new()
+        }
+    }
+}
+
+impl Sensor for Prober {
+    type Reading = Probed;
+    const MAX_AGE: Duration = Duration::from_secs(4);
+
+    async fn read(&mut self, output: &Output<Probed>) -> Duration {
+        let targets = self.targets.borrow_and_update().clone();
+        self.histories.retain(|address, _| targets.all.contains(address));
+
+        let stalled = if targets.are_own_servers { list_stalled(&targets.all) } else { BTreeSet::new() };
+        let mut asked = BTreeSet::from_iter(targets.suspects.keys().copied());
+        // The other servers tell one server's death from a fault of this agent's own link.
+        if !stalled.is_empty() {
+            asked.extend(&targets.all);
+        }
+        asked.extend(
+            targets.all.iter().filter(|address| self.needs_first_probe(address)).take(MOST_FIRST_PROBES),
+        );
+
+        let unreachable = self.find_unreachable(asked.into_iter().collect()).await;
+        output.publish(Probed { stalled, unreachable });
+
+        match timeout(ROUND_INTERVAL, self.targets.changed()).await {
+            Ok(Err(_closed)) => ROUND_INTERVAL,
+            Ok(Ok(())) | Err(_) => Duration::ZERO,
+        }
+    }
+}

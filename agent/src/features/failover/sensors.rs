@@ -1,0 +1,89 @@
+//! What a server reads from Kubernetes for fast failover.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_core::types::{Known, chain};
+use muster_features::failover::Origin;
+use muster_kube::failover::BackendObjects;
+use muster_sys::edge::clock;
+
+use crate::engine::client::Reader;
+use crate::engine::kubelets::KubeletLeases;
+use crate::engine::tasks::{Output, Sensor};
+
+const ORIGIN_INTERVAL: Duration = Duration::from_secs(60);
+const LEASE_INTERVAL: Duration = Duration::from_secs(1);
+/// The other API servers list a dead one as ready again every few seconds, until its own lease has expired.
+const BACKEND_INTERVAL: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_secs(3);
+
+pub(super) struct OriginSensor(pub Reader);
+
+impl Sensor for OriginSensor {
+    type Reading = Option<Origin>;
+
+    /// The last answer stays while the API is down, because that is when it is needed.
+    async fn read(&mut self, output: &Output<Option<Origin>>) -> Duration {
+        let Known::Yes(api) = self.0.kube() else { return RETRY_INTERVAL };
+        let Ok(origin) = api.read_origin().await else { return RETRY_INTERVAL };
+        output.publish(Some(origin));
+        ORIGIN_INTERVAL
+    }
+}
+
+pub(super) struct OverdueSensor {
+    pub reader: Reader,
+    pub leases: KubeletLeases,
+}
+
+impl Sensor for OverdueSensor {
+    type Reading = BTreeSet<String>;
+
+    async fn read(&mut self, output: &Output<BTreeSet<String>>) -> Duration {
+        if let Known::Yes(api) = self.reader.kube() {
+            self.leases.refresh(&api).await;
+        }
+        output.publish(self.leases.list_overdue(usize::MAX));
+        LEASE_INTERVAL
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct BackendReading {
+    pub began: Duration,
+    pub objects: Arc<BackendObjects>,
+}
+
+pub(super) struct BackendSensor {
+    pub reader: Reader,
+    pub machines: BTreeMap<IpAddr, String>,
+}
+
+impl Sensor for BackendSensor {
+    type Reading = Option<BackendReading>;
+    const MAX_AGE: Duration = Duration::from_secs(3);
+
+    async fn read(&mut self, output: &Output<Option<BackendReading>>) -> Duration {
+        let began = clock::since_boot();
+        let Known::Yes(api) = self.reader.kube() else { return RETRY_INTERVAL };
+        let objects = match api.read_backends(&self.machines).await {
+            Ok(objects) => Arc::new(objects),
+            Err(error) => {
+                tracing::debug!(error = %chain(&error), "the pods of unreachable machines were not read");
+                return BACKEND_INTERVAL;
+            }
+        };
+
+        let seen = &objects.seen;
+        let has_work = seen.machines.iter().any(|machine| !seen.choose_marks(machine).endpoints.is_empty());
+        let interval = if seen.machines.is_empty() { RETRY_INTERVAL } else { BACKEND_INTERVAL };
+        output.update(|last| {
+            *last = Some(BackendReading { began, objects });
+            has_work
+        });
+        interval
+    }
+}
