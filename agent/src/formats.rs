@@ -24,3 +24,5 @@ const FIRST: &str = "cc5b38d";
 const SECOND: &str = "659c1a1";
 /// Version 0.5.0.
 const SEVENTH: &str = "19546a3";
+/// Version 0.6.0.
+const EIGHTH: &str = "ff47d47";

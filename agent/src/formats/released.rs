@@ -18,7 +18,7 @@ use muster_sys::edge::fs;
 use muster_sys::ledger::{Ledger, peek};
 
 use super::fields::missing;
-use super::{FIRST, SECOND, SEVENTH, sample, samples};
+use super::{EIGHTH, FIRST, SECOND, SEVENTH, sample, samples};
 
 fn put(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::create_directory(directory, 0o755).unwrap();
@@ -41,6 +41,8 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
         (SECOND, "ledger-agent.json", Role::Agent, "60bb78cbb2e92d5fd30d73f825eb3430", "node1"),
         (SEVENTH, "ledger-server.json", Role::Server, "5c16fc893a50817950c2f6d6c16cc193", "node1"),
         (SEVENTH, "ledger-agent.json", Role::Agent, "9646fd5332c396baa78fb59f204d9dc0", "node1"),
+        (EIGHTH, "ledger-server.json", Role::Server, "5b824ace32e2ed2b5a929a00346b2d98", "node3"),
+        (EIGHTH, "ledger-agent.json", Role::Agent, "b599eb2207c8bc31d4650c256696066b", "node3"),
     ] {
         let state = tempfile::tempdir().unwrap();
         put(state.path(), "ledger.json", &sample(release, name), 0o600);
@@ -85,7 +87,7 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
 /// create a cluster or vote together with the old version.
 #[test]
 fn a_released_configuration_gives_the_parameters_of_its_certificate() {
-    for release in [FIRST, SECOND, SEVENTH] {
+    for release in [FIRST, SECOND, SEVENTH, EIGHTH] {
         let settings = settings_of(release);
         let state = tempfile::tempdir().unwrap();
         put(state.path(), "ledger.json", &sample(release, "ledger-server.json"), 0o600);
@@ -101,6 +103,7 @@ fn settings_of(release: &str) -> Settings {
     put(&etc, "muster.toml", &sample(release, "muster.toml"), 0o644);
     let token = match release {
         SEVENTH => "cd92c5ed863819417d533f4951204d1ed30789cb6f2bc85760e994d66fd72210\n",
+        EIGHTH => "94c087c2c63895a4b55ca4762c63af17572ccb00a646038d676f83d1c7a42e56\n",
         _ => "dc9cf44b0691d1345a6544720f524f08fe41f80d67fef9ae0c3e0dec535f550c\n",
     };
     put(&etc, "token", token, 0o600);
@@ -111,7 +114,7 @@ fn settings_of(release: &str) -> Settings {
 /// A cluster depends on its backup after the loss of all machines.
 #[test]
 fn a_released_backup_opens_whole() {
-    for release in [SECOND, SEVENTH] {
+    for release in [SECOND, SEVENTH, EIGHTH] {
         let path = samples(release).join("backup.muster-backup");
         let key = settings_of(release).backup_key().unwrap();
         let place = tempfile::tempdir().unwrap();
@@ -154,19 +157,23 @@ fn a_released_host_journal_still_undoes_what_was_done() {
         undoes(&sample(release, "host-journal.jsonl"));
     }
 
-    let journal = muster_host::Journal::parse(&sample(SEVENTH, "host-journal.jsonl")).unwrap();
-    assert_eq!((journal.entries().count(), journal.newer(), journal.is_unsettled()), (5, 0, false));
+    for release in [SEVENTH, EIGHTH] {
+        let journal = muster_host::Journal::parse(&sample(release, "host-journal.jsonl")).unwrap();
+        assert_eq!((journal.entries().count(), journal.newer(), journal.is_unsettled()), (5, 0, false));
+    }
 }
 
 #[test]
 fn released_revisions_keep_every_field() {
-    let before: serde_json::Value = serde_json::from_str(&sample(SEVENTH, "revisions.json")).unwrap();
-    let revisions: Revisions = serde_json::from_value(before.clone()).unwrap();
-    assert_eq!(revisions.in_force().values["healing.grace-s"], 600);
+    for release in [SEVENTH, EIGHTH] {
+        let before: serde_json::Value = serde_json::from_str(&sample(release, "revisions.json")).unwrap();
+        let revisions: Revisions = serde_json::from_value(before.clone()).unwrap();
+        assert_eq!(revisions.in_force().values["healing.grace-s"], 600);
 
-    let mut lost = Vec::new();
-    missing("revisions", &before, &serde_json::to_value(revisions).unwrap(), &mut lost);
-    assert_eq!(lost, Vec::<String>::new());
+        let mut lost = Vec::new();
+        missing("revisions", &before, &serde_json::to_value(revisions).unwrap(), &mut lost);
+        assert_eq!(lost, Vec::<String>::new());
+    }
 }
 
 fn undoes(text: &str) {
@@ -187,7 +194,9 @@ fn undoes(text: &str) {
 
 #[test]
 fn a_released_decision_log_is_whole() {
-    for (release, last) in [(FIRST, "founding-elsewhere"), (SECOND, "nominated"), (SEVENTH, "nominating")] {
+    for (release, last) in
+        [(FIRST, "founding-elsewhere"), (SECOND, "nominated"), (SEVENTH, "nominating"), (EIGHTH, "promising")]
+    {
         let text = sample(release, "decisions.jsonl");
         let part = ChainFile { name: muster_report::decisions::files::NEWER, bytes: text.as_bytes() };
         let mut rules = Vec::new();
@@ -199,7 +208,9 @@ fn a_released_decision_log_is_whole() {
 
 #[test]
 fn a_released_status_is_read() {
-    for (release, written) in [(FIRST, 1_797_535_098), (SECOND, 1_798_111_961), (SEVENTH, 1_798_799_169)] {
+    for (release, written) in
+        [(FIRST, 1_797_535_098), (SECOND, 1_798_111_961), (SEVENTH, 1_798_799_169), (EIGHTH, 1_798_874_871)]
+    {
         let text = sample(release, "status.json");
         let status: muster_core::status::Status = serde_json::from_str(&text).unwrap();
         assert_eq!(
@@ -223,7 +234,7 @@ fn the_command_lines_of_released_units_hold() {
         ("muster.service", "ExecStart=", "run"),
         ("muster-leave.service", "ExecStop=", "leave"),
     ] {
-        for text in [FIRST, SECOND, SEVENTH].map(|release| sample(release, file)) {
+        for text in [FIRST, SECOND, SEVENTH, EIGHTH].map(|release| sample(release, file)) {
             let line = text.lines().find_map(|line| line.strip_prefix(begin)).unwrap();
             assert!(line.starts_with("/usr/local/bin/muster "), "{line}");
             let parsed = crate::cli::command().try_get_matches_from(line.split(' '));
@@ -235,7 +246,7 @@ fn the_command_lines_of_released_units_hold() {
 #[test]
 fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
-        for release in [FIRST, SECOND, SEVENTH] {
+        for release in [FIRST, SECOND, SEVENTH, EIGHTH] {
             let config = muster_k3s::parse_config(&sample(release, name)).unwrap();
             assert!(config.server.is_some() && !config.cluster_init && config.argument.is_none(), "{role}");
             assert_eq!(config.data_dir.as_deref(), Some(Path::new("/var/lib/rancher/k3s")));
@@ -252,8 +263,8 @@ fn every_sample_is_opened_by_a_test() {
         include_str!("../../config/src/keys/mod.rs"),
     ]
     .concat();
-    let names =
-        [FIRST, SECOND, SEVENTH].map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
+    let names = [FIRST, SECOND, SEVENTH, EIGHTH]
+        .map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
         // Requests are in `fields.json`, too.
         assert!(

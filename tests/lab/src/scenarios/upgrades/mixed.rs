@@ -23,6 +23,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
     Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade-seventh", "as mixed-upgrade, from the seventh release", |ctx| upgrades(ctx, &SEVENTH)).long().with_released(SEVENTH.commit),
+    Scenario::new("mixed-form-seventh", "as mixed-formation, with machines of the seventh release", |ctx| founds(ctx, &SEVENTH)).long().with_released(SEVENTH.commit),
     Scenario::new("mixed-upgrade-sixth", "as mixed-upgrade, from the sixth release", |ctx| upgrades(ctx, &SIXTH)).long().with_released(SIXTH.commit),
     Scenario::new("mixed-form-sixth", "as mixed-formation, with machines of the sixth release", |ctx| founds(ctx, &SIXTH)).long().with_released(SIXTH.commit),
     Scenario::new("mixed-upgrade-fifth", "as mixed-upgrade, from the fifth release", |ctx| upgrades(ctx, &FIFTH)).long().with_released(FIFTH.commit),
@@ -50,6 +52,10 @@ struct Release {
 
 /// The latest release, which mixed groups use.
 const LATEST: Release = Release {
+    commit: "ff47d47",
+    unit: include_str!("../../../../../agent/testdata/released/ff47d47/muster.service"),
+};
+const SEVENTH: Release = Release {
     commit: "19546a3",
     unit: include_str!("../../../../../agent/testdata/released/19546a3/muster.service"),
 };
@@ -224,7 +230,7 @@ pub(super) fn upgrade_of_first(ctx: &mut Context) -> Result<()> {
     upgrades(ctx, &FIRST)
 }
 
-/// Follows `docs/upgrades.md` in both directions. The released program restores nothing: the page warns of that.
+/// Follows `docs/upgrades.md` in both directions.
 fn round_trip(ctx: &mut Context) -> Result<()> {
     let [old, new] = versions(ctx, &LATEST)?;
     let mut lab = formed(ctx, 3, &old, |_| true)?;
@@ -406,10 +412,6 @@ fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
     ctx.fact("healer", heals.name.clone());
     let rest = without(&lab, dead);
-    if !by_new {
-        // 0.5.0 deletes the Node of a server that is only silent.
-        crate::ends::declare(dead)?;
-    }
     let began = Instant::now();
     dead.power_cut()?;
     let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
