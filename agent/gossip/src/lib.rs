@@ -17,6 +17,7 @@ mod envelope;
 pub mod fuzz;
 mod keys;
 mod knowledge;
+mod mailbox;
 pub mod network;
 pub mod note;
 mod pace;
@@ -35,6 +36,7 @@ pub mod testing;
 mod window;
 
 pub use keys::GossipKeys;
+pub use mailbox::Mailbox;
 pub use network::{GroupNetwork, MemoryNetwork, Network, UdpNetwork};
 pub use prober::Prober;
 pub use quiet::DirectoryKeys;

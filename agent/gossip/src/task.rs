@@ -17,6 +17,7 @@ use super::chitchat::run;
 use super::chitchat::transport::{StartError, TransportState, new_sealer};
 use super::keys::GossipKeys;
 use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
+use super::mailbox::Mailbox;
 use super::network::{Network, Wire};
 use super::prober::Prober;
 use super::quiet::{DirectoryKeys, poller};
@@ -233,6 +234,10 @@ impl Gossip {
     /// A prober that uses the gossip socket.
     pub fn prober(&self) -> Prober {
         Prober::of(Arc::clone(&self.shared.link))
+    }
+
+    pub fn mailbox(&self) -> Mailbox {
+        Mailbox(Arc::clone(&self.shared.link))
     }
 
     /// Switches to another key ring without a restart.

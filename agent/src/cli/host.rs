@@ -10,21 +10,20 @@ use muster_client::cli::{AGENT_ONLY, DONE, FAILED, NEITHER, print_json, runtime,
 use muster_config::{ConfigError, Env};
 use muster_core::config::Settings;
 use muster_core::ledger::Data;
-use muster_core::types::{Known, chain, server_url};
+use muster_core::types::{Known, chain};
 use muster_host::{Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree};
 use muster_k3s::Paths;
 use muster_k3s::config::memory_reserve;
 use muster_k3s::service::network_probe;
 use muster_k3s::settings::{load, load_without_token};
-use muster_k3s::supervisor::SupervisorApi;
 use muster_report::discarded;
-use muster_sys::edge::address::floating::{NetworkCard, address_in_use};
+use muster_sys::edge::address::floating::address_in_use;
 use muster_sys::edge::fs;
-use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif::AddressError;
 use muster_sys::ledger;
 
 use crate::engine::start::{node_address, with_origins};
+use crate::features::address::stranger::find_occupant;
 
 const LIVE_ROOT: &str = "/";
 
@@ -158,8 +157,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
             let address = match node_address(&settings) {
                 Ok(choice) => {
                     let description = choice.to_string();
-                    wanted.foreign =
-                        settings.floating_address.and_then(|address| foreign_holder(address, choice.ip));
+                    wanted.foreign = foreign_holder(&settings, choice.ip);
                     wanted.interface = Some(choice.interface);
                     description
                 }
@@ -210,11 +208,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
 
 /// The holder of the floating address, if it is not a cluster's server. `None` without the privilege to
 /// probe.
-fn foreign_holder(address: IpAddr, node: IpAddr) -> Option<(String, &'static str)> {
-    let hardware = NetworkCard::of(address, node).and_then(|card| card.holder(address)).ok()??;
-    let http = Http::new();
-    let served = runtime().ok()?.block_on(SupervisorApi::new(&http).cacerts_hash(&server_url(address)));
-    served.yes().is_none().then(|| address_in_use(address, hardware))
+fn foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
+    let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
+    Some(address_in_use(settings.floating_address?, occupant.card))
 }
 
 /// A machine may be checked before it has a token, and an ordinary user may not read one.

@@ -52,6 +52,10 @@ impl Context<'_> {
         self.listener
     }
 
+    pub(crate) fn mailbox(&self) -> muster_gossip::Mailbox {
+        self.peers.gossip.mailbox()
+    }
+
     /// This machine's last published claim.
     pub(crate) fn claim(&self) -> Option<&Claim> {
         self.claim

@@ -1,6 +1,7 @@
 //! One machine's check of a revision.
 
 use std::net::IpAddr;
+use std::path::Path;
 
 use anyhow::{bail, ensure};
 use muster_config::files::file_kinds::{FileKind, path_of};
@@ -16,8 +17,10 @@ use muster_k3s::config::config_file::musters_keys;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::{cluster_files, held, own};
 use muster_k3s::settings::{explicit_settings, load};
+use muster_sys::edge::address::floating::address_in_use;
 
 use super::named_files::list_missing;
+use crate::features::address::stranger::find_occupant;
 
 pub(crate) struct Checker<'a> {
     pub(crate) paths: &'a Paths,
@@ -68,6 +71,10 @@ impl Checker<'_> {
             bail!(describe(&kept.why()));
         }
 
+        if after.settings.floating_address != before.settings.floating_address {
+            self.check_address_is_free(&after.settings, record)?;
+        }
+
         let held_before = self.list_held(&before, record);
         let is_new = |held: &&K3sFileFault| !held_before.iter().any(|earlier| is_same_change(earlier, held));
         if let Some(held) = self.list_held(&after, record).iter().find(is_new) {
@@ -96,6 +103,23 @@ impl Checker<'_> {
             bail!("{} names {path}, which this machine would not have. {advice}", file.setting);
         }
         Ok(after)
+    }
+
+    /// Refuses a floating address that a stranger uses. This cluster may answer there already, as with kube-vip.
+    fn check_address_is_free(&self, settings: &Settings, record: &Record) -> anyhow::Result<()> {
+        let Some((floating, node)) = settings.floating_address.zip(self.address) else { return Ok(()) };
+        // Another root has no network, and a machine of the cluster objects by itself.
+        if self.paths.root != Path::new("/")
+            || record.peers.values().any(|peer| peer.address.ip() == floating)
+        {
+            return Ok(());
+        }
+        let Some(occupant) = find_occupant(settings, node) else { return Ok(()) };
+
+        let own_ca = record.certificate.as_ref().map(|certificate| &certificate.ca_hash);
+        let (by, _) = address_in_use(floating, occupant.card);
+        ensure!(occupant.ca_hash.as_ref() == own_ca, "{by}. A floating address must be free");
+        Ok(())
     }
 
     /// The flags of k3s that would not change, because they need more than a restart.

@@ -47,6 +47,7 @@ mod sigv4;
 pub mod site;
 pub mod status;
 pub mod sweep;
+mod switch;
 pub mod view;
 pub mod wait;
 pub mod wire;

@@ -1,12 +1,12 @@
-//! The floating address: the real election, on a LAN that delivers at once and loses the frames of a cut. Mirrors
-//! `features/address/candidate.rs`.
+//! The floating address: the real election, on a managed switch that delivers at once and loses the frames of a cut.
+//! Mirrors `features/address/candidate.rs` and `link.rs`.
 
 use std::time::Duration;
 
 use muster_core::decide::Observed;
 use muster_features::address;
 use muster_features::address::election::{
-    ADDRESS_LIFETIME, Election, Fitness, HEARTBEAT_INTERVAL, Hardware, Heard, Output,
+    ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Hardware, Heard, Identity, Output,
 };
 use muster_features::address::{Address, AddressSeen, TrafficSeen};
 
@@ -15,17 +15,38 @@ use crate::features::view_of;
 use crate::machine::Machine;
 use crate::world::World;
 
-/// Two holders settle with the first heartbeat after a lost frame. A machine that has woken may have lost its last
-/// frame a heartbeat earlier.
-const SETTLING_TIME: Duration = HEARTBEAT_INTERVAL.saturating_mul(2);
-/// How long a machine in the election may see the address without any holder.
+/// Two holders settle with the first adverts after a lost one.
+const SETTLING_TIME: Duration = Duration::from_secs(2);
+/// How long a machine that receives may see the address without any holder.
 const MAX_VACANCY: Duration = Duration::from_secs(3);
+const ROUTER: Hardware = [4; 6];
+
+/// What the switch does with ARP for the address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Switch {
+    Floods,
+    /// It answers from its cache, which names the last machine that announced.
+    Suppresses(Option<u8>),
+    Proxies,
+    /// It forbids the address on this machine's port.
+    Filters(u8),
+    /// A machine that is cut off from all others has no carrier.
+    DropsCarrier,
+}
+
+impl Switch {
+    pub fn of(seed: u64) -> Self {
+        let all = [Self::Floods, Self::Suppresses(None), Self::Proxies, Self::Filters(1), Self::DropsCarrier];
+        all[(seed % 5) as usize]
+    }
+}
 
 /// The state of the floating address on one machine.
 #[derive(Debug, Default)]
 pub struct Floating {
     election: Option<Election>,
-    fitness: Option<Fitness>,
+    conditions: Conditions,
+    last_advert: Option<Advert>,
     is_alone: bool,
     inbox: Vec<Heard>,
     /// The time of the next round.
@@ -35,6 +56,8 @@ pub struct Floating {
     /// When the last frame for this machine was lost, or when it began to listen.
     missed: Duration,
     last_round: Duration,
+    /// When a round last had a frame.
+    received: Duration,
     /// Since when this machine's rounds have found no holder anywhere.
     vacant_since: Option<Duration>,
 }
@@ -77,13 +100,13 @@ impl World {
     pub fn steer_address(&mut self, number: u8, seen: &Observed) {
         let seen = view_of::<Address>(seen);
         let Some(address) = seen.own.floating else { return };
-        let fitness = address::judge_fitness(seen, &self.settings[usize::from(number) - 1]);
+        let conditions = address::judge_conditions(seen, &self.settings[usize::from(number) - 1]);
         self.floating(number).is_alone = address::is_alone(seen);
 
         if address.works {
             self.hold_address(number, true);
         }
-        if std::mem::replace(&mut self.floating(number).fitness, fitness) != fitness {
+        if std::mem::replace(&mut self.floating(number).conditions, conditions) != conditions {
             self.wake_election(number);
         }
     }
@@ -93,18 +116,19 @@ impl World {
         let (now, clock) = (self.now, self.clock(number));
         let floating = self.floating(number);
         if !may {
-            floating.fitness = None;
+            floating.conditions.fitness = None;
             self.run_election(number);
             *self.floating(number) = std::mem::take(self.floating(number)).restart();
         } else if floating.election.is_none() {
-            floating.election = Some(Election::new(clock, card(number), false, floating.held > now));
+            let own = Identity { node: [10, 0, 0, number].into(), card: card(number), is_delegated: false };
+            floating.election = Some(Election::new(clock, own, floating.held > now));
             (floating.next, floating.missed) = (Some(now), now);
         }
     }
 
     /// Offers the address to the others, before k3s stops.
     pub fn step_aside(&mut self, number: u8) {
-        self.floating(number).fitness.iter_mut().for_each(|fitness| fitness.stays = false);
+        self.floating(number).conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false);
         self.run_election(number);
     }
 
@@ -116,13 +140,17 @@ impl World {
     /// One round: decides, changes the card, and sends.
     pub fn run_election(&mut self, number: u8) {
         let (now, clock, is_deaf) = (self.now, self.clock(number), self.control == Control::AddressKept);
+        let lacks_carrier = self.switch == Switch::DropsCarrier && self.is_deaf(number);
         let floating = self.floating(number);
         let Some(election) = &mut floating.election else { return };
 
         let (had, mut heard) = (floating.held > now, std::mem::take(&mut floating.inbox));
+        if heard.iter().any(|one| !matches!(one, Heard::Checked(_))) {
+            floating.received = now;
+        }
         // The broken holder listens to nobody.
         heard.retain(|_| !(is_deaf && had));
-        let has = election.decide(clock, floating.fitness, had, &heard);
+        let has = election.decide(clock, Conditions { lacks_carrier, ..floating.conditions }, had, heard);
         floating.held = match (has, floating.is_alone) {
             (false, _) => Duration::ZERO,
             (true, false) => now + ADDRESS_LIFETIME,
@@ -133,24 +161,71 @@ impl World {
 
         self.send_frames(number, output);
         if has && !had {
+            if self.is_deaf(number)
+                && self.floating(number).conditions.has_peers
+                && now > self.floating(number).received + SETTLING_TIME
+            {
+                self.broken(|| format!("node{number} hears nobody, and takes the floating address"));
+            }
             self.coverage.remedy("address-taken");
             self.say(number, || "has the floating address".to_owned());
         }
         self.check_vacancy(number);
     }
 
-    fn send_frames(&mut self, from: u8, output: Output) {
-        let Some(message) = output.message else { return };
-        let count = u8::try_from(self.machines.len()).unwrap_or(u8::MAX);
+    fn list_other_ports(&self, number: u8) -> impl Iterator<Item = u8> + use<> {
+        (1..=u8::try_from(self.machines.len()).unwrap_or(u8::MAX)).filter(move |other| *other != number)
+    }
 
-        for to in (1..=count).filter(|to| *to != from) {
-            self.deliver_frame(from, to, Heard::Message(card(from), message));
-            if output.announces {
-                self.deliver_frame(from, to, Heard::InUse(card(from)));
+    /// A machine that receives from no other one does not receive from the router either.
+    fn is_deaf(&self, number: u8) -> bool {
+        self.machines.len() > 1 && self.list_other_ports(number).all(|other| self.is_cut(other, number))
+    }
+
+    /// A holder whose kernel answers this machine.
+    fn find_answering(&self, from: u8) -> Option<u8> {
+        self.list_other_ports(from).find(|to| {
+            let is_open =
+                !self.is_cut(from, *to) && !self.is_cut(*to, from) && self.switch != Switch::Filters(*to);
+            is_open && self.has_address(&self.machines[usize::from(*to) - 1])
+        })
+    }
+
+    fn send_frames(&mut self, from: u8, output: Output) {
+        if let Some(advert) = output.advert {
+            let is_news = self.floating(from).last_advert.replace(advert.clone()).as_ref() != Some(&advert);
+            for to in self.list_other_ports(from) {
+                self.deliver_frame(from, to, Heard::Advert(advert.clone()), is_news);
             }
-            // The kernel answers without the agent.
-            if self.has_address(&self.machines[usize::from(to) - 1]) && !self.is_cut(from, to) {
-                self.deliver_frame(to, from, Heard::InUse(card(to)));
+        }
+        if output.announces {
+            self.announce_address(from);
+        }
+
+        let mut answers = Vec::new();
+        if output.probes && !self.is_deaf(from) {
+            let named =
+                if let Switch::Suppresses(cached) = self.switch { cached } else { self.find_answering(from) };
+            answers.push(Heard::Router(ROUTER));
+            answers.extend((self.switch == Switch::Proxies).then_some(Heard::InUse(ROUTER)));
+            answers.extend(named.filter(|holder| *holder != from).map(card).map(Heard::InUse));
+        }
+        if output.check.is_some() {
+            let answer = if self.find_answering(from).is_some() { Answer::Given } else { Answer::Missing };
+            answers.push(Heard::Checked(answer));
+        }
+        if !answers.is_empty() {
+            self.floating(from).inbox.extend(answers);
+            self.wake_election(from);
+        }
+    }
+
+    fn announce_address(&mut self, from: u8) {
+        if let Switch::Suppresses(cached) = &mut self.switch {
+            *cached = Some(from);
+        } else if self.switch != Switch::Filters(from) {
+            for to in self.list_other_ports(from) {
+                self.deliver_frame(from, to, Heard::InUse(card(from)), true);
             }
         }
     }
@@ -159,14 +234,17 @@ impl World {
         self.cut[usize::from(from) - 1] & (1 << to) != 0
     }
 
-    fn deliver_frame(&mut self, from: u8, to: u8, frame: Heard) {
+    /// A repeated advert waits for the receiver's next round, which saves most rounds.
+    fn deliver_frame(&mut self, from: u8, to: u8, frame: Heard, is_news: bool) {
         let (now, is_cut) = (self.now, self.is_cut(from, to));
         let machine = self.machine(to);
         let listens = machine.agent && machine.paused.is_none() && machine.healer.floating.election.is_some();
 
         if listens && !is_cut {
             machine.healer.floating.inbox.push(frame);
-            self.wake_election(to);
+            if is_news {
+                self.wake_election(to);
+            }
         } else {
             machine.healer.floating.missed = now;
         }
@@ -184,10 +262,11 @@ impl World {
     /// The address must have a holder while any machine takes part, with or without an API.
     fn check_vacancy(&mut self, number: u8) {
         let (now, is_held) = (self.now, self.is_address_held());
+        let is_deaf = self.is_deaf(number);
         let floating = self.floating(number);
         let has_slept = now - std::mem::replace(&mut floating.last_round, now) > SETTLING_TIME;
 
-        if is_held || has_slept {
+        if is_held || has_slept || is_deaf {
             floating.vacant_since = None;
         } else if now - *floating.vacant_since.get_or_insert(now) > MAX_VACANCY {
             self.broken(|| format!("node{number} leaves the floating address without a holder"));

@@ -236,6 +236,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::BackupNotShared, Outside("there are no backups in the simulator")),
     (Rule::FloatingAddressTaken, LAN),
     (Rule::FloatingAddressOutside, LAN),
+    (Rule::FloatingAddressUnreachable, LAN),
     (Rule::FloatingAddressFailed, LAN),
     (Rule::BalancerPortTaken, LAN),
     (Rule::BalancerRunsK3s, FILES),

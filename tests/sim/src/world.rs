@@ -41,6 +41,7 @@ pub struct World {
     pub identities: Vec<NodeId>,
     /// By sender: a bit for every machine that does not receive its packets.
     pub cut: Vec<u32>,
+    pub switch: crate::address::Switch,
     /// The loss, delay and duplication of gossip.
     pub weather: Weather,
     /// Datagrams in flight.
@@ -106,6 +107,7 @@ impl World {
             settings: Vec::new(),
             identities: Vec::new(),
             cut: Vec::new(),
+            switch: crate::address::Switch::of(seed),
             weather: Weather::default(),
             packets: Vec::new(),
             next_packet: Duration::MAX,

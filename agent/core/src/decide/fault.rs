@@ -52,6 +52,8 @@ pub enum Fault {
     ProgramFileForeign { name: &'static str, file: &'static str },
     AddressTaken { by: String, advice: &'static str },
     AddressOutside { address: IpAddr, network: Cidr },
+    AddressUnreachable(IpAddr),
+    AddressIsolated { address: IpAddr, card: String },
     AddressNotAssigned { address: IpAddr, cause: String },
     AddressNotAnnounced { address: IpAddr, cause: String },
 }
@@ -285,6 +287,20 @@ impl Fault {
                      does deliver it here, add {} to api.addresses",
                     crate::types::server_url(*address)
                 ),
+            ),
+            Self::AddressUnreachable(address) => Why::new(
+                Rule::FloatingAddressUnreachable,
+                format!(
+                    "the floating address {address} has a holder, but other machines cannot connect to it"
+                ),
+                "allow the address on the port of every server. Proxmox: the IP filter (ipfilter-net0). OpenStack: \
+                 allowed address pairs. vSphere with NSX: SpoofGuard. A switch: Dynamic ARP Inspection and IP \
+                 Source Guard",
+            ),
+            Self::AddressIsolated { address, card } => Why::new(
+                Rule::FloatingAddressFailed,
+                format!("this machine does not take {address}, because it receives nothing on {card}"),
+                "check the cable and the switch's port. Muster continues when any neighbour answers",
             ),
             Self::AddressNotAssigned { address, cause } => Why::new(
                 Rule::FloatingAddressFailed,

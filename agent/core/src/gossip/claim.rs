@@ -279,6 +279,9 @@ pub struct TrafficClaim {
     /// The hardware address with which it takes part in the election of that address's holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub card: Option<[u8; 6]>,
+    /// Whether it does so by sealed messages. Version 0.6.0 uses ARP.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sends_adverts: bool,
 }
 
 impl TrafficClaim {

@@ -5,7 +5,10 @@ mod facts;
 mod step;
 pub mod traffic;
 
-use election::Fitness;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use election::{Conditions, Fitness};
 pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::Settings;
 use muster_core::decide::UnitSeen;
@@ -72,17 +75,44 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     seen.record.is_member_server() || address.works && may_serve_site && !is_leaving
 }
 
+/// The election's task adds whether the card has a carrier.
+pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditions {
+    let is_silent = |node: IpAddr| !seen.live().any(|claim| claim.address == node);
+
+    Conditions {
+        fitness: judge_fitness(seen, settings),
+        lacks_carrier: false,
+        has_peers: list_other_voters(seen).next().is_some() || seen.heard().any(may_hold),
+        misses_server: list_other_voters(seen).any(is_silent),
+    }
+}
+
+/// The gossip addresses of the machines that get this one's adverts, by their nodes' addresses.
+pub fn list_peers(seen: View<'_, Address>, settings: &Settings) -> BTreeMap<IpAddr, SocketAddr> {
+    let voters = list_other_voters(seen).map(|node| (node, SocketAddr::new(node, settings.gossip_port)));
+    let live = seen.peers.peers.values().filter(|peer| peer.live && may_hold(&peer.claim));
+
+    voters.chain(live.map(|peer| (peer.claim.address, peer.gossip_address))).collect()
+}
+
+fn list_other_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
+    let own = seen.node.address;
+    seen.record.voters.values().copied().filter(move |node| *node != own)
+}
+
+fn may_hold(claim: &Claim) -> bool {
+    claim.role == Role::Server || claim.balances || claim.traffic.card.is_some()
+}
+
 /// What this machine offers. `None` if it only watches. A balancer's task adds whether it reaches an API.
-pub fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Option<Fitness> {
+fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Option<Fitness> {
     if seen.other_servers().any(|server| is_older_heir(seen, server)) {
         return None;
     }
 
-    let earlier = |claim: &&Claim| claim.address < seen.node.address;
     let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
     if is_balancer(seen, settings) {
-        let position = seen.live().filter(|claim| claim.balances).filter(earlier).count() as u32;
-        return Some(Fitness { stays: true, position, ..closed });
+        return Some(Fitness { stays: true, ..closed });
     }
     if seen.requests.drill.is_some_and(|hold| hold.off == Off::Address) {
         return Some(closed);
@@ -95,7 +125,6 @@ pub fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Option<Fit
         stays: traffic::stays(seen),
         runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
         has_api: seen.kernel.serves(),
-        position: seen.live().filter(|claim| claim.traffic.card.is_some()).filter(earlier).count() as u32,
     })
 }
 
@@ -109,7 +138,7 @@ fn is_older_heir(seen: View<'_, Address>, server: &Claim) -> bool {
 
 /// Whether no other machine could take the address if this one's Muster failed.
 pub fn is_alone(seen: View<'_, Address>) -> bool {
-    !seen.live().any(|claim| claim.role == Role::Server || claim.balances || claim.traffic.card.is_some())
+    !seen.live().any(may_hold)
 }
 
 #[cfg(test)]

@@ -84,7 +84,7 @@ fn an_older_server_gets_the_address_only_while_it_can_serve_there() {
     let ours = settings(&[]);
     let only_watches = |change: fn(&mut Claim)| {
         let mut seen = serving(&ours);
-        let traffic = TrafficClaim { is_web_open: true, takes_address: true, card: None };
+        let traffic = TrafficClaim { is_web_open: true, takes_address: true, ..TrafficClaim::default() };
         let mut older = Claim { traffic, ..server(2, &certified(&ours).1, &ours) };
         change(&mut older);
         hears(&mut seen, older, &ours);

@@ -24,6 +24,10 @@ use crate::seal::ping::Incarnation;
 use crate::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
 use crate::system;
 
+/// The start of a message of the mailbox. Older versions drop it.
+pub(crate) const MAIL_PREFIX: &[u8] = b"muster@1";
+/// Maximum number of such messages that are unread. The oldest are dropped.
+const MAX_MAIL: usize = 64;
 /// Maximum number of replies waiting to be sent. More are dropped, as on a network.
 const MAX_OUTBOX: usize = 512;
 /// How long a member's last datagram proves its address. Kubernetes takes longer to notice a silent machine.
@@ -125,6 +129,7 @@ pub(crate) struct TransportState {
     clients: Option<Mutex<Sealer>>,
     /// Incoming polls and replies.
     post: mpsc::Sender<PollMessage>,
+    pub(crate) mail: broadcast::Sender<Vec<u8>>,
     /// The wire of the current run, for probes. The reference is weak because its address must be free for
     /// the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
@@ -152,6 +157,7 @@ impl TransportState {
             sealer: Mutex::new(sealer),
             clients: clients.map(Mutex::new),
             post,
+            mail: broadcast::Sender::new(MAX_MAIL),
             wire: Mutex::new(None),
             here: broadcast::Sender::new(MAX_OUTBOX),
             living: Mutex::default(),
@@ -191,7 +197,20 @@ impl TransportState {
         }
     }
 
-    /// Sends a poll or its reply.
+    /// The lane of the workers' key. On a machine with a worker token, that is the only key.
+    pub(crate) fn common_lane(&self) -> Lane {
+        if self.clients.is_some() { Lane::Workers } else { Lane::Group }
+    }
+
+    /// Passes on a message that is not for chitchat. It does not wait for a slow consumer: the sender retries.
+    fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, lane: Lane) {
+        match bytes.strip_prefix(MAIL_PREFIX) {
+            Some(message) => drop(self.mail.send(message.to_vec())),
+            None => drop(self.post.try_send((from, bytes, lane))),
+        }
+    }
+
+    /// Sends a poll, its reply, or a message of the mailbox.
     pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], lane: Lane) -> io::Result<()> {
         let mut datagrams = Vec::new();
         match (lane, self.clients()) {
@@ -370,16 +389,15 @@ impl SealedSocket {
         {
             opened = clients.open(now, from, &self.buffer[..length], &mut replies);
             if let Opened::Message(bytes) = opened {
-                // Do not wait for a slow consumer. The sender retries.
-                let _ = self.link.post.try_send((from, bytes, Lane::Workers));
+                self.link.deliver(from, bytes, Lane::Workers);
                 opened = Opened::Partial;
             }
         }
         let room = MAX_OUTBOX.saturating_sub(self.outbox.len());
         self.outbox.extend(replies.into_iter().take(room));
         match opened {
-            Opened::Message(bytes) if is_poll_message(&bytes) => {
-                let _ = self.link.post.try_send((from, bytes, Lane::Group));
+            Opened::Message(bytes) if is_poll_message(&bytes) || bytes.starts_with(MAIL_PREFIX) => {
+                self.link.deliver(from, bytes, Lane::Group);
             }
             Opened::Message(bytes) => match decode(&bytes) {
                 Some(message) => return Some(message),

@@ -20,7 +20,7 @@ use crate::engine::client::Reader;
 
 /// The interval and the timeout of a server's health check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const API_PORT: u16 = 6443;
+pub(super) const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
 pub(crate) struct HealthChecker {

@@ -1,6 +1,5 @@
 //! The background task that takes part in the election, and puts its result on the network card.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -12,15 +11,16 @@ use muster_core::config::Engine;
 use muster_core::decide::Fault;
 use muster_core::types::lock;
 use muster_features::address::election::{
-    ADDRESS_LIFETIME, Election, Fitness, Hardware, Heard, Holder, Message,
+    ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Hardware, Holder, Identity,
 };
+use muster_gossip::Mailbox;
 use muster_sys::edge::address::floating::NetworkCard;
-use muster_sys::edge::address::lan::{Frame, Lan};
 use muster_sys::edge::clock;
 use tokio::sync::watch;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
 use super::leftover::{self, LONG_LIFETIME};
+use super::link::{Contacts, Link};
 use super::programs;
 
 /// The kernel may remove the address this much early.
@@ -34,13 +34,10 @@ const API_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How often in a row a balancer must fail to reach an API. One failure may come from an API that was just stopped.
 const MAX_API_FAILURES: u32 = 3;
 
-/// The start of every mark, which tells this cluster's messages from those of others. It proves nothing.
-pub(super) type Tag = [u8; 4];
-
 /// What the loop tells the task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Mandate {
-    pub(super) fitness: Option<Fitness>,
+    pub(super) conditions: Conditions,
     /// Without a cluster, port 6443 must refuse connections. Otherwise no machine could tell that none answers.
     pub(super) knows_cluster: bool,
     pub(super) is_alone: bool,
@@ -65,9 +62,8 @@ pub(super) struct Reading {
 
 pub(super) struct Candidate {
     pub(super) address: IpAddr,
-    pub(super) tag: Tag,
-    /// The cards that gossip knows. Their tag differs while the token changes.
-    pub(super) peer_cards: watch::Receiver<BTreeSet<Hardware>>,
+    pub(super) mailbox: Mailbox,
+    pub(super) contacts: watch::Receiver<Contacts>,
     pub(super) checker: HealthChecker,
     pub(super) engine: Engine,
     /// Why HAProxy or Keepalived fails, if it does.
@@ -82,6 +78,7 @@ pub(super) struct Candidate {
 struct Assigned {
     /// When the kernel removes the address.
     ends: Duration,
+    renew_at: Duration,
     /// None where HAProxy listens at every address.
     proxy: Option<ApiProxy>,
 }
@@ -141,29 +138,44 @@ impl Candidate {
         mandates: &mut watch::Receiver<Mandate>,
         assigned: &mut Option<Assigned>,
     ) -> io::Result<()> {
-        let lan = Lan::open(card, self.address)?;
+        let at = SocketAddr::new(self.address, self.checker.page);
+        let mut link = Link::open(card.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
         let (began, is_on_card) = (clock::since_boot(), leftover::is_on_card(self.address));
         if !is_on_card {
             *assigned = None;
         } else if !self.is_delegated() {
-            assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, proxy: None });
+            assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, renew_at: began, proxy: None });
         }
-        let mut election = Election::new(began, lan.card.hardware, self.is_delegated(), is_on_card);
+        let own =
+            Identity { node: self.checker.who.own, card: card.hardware, is_delegated: self.is_delegated() };
+        let mut election = Election::new(began, own, is_on_card);
         let mut paused_until = Duration::ZERO;
 
         loop {
-            let (now, mandate) = (clock::since_boot(), *mandates.borrow_and_update());
+            let now = clock::since_boot();
+            let mandate = *mandates.borrow_and_update();
             assigned.take_if(|assigned| now >= assigned.ends);
-            let fitness = self.complete_fitness(mandate).filter(|_| now >= paused_until);
-            let wants = election.decide(now, fitness, self.is_held(assigned), &self.read(&lan)?);
+            let is_held = self.is_held(assigned);
+
+            // A machine that ends must not be chosen as a successor.
+            let withdraws = mandate.ending.is_some() && !is_held && !election.is_handing_over();
+            let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(mandate) };
+            let conditions =
+                Conditions { fitness, lacks_carrier: card.lacks_carrier(), ..mandate.conditions };
+            let heard = link.read(now, &election)?;
+            let wants = election.decide(now, conditions, is_held, heard);
 
             if self.is_delegated() {
                 programs::yields(&self.run_dir, !wants);
             } else if !wants {
-                let patience = if election.has_rival(now) { Duration::ZERO } else { DRAIN_TIMEOUT };
-                self.remove(&lan.card, assigned, patience).await;
-            } else if (assigned.is_none() || now >= election.next_round() || mandate.ending.is_some())
-                && let Err(error) = self.add(&lan.card, assigned, mandate)
+                if is_held && election.is_reached() == Some(false) {
+                    tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
+                }
+                let patience = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
+                self.remove(&card, assigned, patience).await;
+            } else if (assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at)
+                || mandate.ending.is_some())
+                && let Err(error) = self.add(&card, assigned, mandate)
             {
                 paused_until = now + FAILURE_PAUSE;
                 self.report(Some(Fault::AddressNotAssigned {
@@ -172,20 +184,15 @@ impl Candidate {
                 }));
             }
 
-            let output = election.speak(clock::since_boot(), self.is_held(assigned));
-            if let Some(message) = output.message {
-                let ([a, b, c, d], [kind, rank]) = (self.tag, message.encode());
-                lan.ask([a, b, c, d, kind, rank])?;
-                if output.announces {
-                    lan.announce()?;
-                }
-            }
+            let now = clock::since_boot();
+            let output = election.speak(now, self.is_held(assigned));
+            link.send(now, output, &election).await?;
             if now >= paused_until {
-                self.report(None);
+                self.report(self.find_fault(&election, &card));
             }
-            self.publish(lan.card.hardware, election.holder());
+            self.publish(card.hardware, election.holder());
 
-            if mandate.ending.is_some() && !election.is_handing_over(now) {
+            if mandate.ending.is_some() && !election.is_handing_over() {
                 // Clients of the API reconnect, and reach k3s itself.
                 if let Some(proxy) = assigned.take().and_then(|assigned| assigned.proxy) {
                     proxy.end(DRAIN_TIMEOUT).await;
@@ -193,7 +200,7 @@ impl Candidate {
                 return Ok(());
             }
             tokio::select! {
-                waited = lan.wait() => waited?,
+                waited = link.wait() => waited?,
                 changed = mandates.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(election.next_round().saturating_sub(clock::since_boot())) => {}
             }
@@ -209,7 +216,10 @@ impl Candidate {
     }
 
     fn complete_fitness(&self, mandate: Mandate) -> Option<Fitness> {
-        let fitness = mandate.fitness.filter(|_| mandate.ending != Some(Ending::Release))?;
+        if mandate.ending == Some(Ending::Release) {
+            return None;
+        }
+        let fitness = mandate.conditions.fitness?;
         if self.checker.server_list.is_none() {
             return Some(fitness);
         }
@@ -218,15 +228,11 @@ impl Candidate {
         Some(Fitness { balances: has_api, has_api, ..fitness })
     }
 
-    fn read(&self, lan: &Lan) -> io::Result<Vec<Heard>> {
-        let understand = |frame| match frame {
-            Frame::InUse(from) => Some(Heard::InUse(from)),
-            Frame::Question(from, [tag @ .., kind, rank]) => {
-                let is_peer = tag == self.tag || self.peer_cards.borrow().contains(&from);
-                is_peer.then(|| Heard::Message(from, Message::decode([kind, rank])))
-            }
-        };
-        Ok(lan.read()?.into_iter().filter_map(understand).collect())
+    fn find_fault(&self, election: &Election, card: &NetworkCard) -> Option<Fault> {
+        if election.is_isolated() {
+            return Some(Fault::AddressIsolated { address: self.address, card: card.name.clone() });
+        }
+        election.is_unreachable().then_some(Fault::AddressUnreachable(self.address))
     }
 
     /// Adds the address, or renews its lifetime.
@@ -239,13 +245,14 @@ impl Candidate {
         let lifetime =
             if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
         leftover::record(&self.run_dir, self.address);
-        let ends = clock::since_boot() + lifetime - EXPIRY_MARGIN;
+        let now = clock::since_boot();
         card.add_address(self.address, lifetime.as_secs() as u32)?;
 
         if is_new {
             tracing::info!(address = %self.address, card = %card.name, "this machine holds the floating address now");
         }
-        *assigned = Some(Assigned { ends, proxy });
+        *assigned =
+            Some(Assigned { ends: now + lifetime - EXPIRY_MARGIN, renew_at: now + ADVERT_INTERVAL, proxy });
         Ok(())
     }
 
@@ -270,11 +277,7 @@ impl Candidate {
     fn publish(&self, card: Hardware, holder: Option<Holder>) {
         self.update(|reading| {
             let since = match (reading.holder, holder) {
-                (Some((Holder::This, since)), Some(Holder::This)) => since,
-                (
-                    Some((Holder::Peer(old) | Holder::Mute(old), since)),
-                    Some(Holder::Peer(new) | Holder::Mute(new)),
-                ) if old == new => since,
+                (Some((old, since)), Some(new)) if old.card() == new.card() => since,
                 _ => clock::since_boot(),
             };
             (reading.card, reading.holder) = (Some(card), holder.map(|holder| (holder, since)));

@@ -10,7 +10,8 @@ use muster_core::config::{Engine, Settings};
 use muster_core::decide::Fault;
 use muster_core::types::{Why, lock};
 use muster_features::address::AddressSeen;
-use muster_features::address::election::{Hardware, Holder};
+use muster_features::address::election::Holder;
+use muster_gossip::Mailbox;
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::task::spawn;
 use tokio::sync::watch;
@@ -18,8 +19,9 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
-use super::candidate::{Candidate, Ending, Mandate, Reading, Tag};
+use super::candidate::{Candidate, Ending, Mandate, Reading};
 use super::leftover;
+use super::link::Contacts;
 use super::programs::Programs;
 use super::server_list::{ServerListClient, ServerListEndpoint};
 use crate::engine::client::Reader;
@@ -32,8 +34,8 @@ const END_TIMEOUT: Duration = Duration::from_secs(4);
 /// The floating address and its background task.
 pub(crate) struct Floating {
     address: Option<IpAddr>,
-    tag: Tag,
-    peer_cards: watch::Sender<BTreeSet<Hardware>>,
+    mailbox: Mailbox,
+    contacts: watch::Sender<Contacts>,
     /// The port of the readiness page.
     page: u16,
     /// The cluster's servers. Clients are proxied to them.
@@ -66,15 +68,14 @@ impl Floating {
         init: &Arc<dyn Init>,
         endpoint: Arc<ServerListEndpoint>,
         server_list: ServerListClient,
+        mailbox: Mailbox,
     ) -> Self {
         let address = settings.floating_address;
-        let proof = settings.worker_keys().address.proof("election");
-        let tag = hex::decode(proof).ok().and_then(|bytes| bytes.first_chunk().copied()).unwrap_or_default();
 
         Self {
             address,
-            tag,
-            peer_cards: watch::Sender::default(),
+            mailbox,
+            contacts: watch::Sender::default(),
             page: settings.gossip_port,
             servers: watch::Sender::default(),
             mandate: watch::Sender::default(),
@@ -125,8 +126,8 @@ impl Floating {
         self.read().holder
     }
 
-    pub(super) fn set_peer_cards(&self, cards: BTreeSet<Hardware>) {
-        self.peer_cards.send_replace(cards);
+    pub(super) fn set_contacts(&self, contacts: Contacts) {
+        self.contacts.send_replace(contacts);
     }
 
     pub(super) fn steer(&self, next: Mandate) {
@@ -177,8 +178,8 @@ impl Floating {
         }
         let candidate = Candidate {
             address,
-            tag: self.tag,
-            peer_cards: self.peer_cards.subscribe(),
+            mailbox: self.mailbox.clone(),
+            contacts: self.contacts.subscribe(),
             checker: checker(),
             engine,
             programs: match &self.own {
@@ -197,8 +198,9 @@ impl Floating {
 
     /// Offers the address to the other machines before k3s or Muster stops. It stays if none of them is as good.
     pub(crate) async fn step_aside(&self) {
-        self.mandate
-            .send_modify(|mandate| mandate.fitness.iter_mut().for_each(|fitness| fitness.stays = false));
+        self.mandate.send_modify(|mandate| {
+            mandate.conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false)
+        });
 
         if matches!(self.holder(), Some((Holder::This, _))) && !self.mandate.borrow().is_alone {
             let has_moved =
@@ -214,7 +216,7 @@ impl Floating {
             Some(_) => Ending::Release,
             None => {
                 self.step_aside().await;
-                let fitness = self.mandate.borrow().fitness;
+                let fitness = self.mandate.borrow().conditions.fitness;
                 let is_of_use = fitness.is_some_and(|own| own.runs_k3s || own.is_web_open != Some(false));
                 if is_of_use && !is_rebooting { Ending::Keep } else { Ending::Release }
             }

@@ -1,13 +1,17 @@
 //! Connects the floating address to the loop.
 
 mod api_proxy;
+mod arp_election;
 mod candidate;
+mod check;
 pub(crate) mod fallback;
 mod floating;
 pub(crate) mod leftover;
+mod link;
 mod outside;
 pub(crate) mod programs;
 mod server_list;
+pub(crate) mod stranger;
 mod traffic;
 
 use std::collections::BTreeSet;
@@ -25,13 +29,17 @@ use muster_core::ledger::Data;
 use muster_core::status::{Status, StatusFloating};
 use muster_features::address::election::{Hardware, Holder};
 use muster_features::address::traffic::judge_web_traffic;
-use muster_features::address::{Address, AddressStep, Duty, TrafficSeen, is_alone, judge_fitness};
+use muster_features::address::{
+    Address, AddressStep, Duty, TrafficSeen, is_alone, judge_conditions, list_peers,
+};
 use muster_sys::edge::address::floating::address_in_use;
 use muster_sys::edge::address::neighbour::written;
 use muster_sys::edge::clock;
 
+use self::arp_election::ArpPeers;
 use self::candidate::Mandate;
 use self::floating::Floating;
+use self::link::Contacts;
 use self::outside::NetworkCheck;
 use self::server_list::{ApiMachines, ServerListClient, ServerListEndpoint};
 use self::traffic::WebPortCheck;
@@ -60,7 +68,7 @@ impl Driver for AddressDriver {
         let endpoint = Arc::new(ServerListEndpoint::new(settings));
         let server_list = ServerListClient::new(settings, context.http, Arc::clone(&launch.signer));
         Self {
-            floating: Floating::new(settings, init, endpoint, server_list),
+            floating: Floating::new(settings, init, endpoint, server_list, context.mailbox()),
             web_ports: Probe::new(context.wake),
             network: NetworkCheck::default(),
             open_duties: vec![Duty::KeepAddress, Duty::AnswerChecks],
@@ -158,12 +166,15 @@ impl AddressDriver {
         }));
 
         self.floating.steer(Mandate {
-            fitness: judge_fitness(seen, context.settings),
+            conditions: judge_conditions(seen, context.settings),
             knows_cluster: seen.record.certificate.is_some(),
             is_alone: is_alone(seen),
             ending: None,
         });
-        self.floating.set_peer_cards(seen.heard().filter_map(|claim| claim.traffic.card).collect());
+        self.floating.set_contacts(Contacts {
+            peers: list_peers(seen, context.settings),
+            older: ArpPeers::find(seen.live(), context.settings),
+        });
         if self.floating.has_leftover {
             self.hold_address(true, context);
         }
@@ -211,7 +222,8 @@ fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> 
     match holder {
         Holder::This => Some(seen.node.name.clone()),
         Holder::Peer(card) => Some(name_card(card, seen, settings).unwrap_or_else(|| written(card))),
-        Holder::Mute(card) => {
+        Holder::Mute(None) => None,
+        Holder::Mute(Some(card)) => {
             // An older machine may hold it on a card that its claim does not show.
             let is_older = |claim: &Claim| {
                 claim.traffic.card.is_none() && (claim.role == Role::Server || claim.balances)

@@ -1491,12 +1491,16 @@ rules! {
             | "`muster discarded` lists the data. `muster discarded --remove --yes` deletes all but the newest";
         FloatingAddressTaken "floating-address-taken" Either [Alert]:
             "another machine has the [address of the API](api-address.md); `muster why` names its hardware address"
-            | "asks again every second, and takes the address when it is free"
+            | "keeps checking, and takes the address when it is free"
             | "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that machine, or set another one with `muster config set`";
         FloatingAddressOutside "floating-address-outside" Person:
             "the [address of the API](api-address.md) is in none of this machine's networks"
             | "keeps running, and holds the address"
             | "set a free address in the machines' network. If your router does deliver this one, add its URL to `api.addresses`";
+        FloatingAddressUnreachable "floating-address-unreachable" Person [Alert]:
+            "the [address of the API](api-address.md#managed-networks) has a holder, but other machines cannot connect to it"
+            | "has tried the other servers, and tries them again at growing intervals"
+            | "allow the address on every server's port, in the hypervisor and in the switch";
         FloatingAddressFailed "floating-address-failed" Either [Alert]:
             "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
             | "keeps running; another server may hold the address"

@@ -1,274 +1,334 @@
-//! Three machines on a LAN, in steps of 10 ms.
+use proptest::prelude::*;
+use proptest::sample::select;
 
+use super::switch::{Arp, Port, SERVING, Switch, Watched, identity};
 use super::*;
 
-const STEP: Duration = Duration::from_millis(10);
-const SERVING: Fitness = Fitness {
-    balances: false,
-    is_web_open: Some(true),
-    stays: true,
-    runs_k3s: true,
-    has_api: true,
-    position: 0,
-};
+const SWITCHES: [Arp; 3] = [Arp::Floods, Arp::Suppresses, Arp::Proxies];
+const BROKEN_PORTS: [Port; 4] = [Port::NoCarrier, Port::Dead, Port::Deaf, Port::Mute];
+const KINDS: [Fitness; 5] = [
+    SERVING,
+    Fitness { has_api: false, ..SERVING },
+    Fitness { has_api: false, runs_k3s: false, ..SERVING },
+    Fitness { stays: false, ..SERVING },
+    Fitness { is_web_open: Some(false), ..SERVING },
+];
 
-struct Machine {
-    /// `None` while its Muster is stopped.
-    election: Option<Election>,
-    fitness: Fitness,
-    is_held: bool,
-    is_cut_off: bool,
-    inbox: Vec<Heard>,
-}
-
-struct Lan {
-    now: Duration,
-    machines: Vec<Machine>,
-}
-
-/// What a client saw.
-#[derive(Debug, Default)]
-struct Watched {
-    without_holder: Duration,
-    with_two_holders: Duration,
-}
-
-fn hardware(index: usize) -> Hardware {
-    [2, 0, 0, 0, 0, index as u8]
-}
-
-impl Lan {
-    /// The first machine holds the address.
-    fn new() -> Self {
-        let machine = |index: usize| Machine {
-            election: Some(Election::new(Duration::ZERO, hardware(index), false, false)),
-            fitness: Fitness { position: index as u32, ..SERVING },
-            is_held: false,
-            is_cut_off: false,
-            inbox: Vec::new(),
-        };
-        let mut lan = Self { now: Duration::ZERO, machines: (0..3).map(machine).collect() };
-
-        assert_eq!(lan.run(5).with_two_holders, Duration::ZERO);
-        assert_eq!(lan.holders(), [0]);
-        lan
-    }
-
-    fn holders(&self) -> Vec<usize> {
-        (0..3).filter(|index| self.machines[*index].is_held && !self.machines[*index].is_cut_off).collect()
-    }
-
-    fn run(&mut self, seconds: u32) -> Watched {
-        let mut watched = Watched::default();
-        for _ in 0..seconds * 100 {
-            self.now += STEP;
-            (0..3).for_each(|index| self.run_round(index));
-            match self.holders().len() {
-                0 => watched.without_holder += STEP,
-                1 => {}
-                _ => watched.with_two_holders += STEP,
-            }
-        }
-        watched
-    }
-
-    fn run_round(&mut self, index: usize) {
-        let machine = &mut self.machines[index];
-        let heard = std::mem::take(&mut machine.inbox);
-        let Some(election) = &mut machine.election else { return };
-        machine.is_held = election.decide(self.now, Some(machine.fitness), machine.is_held, &heard);
-        let output = election.speak(self.now, machine.is_held);
-        assert!(election.next_round() > self.now, "the task would spin");
-
-        let Some(message) = output.message.filter(|_| !machine.is_cut_off) else { return };
-        for other in (0..3).filter(|other| *other != index) {
-            let receiver = &mut self.machines[other];
-            if receiver.is_cut_off {
-                continue;
-            }
-            receiver.inbox.push(Heard::Message(hardware(index), Message::decode(message.encode())));
-            receiver.inbox.extend(output.announces.then_some(Heard::InUse(hardware(index))));
-            if receiver.is_held {
-                self.machines[index].inbox.push(Heard::InUse(hardware(other)));
-            }
+fn on_each_switch(play: impl Fn(&mut Switch)) {
+    for arp in SWITCHES {
+        for count in [3, 7] {
+            println!("{arp:?}, {count} machines");
+            play(&mut Switch::new(arp, count));
         }
     }
+}
 
-    fn holder_seen_by(&self, index: usize) -> Option<Holder> {
-        self.machines[index].election.as_ref().unwrap().holder()
-    }
+/// Runs until every cache has been renewed.
+#[track_caller]
+fn expect(switch: &mut Switch, holders: &[usize], max_outage_ms: u128) -> Watched {
+    let watched = switch.run(35);
+    assert_eq!(switch.holders(), holders, "{watched:?}");
+    assert!(watched.outage.as_millis() <= max_outage_ms && watched.peak_rate <= 10, "{watched:?}");
+    watched
 }
 
 #[test]
-fn the_address_stays_without_an_api_and_still_moves_when_its_holder_dies() {
-    let mut lan = Lan::new();
-    for index in 0..3 {
-        lan.machines[index].fitness.has_api = false;
-        assert_eq!(lan.run(2).without_holder, Duration::ZERO);
-    }
-    assert_eq!(lan.run(60).without_holder, Duration::ZERO);
-    assert_eq!(lan.holders(), [0]);
-
-    lan.machines[0].is_cut_off = true;
-    let watched = lan.run(10);
-    assert!(watched.without_holder < Duration::from_millis(2_500), "{watched:?}");
-    assert_eq!((lan.holders(), watched.with_two_holders), (vec![1], Duration::ZERO));
-    assert_eq!(lan.holder_seen_by(2), Some(Holder::Peer(hardware(1))), "the status names a dead holder");
+fn at_rest_nothing_is_probed_or_announced_even_if_adverts_are_lost() {
+    on_each_switch(|switch| {
+        assert_eq!(expect(switch, &[0], 0).broadcasts, 0);
+        switch.loses_every = 5;
+        assert_eq!(expect(switch, &[0], 0).broadcasts, 0);
+        switch.loses_every = 1;
+        assert_eq!(expect(switch, &[0], 0).with_two_holders, Duration::ZERO);
+    });
 }
 
 #[test]
-fn a_better_machine_gets_the_address_at_once_and_never_next_to_the_holder() {
-    let flaws: [fn(&mut Fitness); 3] =
-        [|own| own.stays = false, |own| own.runs_k3s = false, |own| own.is_web_open = Some(false)];
+fn the_address_stays_without_an_api_and_moves_until_the_last_machine_has_it() {
+    on_each_switch(|switch| {
+        switch.machines.iter_mut().for_each(|machine| machine.fitness.has_api = false);
+        expect(switch, &[0], 0);
 
-    for flaw in flaws {
-        let mut lan = Lan::new();
-        flaw(&mut lan.machines[0].fitness);
-        let watched = lan.run(1);
-        assert!(watched.without_holder < Duration::from_millis(100), "{watched:?}");
-        assert_eq!((lan.holders(), watched.with_two_holders), (vec![1], Duration::ZERO));
+        for next in 1..switch.machines.len() {
+            switch.cut_power(next - 1);
+            assert_eq!(expect(switch, &[next], 2_000).with_two_holders, Duration::ZERO);
+        }
+    });
+}
 
-        lan.machines[0].fitness = SERVING;
-        assert_eq!(lan.run(20).without_holder, Duration::ZERO);
-        assert_eq!(lan.holders(), [1], "it does not move back");
+#[test]
+fn a_better_machine_gets_the_address_at_once_and_keeps_it() {
+    for worse in &KINDS[1..] {
+        on_each_switch(|switch| {
+            switch.machines[0].fitness = *worse;
+            assert_eq!(expect(switch, &[1], 20).with_two_holders, Duration::ZERO);
+            assert_eq!(switch.election(2).holder(), Some(Holder::Peer(identity(1).card)));
+
+            switch.machines[0].fitness = SERVING;
+            expect(switch, &[1], 0);
+        });
     }
 }
 
 #[test]
 fn working_web_ports_count_more_than_an_api_and_a_doubt_moves_nothing() {
-    let mut lan = Lan::new();
-    lan.machines[0].fitness.is_web_open = None;
-    assert_eq!(lan.run(20).without_holder, Duration::ZERO);
+    let switch = &mut Switch::new(Arp::Floods, 2);
+    switch.machines[0].fitness.is_web_open = None;
+    expect(switch, &[0], 0);
 
-    lan.machines[0].fitness = Fitness { is_web_open: Some(true), ..Fitness::default() };
-    (1..3).for_each(|index| lan.machines[index].fitness.is_web_open = Some(false));
-    assert_eq!(lan.run(20).without_holder, Duration::ZERO);
-    assert_eq!(lan.holders(), [0]);
+    switch.machines[1].fitness.is_web_open = Some(false);
+    switch.run(1);
+    switch.machines[0].fitness = Fitness { is_web_open: Some(true), ..Fitness::default() };
+    expect(switch, &[0], 0);
 }
 
 #[test]
-fn nobody_takes_the_address_from_a_machine_whose_muster_is_stopped() {
-    let mut lan = Lan::new();
-    assert_eq!(lan.holder_seen_by(1), Some(Holder::Peer(hardware(0))));
+fn a_holder_keeps_the_address_without_muster_until_it_dies() {
+    on_each_switch(|switch| {
+        switch.machines[0].election = None;
+        assert_eq!(expect(switch, &[0], 0).broadcasts, 0);
+        switch.start(identity(1));
+        expect(switch, &[0], 0);
+        assert_eq!(switch.election(1).holder(), Some(Holder::Mute(Some(identity(0).card))));
 
-    lan.machines[0].election = None;
-    assert_eq!(lan.run(60).with_two_holders, Duration::ZERO);
-    assert_eq!(lan.holder_seen_by(1), Some(Holder::Mute(hardware(0))));
+        switch.cut_power(0);
+        expect(switch, &[1], 2_000);
+    });
 }
 
 #[test]
-fn a_holder_takes_the_address_back_if_the_bidder_has_stopped() {
-    let mut lan = Lan::new();
-    (1..3).for_each(|index| lan.machines[index].election = None);
-    lan.machines[0].fitness.stays = false;
-    lan.machines[0].inbox.push(Heard::Message(hardware(1), Message::Bids(SERVING.rank())));
+fn muster_may_die_right_after_it_got_the_address() {
+    on_each_switch(|switch| {
+        switch.machines[0].fitness.stays = false;
+        switch.run_steps(5);
+        switch.machines[1].election = None;
+        assert_eq!(expect(switch, &[1], 0).with_two_holders, Duration::ZERO);
+    });
+}
 
-    let watched = lan.run(5);
-    assert!(
-        (HANDOVER_TIMEOUT..Duration::from_millis(1_500)).contains(&watched.without_holder),
-        "{watched:?}"
+#[test]
+fn a_muster_that_hangs_loses_the_address_without_a_gap_and_one_that_stalls_keeps_it() {
+    on_each_switch(|switch| {
+        for (seconds, holder) in [(2, 0), (20, 1)] {
+            switch.machines[0].hangs = true;
+            assert_eq!(switch.run(seconds).outage, Duration::ZERO);
+            switch.machines[0].hangs = false;
+            assert_eq!(expect(switch, &[holder], 0).with_two_holders, Duration::ZERO);
+        }
+    });
+}
+
+#[test]
+fn a_standby_with_a_broken_port_never_takes_the_address() {
+    for port in BROKEN_PORTS {
+        on_each_switch(|switch| {
+            for seconds in [1, 2, 4, 20] {
+                switch.machines[1].port = port;
+                assert_eq!(switch.run(seconds).with_two_holders, Duration::ZERO, "{port:?}");
+                switch.machines[1].port = Port::Works;
+                assert_eq!(expect(switch, &[0], 0).with_two_holders, Duration::ZERO, "{port:?}");
+            }
+
+            switch.machines[1].port = port;
+            switch.run(5);
+            switch.cut_power(0);
+            assert!(switch.run(20).outage.as_millis() <= 2_000, "{port:?}");
+            switch.machines[1].port = Port::Works;
+            expect(switch, &[2], 0);
+        });
+    }
+}
+
+#[test]
+fn a_holder_with_a_broken_port_loses_its_clients_and_does_not_get_them_back() {
+    for port in BROKEN_PORTS {
+        on_each_switch(|switch| {
+            switch.machines[0].port = port;
+            let watched = switch.run(30);
+            assert!(watched.outage.as_millis() <= 3_500, "{port:?}: {watched:?}");
+
+            switch.machines[0].port = Port::Works;
+            assert!(expect(switch, &[1], 0).with_two_holders.as_millis() <= 600, "{port:?}");
+        });
+    }
+}
+
+#[test]
+fn clients_end_up_with_the_larger_side_of_a_split() {
+    for port in [Port::Split, Port::OnlyArp] {
+        for (lone, keeps) in [(0, 1), (1, 0)] {
+            on_each_switch(|switch| {
+                switch.machines[lone].port = port;
+                switch.run(30);
+                assert_eq!(switch.announced, Some(keeps), "{port:?}");
+                assert_eq!(switch.run(60).outage, Duration::ZERO, "{port:?}");
+
+                switch.machines[lone].port = Port::Works;
+                expect(switch, &[keeps], 0);
+            });
+        }
+    }
+}
+
+#[test]
+fn the_address_leaves_a_port_that_filters_it() {
+    on_each_switch(|switch| {
+        switch.machines[1].port = Port::Filters;
+        switch.cut_power(0);
+        expect(switch, &[2], 8_500);
+        assert_eq!(switch.run(60).outage, Duration::ZERO, "it returns after the demotion");
+        assert!(!switch.election(1).is_unreachable() && !switch.election(2).is_unreachable());
+    });
+}
+
+#[test]
+fn a_filter_after_a_hang_is_noticed_while_the_hung_machine_still_serves() {
+    on_each_switch(|switch| {
+        switch.machines[1].port = Port::Filters;
+        switch.machines[0].hangs = true;
+        expect(switch, &[2], 0);
+    });
+}
+
+#[test]
+fn the_side_of_a_split_that_has_an_api_announces_last() {
+    for has_api in [true, false] {
+        let switch = &mut Switch::new(Arp::Floods, 3);
+        switch.machines[2].port = Port::Split;
+        switch.machines.iter_mut().for_each(|machine| machine.fitness.has_api = has_api);
+        switch.run(12);
+        switch.announce(2);
+        switch.run(10);
+        assert_eq!(switch.announced == Some(0), has_api);
+    }
+}
+
+#[test]
+fn an_address_that_works_nowhere_is_reported_until_one_port_allows_it() {
+    let switch = &mut Switch::new(Arp::Floods, 3);
+    switch.machines.iter_mut().for_each(|machine| machine.port = Port::Filters);
+    assert!(switch.run(55).peak_rate <= 10);
+    for _ in 0..60 {
+        assert!((0..3).all(|index| switch.election(index).is_unreachable()));
+        switch.run(1);
+    }
+
+    switch.machines[1].port = Port::Works;
+    switch.run(150);
+    expect(switch, &[1], 0);
+    assert!((0..3).all(|index| !switch.election(index).is_unreachable()));
+}
+
+#[test]
+fn a_holder_takes_the_address_back_if_its_successor_has_stopped() {
+    let switch = &mut Switch::new(Arp::Floods, 2);
+    switch.machines[1].election = None;
+    switch.machines[0].fitness.stays = false;
+    switch.run_steps(1);
+    assert!(switch.election(0).is_handing_over());
+    expect(switch, &[0], 1_000);
+}
+
+#[test]
+fn a_holder_gives_way_to_a_machine_that_keeps_the_address_even_behind_a_firewall() {
+    for port in [Port::Works, Port::OnlyArp] {
+        let switch = &mut Switch::new(Arp::Floods, 3);
+        switch.cut_power(2);
+        switch.machines[2].is_held = true;
+        switch.machines[2].port = port;
+        switch.run(18);
+
+        assert_eq!(switch.run(300).with_two_holders, Duration::ZERO, "{port:?}");
+        assert_eq!(switch.election(0).holder(), Some(Holder::Mute(Some(identity(2).card))));
+        switch.cut_power(2);
+        expect(switch, &[0], 5_000);
+    }
+}
+
+#[test]
+fn keepalived_takes_the_address_only_from_a_lower_rank_and_breaks_a_tie_itself() {
+    let switch = &mut Switch::new(Arp::Floods, 3);
+    for index in [2, 1] {
+        switch.machines[index].fitness.balances = true;
+        switch.start(Identity { is_delegated: true, ..identity(index) });
+        expect(switch, &[2], 0);
+    }
+
+    switch.machines[1].is_held = true;
+    switch.start(Identity { is_delegated: true, ..identity(1) });
+    expect(switch, &[1, 2], 0);
+}
+
+#[test]
+fn an_advert_keeps_its_format_and_counts_only_for_its_address() {
+    let text = br#"["10.0.0.100",{"from":{"node":"10.0.0.1","card":[2,0,0,0,0,1],"is_delegated":false},"rank":47,
+        "holds":true,"successor":null,"sees_holder":true,"hears":[],"was_alone":true,"verdict":null,"later":1}]"#;
+    let mut election = Election::new(Duration::ZERO, identity(1), true);
+    election.decide(
+        Duration::ZERO,
+        Conditions { fitness: Some(SERVING), ..Conditions::default() },
+        true,
+        Vec::new(),
     );
-    assert_eq!(lan.holders(), [0]);
+
+    assert_eq!(Advert::decode(text, [10, 0, 0, 100].into()), Some(election.advert()));
+    assert_eq!(Advert::decode(text, [10, 0, 0, 101].into()), None);
+
+    let address = [10, 0, 0, 101].into();
+    assert_eq!(Advert::decode(&election.advert().encode(address), address), Some(election.advert()));
 }
 
-#[test]
-fn a_bidder_may_stop_only_once_it_has_the_address() {
-    let mut lan = Lan::new();
-    lan.machines[2].election = None;
-    lan.machines[0].fitness.stays = false;
-    let is_handing_over = |lan: &Lan| lan.machines[1].election.as_ref().unwrap().is_handing_over(lan.now);
-
-    (0..2).for_each(|index| lan.run_round(index));
-    assert!(is_handing_over(&lan));
-    lan.run(1);
-    assert_eq!((lan.holders(), is_handing_over(&lan)), (vec![1], false));
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Port(Port),
+    Offers(Fitness),
+    Hangs(bool),
+    Stops,
+    Starts,
+    LosesPower,
 }
 
-#[test]
-fn two_holders_settle_without_a_gap() {
-    // Whether the first holder has its API, whether its Muster runs, and who keeps the address within what time.
-    for (has_api, runs, keeps, seconds) in [(true, true, 0, 1), (false, true, 1, 1), (true, false, 0, 6)] {
-        let mut lan = Lan::new();
-        lan.machines[0].is_cut_off = true;
-        lan.machines[0].fitness.has_api = has_api;
-        lan.machines[0].election.take_if(|_| !runs);
-        lan.run(20);
-
-        lan.machines[0].is_cut_off = false;
-        let watched = lan.run(20);
-        assert!(watched.with_two_holders <= Duration::from_secs(seconds), "{watched:?}");
-        assert_eq!((lan.holders(), watched.without_holder), (vec![keeps], Duration::ZERO));
-    }
+fn any_event() -> impl Strategy<Value = Event> {
+    prop_oneof![
+        select(&BROKEN_PORTS[..]).prop_map(Event::Port),
+        select(&[Port::Works, Port::Split, Port::Filters, Port::OnlyArp][..]).prop_map(Event::Port),
+        select(&KINDS[..]).prop_map(Event::Offers),
+        select(
+            &[Event::Hangs(true), Event::Hangs(false), Event::Stops, Event::Starts, Event::LosesPower][..]
+        ),
+    ]
 }
 
-#[test]
-fn a_holder_that_hung_until_the_kernel_removed_the_address_does_not_take_it_back() {
-    let mut lan = Lan::new();
-    let frozen = lan.machines[0].election.take();
-    lan.machines[0].is_held = false;
-    lan.run(5);
-
-    lan.machines[0].election = frozen;
-    assert_eq!(lan.run(20).with_two_holders, Duration::ZERO);
-    assert_eq!(lan.holders(), [1]);
-}
-
-#[test]
-fn keepalived_may_take_the_address_only_from_a_lower_rank() {
-    let balancer = Fitness { balances: true, ..SERVING };
-    let may_take = |heard: Heard| {
-        Election::new(Duration::ZERO, hardware(0), true, false).decide(STEP, Some(balancer), false, &[heard])
-    };
-
-    assert!(may_take(Heard::Message(hardware(1), Message::Holds(SERVING.rank()))));
-    assert!(!may_take(Heard::Message(hardware(1), Message::Holds(balancer.rank()))));
-    assert!(!may_take(Heard::InUse(hardware(1))));
-}
-
-#[test]
-fn a_tie_between_two_holders_is_left_to_keepalived() {
-    let rival = [Heard::Message(hardware(0), Message::Holds(SERVING.rank()))];
-
-    for is_delegated in [true, false] {
-        let mut election = Election::new(Duration::ZERO, hardware(1), is_delegated, true);
-        assert_eq!(election.decide(STEP, Some(SERVING), true, &rival), is_delegated);
-    }
-}
-
-#[test]
-fn the_address_of_a_muster_that_hangs_moves_within_six_seconds() {
-    let mut lan = Lan::new();
-    lan.machines[0].election = None;
-    assert_eq!(lan.run(ADDRESS_LIFETIME.as_secs() as u32).with_two_holders, Duration::ZERO);
-
-    lan.machines[0].is_held = false;
-    let gap = lan.run(5).without_holder;
-    assert!(gap < Duration::from_millis(1_200), "{gap:?}");
-    assert!(ADDRESS_LIFETIME + gap < Duration::from_secs(6));
-    assert_eq!(lan.holders(), [1]);
-}
-
-#[test]
-fn the_address_comes_to_rest_on_the_best_machine_whatever_its_position() {
-    let kinds = [
-        SERVING,
-        Fitness { has_api: false, ..SERVING },
-        Fitness { has_api: false, runs_k3s: false, ..SERVING },
-        Fitness { stays: false, ..SERVING },
-        Fitness { is_web_open: Some(false), ..SERVING },
-    ];
-    let count = kinds.len();
-
-    for number in 0..count.pow(3) {
-        let chosen = [number % count, number / count % count, number / count / count].map(|kind| kinds[kind]);
-        let mut lan = Lan::new();
-        for (machine, kind) in lan.machines.iter_mut().zip(chosen) {
-            machine.fitness = Fitness { position: machine.fitness.position, ..kind };
+proptest! {
+    #[test]
+    fn after_any_faults_the_address_comes_to_rest_on_the_best_machine(
+        arp in select(&SWITCHES[..]),
+        events in prop::collection::vec((0..3_usize, any_event(), prop_oneof![0..10_u32, 0..800_u32]), 1..10),
+    ) {
+        let switch = &mut Switch::new(arp, 3);
+        for (index, event, steps) in events {
+            match event {
+                Event::Port(port) => switch.machines[index].port = port,
+                Event::Offers(fitness) => switch.machines[index].fitness = fitness,
+                Event::Hangs(hangs) => switch.machines[index].hangs = hangs,
+                Event::Stops => switch.machines[index].election = None,
+                Event::Starts => switch.start(identity(index)),
+                Event::LosesPower => switch.cut_power(index),
+            }
+            prop_assert!(switch.run_steps(steps).peak_rate <= 10);
+        }
+        for index in 0..3 {
+            switch.machines[index].port = Port::Works;
+            switch.machines[index].hangs = false;
+            if switch.machines[index].election.is_none() {
+                switch.start(identity(index));
+            }
         }
 
-        assert!(lan.run(15).without_holder < Duration::from_secs(2), "{chosen:?}");
-        assert_eq!(lan.run(5).without_holder, Duration::ZERO, "{chosen:?}");
-        let held = chosen[lan.holders()[0]].rank();
-        assert!(chosen.iter().all(|kind| kind.rank() <= held), "{chosen:?}");
+        switch.run(15);
+        let watched = switch.run(10);
+        prop_assert!(watched.outage.as_millis() <= 50 && watched.with_two_holders.is_zero(), "{watched:?}");
+        let rank = |index: usize| switch.election(index).advert().rank;
+        prop_assert!(switch.holders().iter().all(|holder| (0..3).all(|index| rank(index) <= rank(*holder))));
     }
 }

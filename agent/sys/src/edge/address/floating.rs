@@ -1,10 +1,9 @@
-//! Adds an address with a lifetime to a network card, removes it, and probes the LAN for it.
+//! Adds an address with a lifetime to a network card, and removes it.
 
-use std::io::ErrorKind::{Interrupted, WouldBlock};
-use std::io::{self, Read, Write};
-use std::net::{IpAddr, Ipv4Addr};
+use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::time::Duration;
+use std::path::Path;
 
 use netlink_packet_core::{
     Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
@@ -14,23 +13,19 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
+use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
-use nix::sys::socket::{LinkAddr, bind, setsockopt, sockopt};
-use nix::sys::time::{TimeVal, TimeValLike};
+use nix::sys::socket::{LinkAddr, bind};
 
 use super::neighbour;
 use super::neighbour::Hardware;
-use crate::edge::clock;
+use crate::edge::fs;
 use crate::edge::net::netif;
 
-/// How many probes are sent on the LAN, and how long to wait for an answer after the last one.
-const PROBE_COUNT: u32 = 3;
-const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-
 /// The message and the advice for an address that a machine outside the cluster has.
-pub fn address_in_use(address: IpAddr, by: Hardware) -> (String, &'static str) {
-    let by = neighbour::written(by);
+pub fn address_in_use(address: IpAddr, by: Option<Hardware>) -> (String, &'static str) {
+    let by = by.map_or_else(|| "unknown".to_owned(), neighbour::written);
     (
         format!("another machine answers at {address} (api.floating-address); its hardware address is {by}"),
         "if that is a server whose Muster is stopped, start Muster there. Otherwise take the address from that \
@@ -44,8 +39,6 @@ pub struct NetworkCard {
     pub name: String,
     link: LinkAddr,
     pub hardware: Hardware,
-    /// Its own IPv4 address; unspecified if it has none.
-    pub(super) ipv4: Ipv4Addr,
 }
 
 impl NetworkCard {
@@ -58,11 +51,7 @@ impl NetworkCard {
         let found = near.or_else(|| others().find(|one| one.ip() == node));
         let found = found.ok_or_else(|| io::Error::other("no interface has a network for it"))?;
 
-        let card = Self::named(found.name.clone())?;
-        Ok(match found.ip() {
-            IpAddr::V4(ipv4) => Self { ipv4, ..card },
-            IpAddr::V6(_) => card,
-        })
+        Self::named(found.name.clone())
     }
 
     pub fn named(name: String) -> io::Result<Self> {
@@ -73,7 +62,7 @@ impl NetworkCard {
         let hardware = link.and_then(|link| link.addr()).filter(|hardware| *hardware != Hardware::default());
         let (link, hardware) =
             link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
-        Ok(Self { name, link, hardware, ipv4: Ipv4Addr::UNSPECIFIED })
+        Ok(Self { name, link, hardware })
     }
 
     pub(super) fn index(&self) -> u32 {
@@ -87,12 +76,12 @@ impl NetworkCard {
         lifetime.ifa_valid = seconds;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
-        ask(AddressChange(libc::RTM_NEWADDR, message), NLM_F_CREATE | NLM_F_REPLACE)
+        ask(Request::new(libc::RTM_NEWADDR, &message), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Removes the address. It is no error if it is not there.
     pub fn remove_address(&self, address: IpAddr) -> io::Result<()> {
-        match ask(AddressChange(libc::RTM_DELADDR, self.message(address)), 0) {
+        match ask(Request::new(libc::RTM_DELADDR, &self.message(address)), 0) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
             other => other,
         }
@@ -109,26 +98,24 @@ impl NetworkCard {
         message
     }
 
-    /// Probes the LAN for the address, and returns the hardware address of another machine that has it. Waits
-    /// a third of a second for an answer.
-    pub fn holder(&self, address: IpAddr) -> io::Result<Option<Hardware>> {
-        let mut socket = self.frames(address)?;
-        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::milliseconds(20))?;
-        let mut frame = [0; 128];
-        for _ in 0..PROBE_COUNT {
-            socket.write_all(&neighbour::question(self.hardware, address))?;
-            let until = clock::since_boot() + PROBE_INTERVAL;
-            while clock::since_boot() < until {
-                let length = match socket.read(&mut frame) {
-                    Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => continue,
-                    read => read?,
-                };
-                if let Some(holder) = neighbour::holder(&frame[..length], self.hardware, address) {
-                    return Ok(Some(holder));
-                }
-            }
-        }
-        Ok(None)
+    /// False if that is unknown.
+    pub fn lacks_carrier(&self) -> bool {
+        let text = fs::known_text(&Path::new("/sys/class/net").join(&self.name).join("carrier"));
+        text.yes().is_some_and(|text| text.trim() == "0")
+    }
+
+    /// Makes the kernel look a neighbour's card up again.
+    pub fn forget_neighbour(&self, address: IpAddr) {
+        let mut message = NeighbourMessage::default();
+        message.header.family = self.message(address).header.family;
+        message.header.ifindex = self.index();
+        message.attributes.push(NeighbourAttribute::Destination(match address {
+            IpAddr::V4(address) => NeighbourAddress::Inet(address),
+            IpAddr::V6(address) => NeighbourAddress::Inet6(address),
+        }));
+
+        // This fails if the kernel has no such entry.
+        let _ = ask(Request::new(libc::RTM_DELNEIGH, &message), 0);
     }
 
     /// A socket for whole frames of the protocol that resolves this address, on this card.
@@ -178,26 +165,34 @@ fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// A type of message, and its address. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for
+/// A type of message, and its body. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for
 /// links and routes.
-struct AddressChange(u16, AddressMessage);
+struct Request(u16, Vec<u8>);
 
-impl NetlinkSerializable for AddressChange {
+impl Request {
+    fn new(kind: u16, message: &impl Emitable) -> Self {
+        let mut body = vec![0; message.buffer_len()];
+        message.emit(&mut body);
+        Self(kind, body)
+    }
+}
+
+impl NetlinkSerializable for Request {
     fn message_type(&self) -> u16 {
         self.0
     }
 
     fn buffer_len(&self) -> usize {
-        self.1.buffer_len()
+        self.1.len()
     }
 
     fn serialize(&self, buffer: &mut [u8]) {
-        self.1.emit(buffer);
+        buffer[..self.1.len()].copy_from_slice(&self.1);
     }
 }
 
 /// The kernel answers with an error code, which is 0 on success.
-impl NetlinkDeserializable for AddressChange {
+impl NetlinkDeserializable for Request {
     type Error = io::Error;
 
     fn deserialize(header: &NetlinkHeader, _: &[u8]) -> io::Result<Self> {
@@ -206,7 +201,7 @@ impl NetlinkDeserializable for AddressChange {
 }
 
 /// One request about an address, and the kernel's answer.
-fn ask(message: AddressChange, flags: u16) -> io::Result<()> {
+fn ask(message: Request, flags: u16) -> io::Result<()> {
     let mut socket = Socket::new(NETLINK_ROUTE)?;
     socket.bind_auto()?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -218,7 +213,7 @@ fn ask(message: AddressChange, flags: u16) -> io::Result<()> {
     message.serialize(&mut bytes);
     socket.send(&bytes, 0)?;
     let (answer, _) = socket.recv_from_full()?;
-    let answer = NetlinkMessage::<AddressChange>::deserialize(&answer).map_err(io::Error::other)?;
+    let answer = NetlinkMessage::<Request>::deserialize(&answer).map_err(io::Error::other)?;
     match answer.payload {
         NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
         _ => Ok(()),

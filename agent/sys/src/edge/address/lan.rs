@@ -3,28 +3,44 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
+use std::path::Path;
+use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::unix::AsyncFd;
 
 use super::floating::NetworkCard;
-use super::neighbour::{self, Hardware, Mark};
+use super::neighbour::{self, Hardware};
+use crate::edge::fs;
+use crate::edge::net::netif;
+use crate::edge::net::netif::routes::RouteTable;
 
-/// A flood of frames must not keep the caller from its heartbeat.
+/// A flood of frames must not keep the caller from its other work.
 const MAX_FRAMES_PER_READ: usize = 1_024;
+const PROBE_COUNT: u32 = 3;
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A frame from another machine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// It asks for the address.
-    Question(Hardware, Mark),
-    /// It has the address.
+    /// This card has the address.
     InUse(Hardware),
+    /// The default gateway has this card.
+    Router(Hardware),
+    Other(Vec<u8>),
+}
+
+/// A card that has answered a probe.
+pub struct FoundCard {
+    pub card: Hardware,
+    /// Whether it is a router's, which may answer for any address.
+    pub may_be_proxy: bool,
 }
 
 pub struct Lan {
     pub card: NetworkCard,
     address: IpAddr,
+    gateway: Option<IpAddr>,
     socket: AsyncFd<File>,
     /// All cards of this machine. A second one in the same network answers for the address, too.
     own: Vec<Hardware>,
@@ -54,11 +70,63 @@ impl Lan {
         #[expect(unsafe_code, reason = "tokio has no safe way to register a descriptor with the kernel")]
         // SAFETY: the file owns its descriptor, and nothing replaces it while it is registered.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?;
-        Ok(Self { card, address, socket, own, _membership: membership })
+        Ok(Self { card, address, gateway: None, socket, own, _membership: membership })
     }
 
-    pub fn ask(&self, mark: Mark) -> io::Result<()> {
-        self.send(&neighbour::marked_question(self.card.hardware, self.card.ipv4, self.address, mark))
+    /// Asks for the default gateway's card, and then probes for the address.
+    pub fn probe(&mut self) -> io::Result<()> {
+        self.ask_for_gateway()?;
+        self.send(&neighbour::question(self.card.hardware, self.address))
+    }
+
+    fn ask_for_gateway(&mut self) -> io::Result<()> {
+        self.gateway = self.find_gateway();
+        if let Some((source, gateway)) = self.find_source().zip(self.gateway)
+            && let Some(lookup) = neighbour::lookup(self.card.hardware, source, gateway)
+        {
+            self.send(&lookup)?;
+        }
+        Ok(())
+    }
+
+    /// Probes until a card answers, for at most a third of a second.
+    pub async fn find_card(&mut self) -> io::Result<Option<FoundCard>> {
+        self.ask_for_gateway()?;
+        let mut frames = Vec::new();
+        for _ in 0..PROBE_COUNT {
+            self.send(&neighbour::question(self.card.hardware, self.address))?;
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            frames.extend(self.read()?);
+            if frames.iter().any(|frame| matches!(frame, Frame::InUse(_))) {
+                break;
+            }
+        }
+
+        let found = frames.iter().filter_map(|frame| match *frame {
+            Frame::InUse(card) => {
+                Some(FoundCard { card, may_be_proxy: frames.contains(&Frame::Router(card)) })
+            }
+            Frame::Router(_) | Frame::Other(_) => None,
+        });
+        Ok(found.min_by_key(|found| found.may_be_proxy))
+    }
+
+    /// Whether the address was the default gateway's at the last probe.
+    pub fn is_gateway(&self) -> bool {
+        self.gateway == Some(self.address)
+    }
+
+    /// The card's own address of the same family.
+    pub fn find_source(&self) -> Option<IpAddr> {
+        let on_card = netif::addresses().ok()?.into_iter().filter(|one| one.interface == self.card.name);
+        on_card.map(|one| one.ip).find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
+    }
+
+    fn find_gateway(&self) -> Option<IpAddr> {
+        let table = if self.address.is_ipv4() { RouteTable::V4 } else { RouteTable::V6 };
+        let routes = table.parse(fs::known_text(Path::new(table.path())).yes()?).ok()?;
+
+        routes.iter().find(|route| route.is_default() && route.interface == self.card.name)?.gateway
     }
 
     /// Tells the neighbours that the address is here.
@@ -69,7 +137,7 @@ impl Lan {
     }
 
     /// A frame that does not fit into the card's queue is lost like any other.
-    fn send(&self, frame: &[u8]) -> io::Result<()> {
+    pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         match self.socket.get_ref().write_all(frame) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN)) => Ok(()),
             sent => sent,
@@ -95,12 +163,15 @@ impl Lan {
     }
 
     fn parse(&self, bytes: &[u8]) -> Option<Frame> {
-        let in_use = neighbour::holder(bytes, self.card.hardware, self.address).map(Frame::InUse);
-        let question =
-            || neighbour::asker(bytes, self.address).map(|(from, mark)| Frame::Question(from, mark));
+        let card_of = |address| neighbour::holder(bytes, self.card.hardware, address);
+        if let Some(card) = card_of(self.address) {
+            return (!self.own.contains(&card)).then_some(Frame::InUse(card));
+        }
+        if let Some(card) = self.gateway.and_then(card_of) {
+            return Some(Frame::Router(card));
+        }
 
-        in_use
-            .or_else(question)
-            .filter(|(Frame::Question(from, _) | Frame::InUse(from))| !self.own.contains(from))
+        let sender: &Hardware = bytes.get(6..)?.first_chunk()?;
+        (!self.own.contains(sender)).then(|| Frame::Other(bytes.to_vec()))
     }
 }

@@ -6,26 +6,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 /// The address of a network card.
 pub type Hardware = [u8; 6];
 
-/// Six bytes that a question carries in a field which kernels ignore.
-pub type Mark = [u8; 6];
-
 const BROADCAST: Hardware = [0xff; 6];
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
-const REQUEST: u16 = 1;
+pub const REQUEST: u16 = 1;
 const REPLY: u16 = 2;
-pub(super) const ICMPV6: u8 = 58;
-const SOLICITATION: u8 = 135;
+pub const ICMPV6: u8 = 58;
+pub const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The flag that makes an advertisement replace a neighbour's cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
-/// Options of neighbour discovery: the hardware address of the target, in units of eight bytes.
+/// Options of neighbour discovery: the hardware address of the target or the source, in units of eight bytes.
 const TARGET: [u8; 2] = [2, 1];
-/// The option for a nonce of six bytes (RFC 3971).
-const NONCE: [u8; 2] = [14, 1];
+const SOURCE: [u8; 2] = [1, 1];
 /// Offsets in a frame of neighbour discovery: the next header, the ICMPv6 type, the target.
-pub(super) const NEXT: usize = 14 + 6;
-const TYPE: usize = 14 + 40;
+pub const NEXT: usize = 14 + 6;
+pub const TYPE: usize = 14 + 40;
 
 /// The Ethernet type of the frames that resolve this address.
 pub fn ether_type(address: IpAddr) -> u16 {
@@ -41,36 +37,15 @@ pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Builds a question for the address that carries a mark. With IPv4 it comes `from` the card's own address,
-/// because some switches drop ARP from any other.
-pub fn marked_question(own: Hardware, from: Ipv4Addr, address: IpAddr, mark: Mark) -> Vec<u8> {
-    match address {
-        IpAddr::V4(address) => arp(own, REQUEST, from, mark, address),
-        IpAddr::V6(address) => solicitation(own, address, &[&NONCE[..], &mark].concat()),
-    }
-}
-
-/// The sender and the mark, if this frame is a question for the address.
-pub fn asker(frame: &[u8], address: IpAddr) -> Option<(Hardware, Mark)> {
-    let six = |at: usize| frame.get(at..)?.first_chunk::<6>().copied();
-    let has = |at: usize, bytes: &[u8]| frame.get(at..).is_some_and(|rest| rest.starts_with(bytes));
-    if !has(12, &ether_type(address).to_be_bytes()) {
-        return None;
-    }
-
-    match address {
-        IpAddr::V4(address) if has(20, &REQUEST.to_be_bytes()) && has(38, &address.octets()) => {
-            six(22).zip(six(32))
+/// Builds an ordinary request for a neighbour's card. `None` if the addresses are of different families.
+pub fn lookup(own: Hardware, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
+    match (from, about) {
+        (IpAddr::V4(from), IpAddr::V4(about)) => Some(arp(own, REQUEST, from, [0; 6], about)),
+        (IpAddr::V6(from), IpAddr::V6(about)) => {
+            let option = [&SOURCE[..], &own].concat();
+            Some(discovery(own, from, solicited_group(about), SOLICITATION, 0, about, &option))
         }
-        IpAddr::V6(address)
-            if has(NEXT, &[ICMPV6])
-                && has(TYPE, &[SOLICITATION])
-                && has(TYPE + 8, &address.octets())
-                && has(TYPE + 24, &NONCE) =>
-        {
-            six(6).zip(six(TYPE + 26))
-        }
-        IpAddr::V4(_) | IpAddr::V6(_) => None,
+        _ => None,
     }
 }
 
@@ -80,7 +55,7 @@ pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
 }
 
-fn solicitation(own: Hardware, address: Ipv6Addr, option: &[u8]) -> Vec<u8> {
+pub fn solicitation(own: Hardware, address: Ipv6Addr, option: &[u8]) -> Vec<u8> {
     discovery(own, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, option)
 }
 
@@ -112,11 +87,21 @@ pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> 
                 && *frame.get(TYPE)? == ADVERTISEMENT
                 && frame.get(TYPE + 8..TYPE + 24)? == address.octets() =>
         {
-            hardware(6)?
+            let names_card = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET[..]);
+            hardware(if names_card { TYPE + 26 } else { 6 })?
         }
         IpAddr::V4(_) | IpAddr::V6(_) => return None,
     };
     (found != own).then_some(found)
+}
+
+/// Whether a machine of the network looks a card up, or answers. A hypervisor's end of the cable sends other frames
+/// of ICMPv6, even if it forwards nothing.
+pub fn is_between_neighbours(frame: &[u8]) -> bool {
+    if frame.get(12..14) == Some(&ARP.to_be_bytes()[..]) {
+        return true;
+    }
+    matches!(frame.get(TYPE), Some(&(SOLICITATION | ADVERTISEMENT))) && frame[22..38] != [0; 16]
 }
 
 /// Formats a hardware address in the usual notation.
@@ -128,7 +113,7 @@ fn ethernet(to: Hardware, own: Hardware, kind: u16) -> Vec<u8> {
     [&to[..], &own, &kind.to_be_bytes()].concat()
 }
 
-fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) -> Vec<u8> {
+pub fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, own, ARP);
     // Ethernet and IPv4, with addresses of 6 and 4 bytes.
     frame.extend([0, 1, 8, 0, 6, 4]);
@@ -210,15 +195,13 @@ mod tests {
     }
 
     #[test]
-    fn a_marked_question_is_read_back_and_claims_nothing() {
-        for (text, other) in [("10.0.1.100", "10.0.1.101"), ("fd00::1:64", "fd00::1:65")] {
+    fn an_answer_of_a_switch_names_the_card_in_its_cache() {
+        for text in ["10.0.1.100", "fd00::1:64"] {
             let address: IpAddr = text.parse().unwrap();
-            let frame = marked_question(OTHER, Ipv4Addr::new(10, 0, 1, 2), address, *b"abcdef");
+            let mut frame = announcement(OTHER, address).remove(0);
+            frame[6..12].fill(4);
 
-            assert_eq!(asker(&frame, address), Some((OTHER, *b"abcdef")), "{text}");
-            assert_eq!(asker(&frame, other.parse().unwrap()), None);
-            assert_eq!(holder(&frame, OWN, address), None);
-            assert!((0..frame.len()).all(|end| asker(&frame[..end], address).is_none()));
+            assert_eq!(holder(&frame, OWN, address), Some(OTHER), "{text}");
         }
     }
 

@@ -217,10 +217,13 @@ pub(super) fn programs(ctx: &mut Context) -> Result<()> {
         holder(balancers).is_some_and(|host| host.index == second.index),
         "the address moved without need"
     );
-    // While they are cut off from each other, both have the address.
+    // While they are cut off from each other, the servers tell the standby that the holder lives.
     let [one, other] = balancers else { anyhow::bail!("two balancers are needed") };
     lab.set_faults(&faults::partition(&[vec![one.index], vec![other.index]]))?;
-    ctx.until("both have it", 30, || Ok((holders(&lab.net(), balancers).len() == 2).then_some(())))?;
+    ctx.throughout(12, || {
+        ensure!(holders(&lab.net(), &lab.hosts) == [second.index], "the address has left a working holder");
+        Ok(())
+    })?;
     lab.set_faults(&[])?;
     ctx.until("one of them has it", 15, || Ok(holder(balancers)))?;
 

@@ -21,7 +21,7 @@ use crate::wire::{self, on_switch};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "address-moves",
-        "the API's floating address: its holder's agent stops, hangs and loses its power; never on two, and it needs no quorum",
+        "the API's floating address: its holder's agent stops, hangs and loses its power; never on two that work, and it needs no quorum",
         floats,
     ),
     Scenario::new(
@@ -34,6 +34,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 pub(crate) const ADDRESS: &str = "10.77.0.100";
 pub(crate) const SETTINGS: (&str, &str) =
     ("/etc/muster/conf.d/60-address.toml", "[api]\nfloating-address = \"10.77.0.100\"\n");
+/// The number of a machine without Muster.
+const STRANGER: u8 = 99;
 /// The polling interval.
 const LOOKS: Duration = Duration::from_millis(50);
 
@@ -41,6 +43,8 @@ const LOOKS: Duration = Duration::from_millis(50);
 pub(crate) struct Seen {
     /// Most servers that had the address at one moment.
     pub(crate) most: usize,
+    /// A server whose Muster hangs. It does not count: the next one takes the address before it expires there.
+    hung: Option<u8>,
     /// The longest time without an answer since this value was last read.
     gap: Duration,
     answered: Instant,
@@ -48,7 +52,7 @@ pub(crate) struct Seen {
 
 impl Seen {
     pub(crate) fn new() -> Mutex<Self> {
-        Mutex::new(Self { most: 0, gap: Duration::ZERO, answered: Instant::now() })
+        Mutex::new(Self { most: 0, hung: None, gap: Duration::ZERO, answered: Instant::now() })
     }
 }
 
@@ -57,10 +61,10 @@ pub(crate) fn watch(net: &Net, hosts: &[Host], seen: &Mutex<Seen>, stop: &Atomic
     let at = SocketAddr::new(ADDRESS.parse()?, 6443);
     on_switch(net, || {
         while !stop.load(Ordering::Relaxed) {
-            let now = holders(net, hosts).len();
+            let now = holders(net, hosts);
             let answers = TcpStream::connect_timeout(&at, Duration::from_millis(300)).is_ok();
             let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
-            seen.most = seen.most.max(now);
+            seen.most = seen.most.max(now.iter().filter(|index| Some(**index) != seen.hung).count());
             seen.gap = seen.gap.max(seen.answered.elapsed());
             if answers {
                 seen.answered = Instant::now();
@@ -129,10 +133,6 @@ fn moves(
 /// The holder's agent is stopped, hangs and loses power, and the quorum is lost. Then another machine has the
 /// address.
 pub(super) fn floats(ctx: &mut Context) -> Result<()> {
-    let foreign = |lab: &Lab, act: &str| {
-        let on = lab.net().on_switch("ip").args(["address", act, &format!("{ADDRESS}/32"), "dev", "br0"]);
-        on.ok().map(drop)
-    };
     let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
     let first = holder(ctx, &lab, "a server has the address", 30, None)?;
     let ca = "/var/lib/rancher/k3s/server/tls/server-ca.crt";
@@ -156,7 +156,11 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     // The last holder keeps it without Muster, and gives way to a stranger that keeps answering.
     run_on_all(&lab.hosts, "systemctl stop muster")?;
     holder(ctx, &lab, "one server keeps it", 5, None)?;
-    foreign(&lab, "add")?;
+    net.add_host(STRANGER)?;
+    let foreign = |act: &str| {
+        Run::new("ip").args(["-n", &net.host(STRANGER), "address", act, ADDRESS, "dev", "host0"]).ok()
+    };
+    foreign("add")?;
     run_on_all(&lab.hosts, "systemctl start muster")?;
     ctx.until("it is said that another machine has it", 60, || {
         let says = |host: &Host| {
@@ -171,7 +175,7 @@ pub(super) fn floats(ctx: &mut Context) -> Result<()> {
     })?;
     let said = first.shell("muster doctor; true")?;
     ensure!(said.contains(&format!("floating-address: another machine answers at {ADDRESS}")), "{said}");
-    foreign(&lab, "del")?;
+    foreign("del")?;
     holder(ctx, &lab, "a server has it again", 30, None)?;
     Ok(())
 }
@@ -269,10 +273,12 @@ fn ends(ctx: &mut Context, lab: &Lab, seen: &Mutex<Seen>) -> Result<()> {
         host.shell("systemctl start muster")?;
     }
     let mut hangs = None;
-    let new = moves(ctx, lab, seen, ("hangs", 8), |host| {
+    let new = moves(ctx, lab, seen, ("hangs", 10), |host| {
         hangs = Some(host.clone());
+        seen.lock().unwrap_or_else(PoisonError::into_inner).hung = Some(host.index);
         host.shell("kill -STOP $(systemctl show -P MainPID muster)").map(drop)
     })?;
+    seen.lock().unwrap_or_else(PoisonError::into_inner).hung = None;
     if let Some(host) = hangs {
         host.shell("kill -CONT $(systemctl show -P MainPID muster)")?;
     }

@@ -1,0 +1,70 @@
+//! The only message of the election. Other versions read it, so a new field needs a default.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::Rank;
+
+/// The address of a network card.
+pub type Hardware = [u8; 6];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub node: IpAddr,
+    pub card: Hardware,
+    /// Whether Keepalived changes its card.
+    pub is_delegated: bool,
+}
+
+/// Whether a machine can connect to the address on this holder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verdict {
+    pub holder: IpAddr,
+    pub is_reached: bool,
+}
+
+/// A machine's whole state, so that the next advert replaces a lost one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Advert {
+    pub from: Identity,
+    /// `None` if it does not want the address.
+    pub rank: Option<Rank>,
+    pub holds: bool,
+    /// The machine for which it has just removed the address.
+    pub successor: Option<IpAddr>,
+    pub sees_holder: bool,
+    /// The machines whose adverts it receives.
+    pub hears: Vec<IpAddr>,
+    /// Whether it was out of contact with all others a moment ago.
+    pub was_alone: bool,
+    pub verdict: Option<Verdict>,
+}
+
+impl Advert {
+    pub fn encode(&self, address: IpAddr) -> Vec<u8> {
+        serde_json::to_vec(&(address, self)).unwrap_or_default()
+    }
+
+    /// `None` unless it is about this address. Machines disagree on that while the setting changes.
+    pub fn decode(bytes: &[u8], address: IpAddr) -> Option<Self> {
+        let (about, advert): (IpAddr, Self) = serde_json::from_slice(bytes).ok()?;
+        (about == address).then_some(advert)
+    }
+
+    /// The highest gets a free address.
+    pub(super) fn order_as_candidate(&self) -> (Option<Rank>, Reverse<IpAddr>) {
+        (self.rank, Reverse(self.from.node))
+    }
+
+    /// Decides between two holders. The one that was cut off has probably lost its clients.
+    pub(super) fn gives_way_to(&self, other: &Self) -> bool {
+        // Keepalived breaks a tie itself. If this election chose the other machine, both would give way.
+        if self.from.is_delegated && other.from.is_delegated {
+            return self.rank < other.rank;
+        }
+        let order = |one: &Self| (one.rank, !one.was_alone, Reverse((one.from.card, one.from.node)));
+        order(self) < order(other)
+    }
+}

@@ -1,0 +1,196 @@
+//! Watches the address from outside: whether it has a living holder, and whether connections reach it.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::peers::Peer;
+use super::{ADVERT_INTERVAL, DOWN_INTERVAL, Hardware, Verdict};
+
+pub const CHECK_TIMEOUT: Duration = Duration::from_millis(400);
+/// The time between checks while adverts arrive and the checks pass.
+const REST_INTERVAL: Duration = Duration::from_secs(2);
+/// After this silence, checks take the place of the holder's adverts.
+const LATE_TIME: Duration = Duration::from_millis(750);
+/// How long a holder's Muster may hang. The next holder then has the address before the kernel removes it there.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long all checks must fail before the holder counts as unreachable.
+const UNREACHABLE_TIME: Duration = Duration::from_secs(5);
+/// The same after a hang. A third machine then has the address before the kernel removes it on the first.
+const MISDIRECTED_TIME: Duration = Duration::from_millis(1_400);
+/// How long a check may use the kernel's cached card: while checks pass, and while they fail.
+const CACHE_LIFETIME: Duration = Duration::from_secs(30);
+const FAILED_CACHE_LIFETIME: Duration = Duration::from_secs(3);
+/// A machine with two cards in one network answers on both within this time.
+const ECHO_TIME: Duration = Duration::from_secs(1);
+
+/// A connection to the address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Check {
+    Cached,
+    /// The kernel first forgets the address's card, so that it meets the same filters as a new client.
+    Fresh,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Answer {
+    /// A machine has answered, or has refused the connection.
+    Given,
+    /// A kernel has accepted the connection, but Muster does not answer there.
+    Stalled,
+    Missing,
+}
+
+/// Who has the address, as far as one machine knows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Holder {
+    This,
+    /// A machine that takes part in the election.
+    Peer(Hardware),
+    /// A machine that only answers at the address: its Muster is stopped or older, or it is a stranger.
+    Mute(Option<Hardware>),
+}
+
+impl Holder {
+    /// The card of another machine, if it is known.
+    pub fn card(self) -> Option<Hardware> {
+        match self {
+            Self::This => None,
+            Self::Peer(card) => Some(card),
+            Self::Mute(card) => card,
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lookout {
+    began: Duration,
+    /// The last sign of a living holder.
+    alive_at: Option<Duration>,
+    /// The holder that sends adverts.
+    peer: Option<IpAddr>,
+    /// The card that had the address last, and when ARP showed that.
+    card: Option<Hardware>,
+    card_shown_at: Option<Duration>,
+    checked_at: Option<Duration>,
+    answer: Option<(Duration, Answer)>,
+    /// When the kernel last looked the card up. `None` if its cache may be wrong.
+    looked_up_at: Option<Duration>,
+    /// Whether the holder is new. Some switches keep its announcements from the kernel.
+    has_moved: bool,
+    /// The holder at the last lookup. A former holder may forward the checks, and so hide a filter.
+    looked_up_for: Option<IpAddr>,
+    failing_since: Option<Duration>,
+    is_reached: Option<bool>,
+}
+
+impl Lookout {
+    pub(super) fn new(now: Duration) -> Self {
+        // A check in the middle of a hand-over would only fail.
+        Self { began: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
+    }
+
+    pub(super) fn follow(&mut self, holder: Option<&Peer>) {
+        let node = holder.map(|peer| peer.advert.from.node);
+        if std::mem::replace(&mut self.peer, node) != node {
+            self.failing_since = None;
+            self.is_reached = None;
+        }
+        if let Some(peer) = holder {
+            self.has_moved |= self.card != Some(peer.advert.from.card);
+            self.card = Some(peer.advert.from.card);
+            self.alive_at = self.alive_at.max(Some(peer.heard_at));
+        }
+    }
+
+    pub(super) fn note_answer(&mut self, now: Duration, answer: Answer) {
+        self.answer = Some((now, answer));
+        if answer == Answer::Given {
+            self.alive_at = Some(now);
+            self.has_moved = false;
+        }
+        if answer == Answer::Missing && std::mem::take(&mut self.has_moved) {
+            self.looked_up_at = None;
+        }
+
+        // Checks that still reach a hung predecessor show that the new holder's announcements are dropped.
+        let is_misdirected = answer == Answer::Stalled && self.has_moved;
+        let limit = if is_misdirected { MISDIRECTED_TIME } else { UNREACHABLE_TIME };
+        if answer != Answer::Missing && !is_misdirected {
+            self.failing_since = None;
+            self.is_reached = Some(true);
+        } else if now >= *self.failing_since.get_or_insert(now) + limit {
+            self.is_reached = Some(false);
+        }
+    }
+
+    /// A new card gets the time to answer a check. The same card again proves nothing, because caches repeat it.
+    pub(super) fn note_card(&mut self, now: Duration, card: Hardware) {
+        if self.card != Some(card) {
+            if self.peer.is_some() || self.card_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
+                return;
+            }
+            self.card = Some(card);
+            self.alive_at = Some(now);
+            self.looked_up_at = None;
+        }
+        self.card_shown_at = Some(now);
+    }
+
+    /// Names the holder by this card, unless another one is known.
+    pub(super) fn suggest_card(&mut self, card: Hardware) {
+        self.card.get_or_insert(card);
+    }
+
+    pub(super) fn holder(&self, now: Duration) -> Option<Holder> {
+        if self.peer.is_some() {
+            return self.card.map(Holder::Peer);
+        }
+        (now < self.alive_at? + self.patience()).then_some(Holder::Mute(self.card))
+    }
+
+    pub(super) fn verdict(&self) -> Option<Verdict> {
+        Some(Verdict { holder: self.peer?, is_reached: self.is_reached? })
+    }
+
+    pub(super) fn silent_since(&self) -> Duration {
+        self.alive_at.unwrap_or(self.began)
+    }
+
+    pub(super) fn has_checked_since(&self, since: Duration) -> bool {
+        self.answer.is_some_and(|(at, _)| at >= since)
+    }
+
+    pub(super) fn check_now(&mut self) {
+        self.checked_at = None;
+    }
+
+    pub(super) fn take_check(&mut self, now: Duration, is_judge: bool) -> Option<Check> {
+        let is_advertised = self.peer.is_some() && now < self.silent_since() + LATE_TIME;
+        let is_failing = self.failing_since.is_some();
+        let is_at_rest = is_advertised && !is_failing && self.is_reached.is_some();
+        let interval = if is_at_rest { REST_INTERVAL } else { ADVERT_INTERVAL };
+        if (is_advertised && !is_judge) || self.checked_at.is_some_and(|at| now < at + interval) {
+            return None;
+        }
+        self.checked_at = Some(now);
+
+        // Without adverts, a lost lookup would make a living holder seem dead.
+        let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
+        let is_current = |at: Duration| now < at + lifetime && self.looked_up_for == self.peer;
+        if self.looked_up_at.is_some_and(|at| !is_advertised || is_current(at)) {
+            return Some(Check::Cached);
+        }
+        self.looked_up_at = Some(now);
+        self.looked_up_for = self.peer;
+        Some(Check::Fresh)
+    }
+
+    pub(super) fn deadlines(&self) -> [Duration; 3] {
+        let next_check = self.checked_at.unwrap_or_default() + ADVERT_INTERVAL;
+        [next_check, self.silent_since() + LATE_TIME, self.silent_since() + self.patience()]
+    }
+
+    fn patience(&self) -> Duration {
+        if matches!(self.answer, Some((_, Answer::Stalled))) { STALL_TIMEOUT } else { DOWN_INTERVAL }
+    }
+}

@@ -1,0 +1,144 @@
+//! Times the probes and announcements of ARP or neighbour discovery, and notices a second holder by them.
+//!
+//! A switch's cache learns from an announcement. So a card that keeps answering afterwards really has the address.
+
+use std::time::Duration;
+
+use super::Hardware;
+
+pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
+const ANNOUNCEMENT_COUNT: u32 = 4;
+/// A machine without partners announces less often. If it is only cut off, the other side has the last word.
+const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
+/// By this time after a split, only the side with the quorum has an API.
+const REMINDER_DELAY: Duration = Duration::from_secs(15);
+/// A rival that is silent for this time is gone.
+const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
+/// How long a holder tolerates a rival. If both count, the one with the better right has to count longer.
+const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
+const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
+
+/// A machine outside the election that has the address, too.
+#[derive(Debug, Clone, Copy)]
+struct Rival {
+    card: Hardware,
+    since: Duration,
+    heard_at: Duration,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Neighbours {
+    router: Option<Hardware>,
+    rival: Option<Rival>,
+    next_probe: Option<Duration>,
+    probed_at: Duration,
+    next_announcement: Duration,
+    announcements_left: u32,
+    partners: usize,
+    reminder_at: Option<Duration>,
+}
+
+impl Neighbours {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { next_probe: Some(now), ..Self::default() }
+    }
+
+    pub(super) fn note_router(&mut self, card: Hardware) {
+        self.router = Some(card);
+        self.rival.take_if(|rival| rival.card == card);
+    }
+
+    pub(super) fn knows_router(&self) -> bool {
+        self.router.is_some()
+    }
+
+    pub(super) fn is_router(&self, card: Hardware) -> bool {
+        self.router == Some(card)
+    }
+
+    pub(super) fn note_rival(&mut self, now: Duration, card: Hardware) {
+        if let Some(rival) = &mut self.rival {
+            rival.heard_at = now;
+        } else {
+            self.rival = Some(Rival { card, since: now, heard_at: now });
+            // RFC 5227 defends an address once.
+            self.announcements_left = self.announcements_left.max(1);
+        }
+    }
+
+    pub(super) fn expire(&mut self, now: Duration) {
+        if self.rival.take_if(|rival| now >= rival.heard_at + RIVAL_LIFETIME).is_some() {
+            self.announce_from(now);
+        }
+    }
+
+    pub(super) fn rival(&self) -> Option<Hardware> {
+        self.rival.map(|rival| rival.card)
+    }
+
+    pub(super) fn is_outlasted(&self, own: Hardware, is_alone: bool) -> bool {
+        let Some(rival) = self.rival else { return false };
+        let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.card);
+
+        rival.heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
+    }
+
+    pub(super) fn begin_holding(&mut self, now: Duration) {
+        self.rival = None;
+        self.next_announcement = now;
+        self.announcements_left =
+            if self.partners == 0 { LONE_ANNOUNCEMENT_COUNT } else { ANNOUNCEMENT_COUNT };
+    }
+
+    /// A machine on the other side of a split may draw the clients to itself.
+    pub(super) fn follow_partners(&mut self, now: Duration, partners: usize, has_api: bool) {
+        let before = std::mem::replace(&mut self.partners, partners);
+        if partners < before {
+            self.reminder_at = Some(now + REMINDER_DELAY);
+            self.announcements_left = 0;
+        }
+        if partners == 0 {
+            return;
+        }
+
+        let reminds = self.reminder_at.take_if(|at| now >= *at).is_some() && has_api;
+        if partners != before || reminds {
+            self.announce_from(now + ANNOUNCEMENT_INTERVAL);
+        }
+    }
+
+    pub(super) fn announce_from(&mut self, at: Duration) {
+        self.next_announcement = self.next_announcement.max(at);
+        self.announcements_left = ANNOUNCEMENT_COUNT;
+    }
+
+    pub(super) fn take_announcement(&mut self, now: Duration) -> bool {
+        if self.announcements_left == 0 || now < self.next_announcement {
+            return false;
+        }
+        self.next_announcement = now + ANNOUNCEMENT_INTERVAL;
+        self.announcements_left -= 1;
+
+        if self.announcements_left == 0 {
+            self.probe_at(self.next_announcement);
+        }
+        true
+    }
+
+    pub(super) fn probe_at(&mut self, at: Duration) {
+        self.next_probe = Some(at);
+    }
+
+    /// Whether a probe is due: a single one, or the next one at this interval.
+    pub(super) fn take_probe(&mut self, now: Duration, interval: Option<Duration>) -> bool {
+        let repeat_at = interval.map(|interval| self.probed_at + interval);
+        let is_due = [self.next_probe, repeat_at].into_iter().flatten().any(|at| now >= at);
+        if is_due {
+            self.next_probe = None;
+            self.probed_at = now;
+        }
+        is_due
+    }
+}

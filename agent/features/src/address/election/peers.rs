@@ -1,0 +1,125 @@
+//! The last advert of every other machine that is up.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{Advert, DOWN_INTERVAL, Hardware};
+
+/// More machines than this take no part, so that an advert stays small.
+const MAX_PEERS: usize = 32;
+/// How many machines check a holder. Each may cause one frame of ARP a second on its port.
+const JUDGE_COUNT: usize = 3;
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub(super) advert: Advert,
+    pub(super) heard_at: Duration,
+}
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    own: IpAddr,
+    all: Vec<Peer>,
+    alone_at: Duration,
+}
+
+impl Peers {
+    pub(super) fn new(own: IpAddr) -> Self {
+        Self { own, all: Vec::new(), alone_at: Duration::ZERO }
+    }
+
+    /// Returns the sender's previous advert.
+    pub(super) fn insert(&mut self, now: Duration, advert: Advert) -> Option<Advert> {
+        let node = advert.from.node;
+        let peer = Peer { advert, heard_at: now };
+        if let Some(known) = self.all.iter_mut().find(|known| known.advert.from.node == node) {
+            return Some(std::mem::replace(known, peer).advert);
+        }
+
+        if node != self.own && self.all.len() < MAX_PEERS {
+            self.all.push(peer);
+        }
+        None
+    }
+
+    pub(super) fn remove(&mut self, node: IpAddr) {
+        self.all.retain(|peer| peer.advert.from.node != node);
+    }
+
+    pub(super) fn expire(&mut self, now: Duration) {
+        self.all.retain(|peer| now < peer.heard_at + DOWN_INTERVAL);
+        if self.partners().next().is_none() {
+            self.alone_at = now;
+        }
+    }
+
+    pub(super) fn next_expiry(&self) -> Option<Duration> {
+        self.all.iter().map(|peer| peer.heard_at + DOWN_INTERVAL).min()
+    }
+
+    pub(super) fn was_alone(&self, now: Duration) -> bool {
+        now < self.alone_at + 2 * DOWN_INTERVAL
+    }
+
+    pub(super) fn list_heard(&self) -> Vec<IpAddr> {
+        self.adverts().map(|peer| peer.from.node).collect()
+    }
+
+    pub(super) fn list_listeners(&self) -> BTreeSet<IpAddr> {
+        let indirect = self.adverts().flat_map(|peer| peer.hears.iter().copied().take(MAX_PEERS));
+        indirect.chain(self.list_heard()).filter(|node| *node != self.own).collect()
+    }
+
+    pub(super) fn has_card(&self, card: Hardware) -> bool {
+        self.adverts().any(|peer| peer.from.card == card)
+    }
+
+    /// The peers that hear this machine, too.
+    pub(super) fn partners(&self) -> impl Iterator<Item = &Advert> {
+        self.adverts().filter(|peer| peer.hears.contains(&self.own))
+    }
+
+    /// Whether there are peers, and none of them hears this machine.
+    pub(super) fn are_all_deaf(&self) -> bool {
+        !self.all.is_empty() && self.partners().next().is_none()
+    }
+
+    /// The partners that would take the address.
+    pub(super) fn candidates(&self) -> impl Iterator<Item = &Advert> {
+        self.partners().filter(|peer| peer.rank.is_some() && !peer.holds)
+    }
+
+    pub(super) fn holder(&self) -> Option<&Peer> {
+        self.hearing().find(|peer| peer.advert.holds)
+    }
+
+    pub(super) fn see_holder(&self) -> bool {
+        self.hearing().any(|peer| peer.advert.sees_holder)
+    }
+
+    /// Whether the address was released for this machine, and is still free.
+    pub(super) fn is_successor(&self) -> bool {
+        self.holder().is_none() && self.adverts().any(|peer| peer.successor == Some(self.own))
+    }
+
+    /// Whether this machine is among those that check the holder.
+    pub(super) fn is_judge(&self) -> bool {
+        self.partners().filter(|peer| !peer.holds && peer.from.node < self.own).count() < JUDGE_COUNT
+    }
+
+    /// Whether any partner reaches the address on this machine. `None` if none has a verdict.
+    pub(super) fn is_reached(&self) -> Option<bool> {
+        let verdicts = self.partners().filter_map(|peer| peer.verdict);
+        verdicts.filter(|verdict| verdict.holder == self.own).map(|verdict| verdict.is_reached).max()
+    }
+
+    fn adverts(&self) -> impl Iterator<Item = &Advert> {
+        self.all.iter().map(|peer| &peer.advert)
+    }
+
+    /// A peer that hears nobody may not hear clients either, so its adverts prove no working holder.
+    fn hearing(&self) -> impl Iterator<Item = &Peer> {
+        self.all.iter().filter(|peer| !peer.advert.hears.is_empty())
+    }
+}

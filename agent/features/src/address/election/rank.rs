@@ -1,0 +1,92 @@
+//! Ranks a machine by what it offers to the clients of the address.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// How long a holder keeps the rank of a working API. This outlasts most elections of etcd.
+const API_GRACE: Duration = Duration::from_secs(8);
+/// How long a machine on which the address was unreachable ranks last. Each further failure doubles that.
+const FIRST_DEMOTION: Duration = Duration::from_secs(60);
+const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
+
+/// What a machine offers, the most important fact first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Fitness {
+    /// Whether it is a balancer that reaches an API.
+    pub balances: bool,
+    /// Whether its web ports work. `None` while that is changing.
+    pub is_web_open: Option<bool>,
+    /// False if it is about to stop or to leave.
+    pub stays: bool,
+    /// Whether its k3s runs, and so its kube-proxy.
+    pub runs_k3s: bool,
+    pub has_api: bool,
+}
+
+/// VRRP's priority: one bit for each fact of a [`Fitness`]. Other versions read it, so the bits keep their meaning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Rank(pub u8);
+
+impl Rank {
+    /// The highest bit. A machine has it unless the address was unreachable there.
+    pub const REACHABLE: u8 = 1 << 5;
+
+    pub(super) fn is_demoted(self) -> bool {
+        self.0 & Self::REACHABLE == 0
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ranking {
+    fitness: Option<Fitness>,
+    had_api_at: Option<Duration>,
+    demotion: Duration,
+    demoted_until: Duration,
+}
+
+impl Ranking {
+    pub(super) fn new(now: Duration, is_held: bool) -> Self {
+        Self { had_api_at: is_held.then_some(now), ..Self::default() }
+    }
+
+    pub(super) fn update(&mut self, now: Duration, fitness: Option<Fitness>) {
+        if [self.fitness, fitness].iter().flatten().any(|fitness| fitness.has_api) {
+            self.had_api_at = Some(now);
+        }
+        self.fitness = fitness;
+    }
+
+    /// Records whether the others reach the address on this machine.
+    pub(super) fn judge(&mut self, now: Duration, is_reached: Option<bool>) {
+        let Some(is_reached) = is_reached else { return };
+        if is_reached {
+            self.demotion = Duration::ZERO;
+        } else if now >= self.demoted_until {
+            self.demotion = (2 * self.demotion).clamp(FIRST_DEMOTION, MAX_DEMOTION);
+        }
+        self.demoted_until = now + self.demotion;
+    }
+
+    pub(super) fn proven(&self, now: Duration) -> Option<Rank> {
+        Some(self.rank(now, self.fitness?))
+    }
+
+    /// A holder gets the benefit of the doubt, and a candidate does not. So the address does not follow whichever
+    /// machine notices a change first.
+    pub(super) fn as_holder(&self, now: Duration) -> Option<Rank> {
+        let fitness = self.fitness?;
+        let is_web_open = Some(fitness.is_web_open != Some(false));
+        let has_api = self.had_api_at.is_some_and(|at| now < at + API_GRACE);
+
+        Some(self.rank(now, Fitness { is_web_open, has_api, ..fitness }))
+    }
+
+    fn rank(&self, now: Duration, fitness: Fitness) -> Rank {
+        let Fitness { balances, is_web_open, stays, runs_k3s, has_api } = fitness;
+        let facts =
+            [now >= self.demoted_until, balances, is_web_open == Some(true), stays, runs_k3s, has_api];
+
+        Rank(facts.into_iter().fold(0, |bits, fact| bits << 1 | u8::from(fact)))
+    }
+}

@@ -1,0 +1,279 @@
+//! Machines and a client on a managed switch, in virtual time. Kernels, the client and the switch cache cards.
+
+use std::collections::VecDeque;
+
+use super::*;
+
+const STEP: Duration = Duration::from_millis(10);
+const SECOND: Duration = Duration::from_secs(1);
+const ROUTER: Hardware = [4; 6];
+pub const SERVING: Fitness =
+    Fitness { balances: false, is_web_open: Some(true), stays: true, runs_k3s: true, has_api: true };
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Arp {
+    Floods,
+    /// The switch answers from a cache that never ages. Only it and the client get announcements.
+    Suppresses,
+    /// The router answers every probe, too.
+    Proxies,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Port {
+    #[default]
+    Works,
+    NoCarrier,
+    /// It has a carrier, but passes nothing.
+    Dead,
+    Deaf,
+    Mute,
+    /// It reaches only the router and the client.
+    Split,
+    /// It drops ARP from the floating address.
+    Filters,
+    /// A firewall passes only ARP.
+    OnlyArp,
+}
+
+#[derive(Default)]
+pub struct Machine {
+    /// `None` while its Muster is stopped.
+    pub election: Option<Election>,
+    pub fitness: Fitness,
+    pub port: Port,
+    pub hangs: bool,
+    pub is_held: bool,
+    conditions: Conditions,
+    last_round: Duration,
+    inbox: Vec<Heard>,
+    answer: Option<(Duration, Answer)>,
+    cache: Option<usize>,
+    looked_up_at: Duration,
+    /// When it sent ARP in the last second.
+    frames: VecDeque<Duration>,
+}
+
+#[derive(Debug, Default)]
+pub struct Watched {
+    /// How long the client got no answer.
+    pub outage: Duration,
+    pub with_two_holders: Duration,
+    /// Muster's own probes and announcements.
+    pub broadcasts: usize,
+    /// The most frames of ARP on one port within a second.
+    pub peak_rate: usize,
+}
+
+pub struct Switch {
+    pub machines: Vec<Machine>,
+    /// The machine to which the client sends. It changes only with an announcement.
+    pub announced: Option<usize>,
+    /// Every advert with a multiple of this number is lost.
+    pub loses_every: usize,
+    adverts: usize,
+    arp: Arp,
+    now: Duration,
+    watched: Watched,
+}
+
+pub fn identity(index: usize) -> Identity {
+    Identity { node: [10, 0, 0, index as u8].into(), card: [2, 0, 0, 0, 0, index as u8], is_delegated: false }
+}
+
+impl Switch {
+    /// The first machine holds the address.
+    pub fn new(arp: Arp, count: usize) -> Self {
+        let mut switch = Self {
+            machines: (0..count).map(|_| Machine { fitness: SERVING, ..Machine::default() }).collect(),
+            announced: None,
+            loses_every: usize::MAX,
+            adverts: 0,
+            arp,
+            now: 100 * SECOND,
+            watched: Watched::default(),
+        };
+        for index in 0..count {
+            switch.start(identity(index));
+            switch.run_steps(7);
+        }
+
+        assert_eq!(switch.run(10).with_two_holders, Duration::ZERO);
+        assert_eq!(switch.holders(), [0]);
+        switch
+    }
+
+    pub fn start(&mut self, own: Identity) {
+        let machine = &mut self.machines[usize::from(own.card[5])];
+        machine.election = Some(Election::new(self.now, own, machine.is_held));
+        machine.inbox.clear();
+    }
+
+    pub fn cut_power(&mut self, index: usize) {
+        self.machines[index] = Machine { fitness: SERVING, ..Machine::default() };
+    }
+
+    pub fn holders(&self) -> Vec<usize> {
+        (0..self.machines.len()).filter(|index| self.machines[*index].is_held).collect()
+    }
+
+    pub fn election(&self, index: usize) -> &Election {
+        self.machines[index].election.as_ref().unwrap()
+    }
+
+    pub fn run(&mut self, seconds: u32) -> Watched {
+        self.run_steps(100 * seconds)
+    }
+
+    pub fn run_steps(&mut self, steps: u32) -> Watched {
+        for _ in 0..steps {
+            self.now += STEP;
+            (0..self.machines.len()).for_each(|index| self.run_round(index));
+
+            let serves = |one: &Machine| one.is_held && matches!(one.port, Port::Works | Port::Split);
+            if !self.announced.is_some_and(|index| serves(&self.machines[index])) {
+                self.watched.outage += STEP;
+            }
+            if self.holders().len() > 1 {
+                self.watched.with_two_holders += STEP;
+            }
+        }
+        std::mem::take(&mut self.watched)
+    }
+
+    fn run_round(&mut self, index: usize) {
+        let now = self.now;
+        let misses_server = self.machines.iter().any(|one| one.election.is_none());
+        let machine = &mut self.machines[index];
+        if machine.hangs {
+            machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;
+            return;
+        }
+        let Some(election) = &mut machine.election else { return };
+
+        machine
+            .inbox
+            .extend(machine.answer.take_if(|(at, _)| now >= *at).map(|(_, answer)| Heard::Checked(answer)));
+        let lacks_carrier = machine.port == Port::NoCarrier;
+        let conditions =
+            Conditions { fitness: Some(machine.fitness), lacks_carrier, has_peers: true, misses_server };
+        let has_changed = std::mem::replace(&mut machine.conditions, conditions) != conditions;
+        if !has_changed && machine.inbox.is_empty() && now < election.next_round() {
+            return;
+        }
+
+        machine.last_round = now;
+        machine.is_held =
+            election.decide(now, conditions, machine.is_held, std::mem::take(&mut machine.inbox));
+        let output = election.speak(now, machine.is_held);
+        assert!(election.next_round() > now, "the task would spin");
+
+        if let Some(advert) = output.advert {
+            self.advertise(index, &advert);
+        }
+        if output.announces {
+            self.announce(index);
+        }
+        if output.probes {
+            self.probe(index);
+        }
+        if let Some(check) = output.check {
+            self.check(index, check);
+        }
+    }
+
+    fn sends(&self, index: usize) -> bool {
+        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Mute)
+    }
+
+    fn receives(&self, index: usize) -> bool {
+        !matches!(self.machines[index].port, Port::NoCarrier | Port::Dead | Port::Deaf)
+    }
+
+    fn passes_arp(&self, from: usize, to: usize) -> bool {
+        let is_split = [from, to].iter().any(|end| self.machines[*end].port == Port::Split);
+        from != to && self.sends(from) && self.receives(to) && !is_split
+    }
+
+    fn passes_ip(&self, from: usize, to: usize) -> bool {
+        self.passes_arp(from, to) && [from, to].iter().all(|end| self.machines[*end].port != Port::OnlyArp)
+    }
+
+    fn count(&mut self, index: usize, count: usize) {
+        let frames = &mut self.machines[index].frames;
+        frames.retain(|at| self.now < *at + SECOND);
+        frames.extend(std::iter::repeat_n(self.now, count));
+        self.watched.peak_rate = self.watched.peak_rate.max(frames.len());
+    }
+
+    fn advertise(&mut self, from: usize, advert: &Advert) {
+        for to in 0..self.machines.len() {
+            self.adverts += 1;
+            if self.passes_ip(from, to) && !self.adverts.is_multiple_of(self.loses_every) {
+                self.machines[to].inbox.push(Heard::Advert(advert.clone()));
+            }
+        }
+    }
+
+    pub fn announce(&mut self, from: usize) {
+        self.count(from, 2);
+        self.watched.broadcasts += 1;
+        if !self.sends(from) || self.machines[from].port == Port::Filters {
+            return;
+        }
+
+        self.announced = Some(from);
+        for to in 0..self.machines.len() {
+            if self.arp != Arp::Suppresses && self.passes_arp(from, to) {
+                self.machines[to].inbox.push(Heard::InUse(identity(from).card));
+                self.machines[to].cache.iter_mut().for_each(|cached| *cached = from);
+            }
+        }
+    }
+
+    fn probe(&mut self, from: usize) {
+        self.count(from, 1);
+        self.watched.broadcasts += 1;
+        if self.sends(from) && self.receives(from) {
+            self.machines[from].inbox.push(Heard::Router(ROUTER));
+            self.machines[from].inbox.extend((self.arp == Arp::Proxies).then_some(Heard::InUse(ROUTER)));
+        }
+        self.ask(from);
+    }
+
+    /// Returns the machine that the first answer names.
+    fn ask(&mut self, from: usize) -> Option<usize> {
+        self.count(from, 1);
+        let mut named = Vec::new();
+        if self.arp != Arp::Suppresses {
+            named = self.holders();
+            named.retain(|holder| self.passes_arp(from, *holder));
+            named.iter().for_each(|holder| self.count(*holder, 1));
+            named.retain(|holder| {
+                self.passes_arp(*holder, from) && self.machines[*holder].port != Port::Filters
+            });
+        } else if self.sends(from) && self.receives(from) {
+            named.extend(self.announced.filter(|holder| *holder != from));
+        }
+
+        self.machines[from].inbox.extend(named.iter().map(|holder| Heard::InUse(identity(*holder).card)));
+        named.first().copied()
+    }
+
+    fn check(&mut self, from: usize, check: Check) {
+        let machine = &self.machines[from];
+        if check == Check::Fresh || (machine.cache.is_none() && self.now >= machine.looked_up_at + SECOND) {
+            self.machines[from].cache = self.ask(from);
+            self.machines[from].looked_up_at = self.now;
+        }
+
+        let reached =
+            self.machines[from].cache.filter(|to| self.passes_ip(from, *to) && self.passes_ip(*to, from));
+        let answer = match reached.map(|to| &self.machines[to]).filter(|to| to.is_held) {
+            Some(holder) if holder.hangs => (self.now + CHECK_TIMEOUT, Answer::Stalled),
+            Some(_) => (self.now, Answer::Given),
+            None => (self.now + CHECK_TIMEOUT, Answer::Missing),
+        };
+        self.machines[from].answer = Some(answer);
+    }
+}

@@ -1,0 +1,117 @@
+//! The rules by which a machine changes its state in the election.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use super::{
+    ADVERT_INTERVAL, Advert, CHECK_TIMEOUT, DOWN_INTERVAL, Election, HANDOVER_TIMEOUT, MAX_DEFERRAL,
+    SKEW_TIME, State,
+};
+
+impl Election {
+    pub(super) fn next_state(&mut self, is_held: bool) -> State {
+        let now = self.now;
+        match self.state {
+            State::Active if is_held => self.keep_or_release(),
+            // Keepalived has not added the address yet.
+            State::Active if !self.is_held && self.competes() && self.holder().is_none() => State::Active,
+            State::HandingOver { to } => self.await_successor(to),
+
+            _ if self.is_unplugged() => State::Isolated,
+            _ if self.competes() && (self.peers.is_successor() || self.preempts()) => State::Active,
+            State::Isolated if self.received_at == Some(now) || self.holder().is_some() => {
+                State::Initialize { until: now + DOWN_INTERVAL }
+            }
+            State::Isolated => State::Isolated,
+            State::Initialize { until } if now < until => self.state,
+            State::Deferring { until } if now < until && self.has_silent_rival() => self.state,
+
+            _ if !self.competes() || !self.is_vacant() => State::Backup,
+            State::Waiting { since } => self.await_turn(since),
+            State::Probing { since } => self.finish_probe(since),
+            State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
+                self.await_turn(now)
+            }
+        }
+    }
+
+    pub(super) fn is_unplugged(&self) -> bool {
+        self.conditions.lacks_carrier && self.conditions.has_peers
+    }
+
+    pub(super) fn skew(&self) -> Duration {
+        let own = self.advert().order_as_candidate();
+        SKEW_TIME * self.peers.candidates().filter(|peer| peer.order_as_candidate() > own).count() as u32
+    }
+
+    fn competes(&self) -> bool {
+        self.ranking.proven(self.now).is_some()
+    }
+
+    fn is_vacant(&self) -> bool {
+        self.lookout.holder(self.now).is_none() && !self.peers.see_holder()
+    }
+
+    /// Whether a rival answers ARP, but no connection.
+    fn has_silent_rival(&self) -> bool {
+        self.neighbours.rival().is_some() && self.lookout.holder(self.now).is_none()
+    }
+
+    /// Keepalived needs seconds to add the address, so it does that before a worse holder removes it.
+    fn preempts(&self) -> bool {
+        let own = self.ranking.proven(self.now);
+        self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own)
+    }
+
+    fn await_turn(&mut self, since: Duration) -> State {
+        if self.now < since + self.skew() {
+            return State::Waiting { since };
+        }
+        self.neighbours.probe_at(self.now);
+        self.lookout.check_now();
+        State::Probing { since: self.now }
+    }
+
+    fn finish_probe(&self, since: Duration) -> State {
+        let has_checked = self.is_held || self.lookout.has_checked_since(since);
+        if self.now < since + CHECK_TIMEOUT || !has_checked {
+            return self.state;
+        }
+
+        // If everything fell silent together with the holder, the fault is here.
+        let receives = self.received_at > Some(self.lookout.silent_since() + 2 * ADVERT_INTERVAL);
+        let has_partner = self.peers.partners().next().is_some();
+        if receives || has_partner || !self.conditions.has_peers { State::Active } else { State::Isolated }
+    }
+
+    fn keep_or_release(&self) -> State {
+        let own = Advert { rank: self.ranking.as_holder(self.now), ..self.advert() };
+        if self.peers.partners().any(|peer| peer.holds && own.gives_way_to(peer)) {
+            return State::Backup;
+        }
+        if self.neighbours.is_outlasted(self.own.card, own.was_alone) {
+            return State::Deferring { until: self.now + MAX_DEFERRAL };
+        }
+
+        let needs_release = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
+        match self.peers.candidates().filter(needs_release).max_by_key(|peer| peer.order_as_candidate()) {
+            Some(best) if best.rank > own.rank => State::HandingOver { to: best.from.node },
+            _ if self.competes() => State::Active,
+            _ => State::Backup,
+        }
+    }
+
+    fn await_successor(&mut self, to: IpAddr) -> State {
+        if self.peers.holder().is_some() {
+            return State::Backup;
+        }
+        let is_early = self.is_held || self.now < self.released_at + HANDOVER_TIMEOUT;
+        if is_early && self.peers.candidates().any(|peer| peer.from.node == to) {
+            return self.state;
+        }
+
+        self.peers.remove(to);
+        let is_free = self.lookout.holder(self.now).is_none();
+        if is_free && self.competes() && !self.own.is_delegated { State::Active } else { State::Backup }
+    }
+}

@@ -1,0 +1,46 @@
+//! Connects to the floating address, as a client would.
+
+use std::future::pending;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use muster_features::address::election::{Answer, CHECK_TIMEOUT};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+/// Every version answers this at once, with a refusal.
+const REQUEST: &[u8] = b"GET /address HTTP/1.0\r\n\r\n";
+const API_DELAY: Duration = Duration::from_millis(150);
+
+/// Tries Muster's port, and then the API's, because a firewall may admit only that one at this address.
+pub(super) async fn check(muster: SocketAddr, api_port: u16) -> Answer {
+    let deadline = Instant::now() + CHECK_TIMEOUT;
+    let api = async {
+        sleep(API_DELAY).await;
+        connect(SocketAddr::new(muster.ip(), api_port)).await
+    };
+    let stream = tokio::select! {
+        biased;
+        stream = connect(muster) => stream,
+        _ = api => None,
+        () = sleep_until(deadline) => return Answer::Missing,
+    };
+    let Some(mut stream) = stream else { return Answer::Given };
+
+    let exchange = async {
+        stream.write_all(REQUEST).await?;
+        stream.read(&mut [0; 512]).await
+    };
+    if timeout_at(deadline, exchange).await.is_ok() { Answer::Given } else { Answer::Stalled }
+}
+
+/// Completes only if a machine answers. `None` if it refuses.
+async fn connect(to: SocketAddr) -> Option<TcpStream> {
+    match TcpStream::connect(to).await {
+        Ok(stream) => Some(stream),
+        Err(error) if error.kind() == ErrorKind::ConnectionRefused => None,
+        Err(_) => pending().await,
+    }
+}

@@ -1,0 +1,149 @@
+//! The election's access to the network: it sends an [`Output`], and collects what is [`Heard`].
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::time::Duration;
+
+use muster_features::address::election::{Advert, Answer, Check, Election, Heard, Output};
+use muster_gossip::Mailbox;
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::lan::{Frame, Lan};
+use muster_sys::edge::address::neighbour;
+use tokio::sync::broadcast::error::TryRecvError;
+use tokio::sync::{broadcast, watch};
+
+use super::api_proxy::API_PORT;
+use super::arp_election::{ArpElection, ArpPeers};
+use super::check::check;
+
+/// The other machines of the election, as far as gossip and the ledger know them.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Contacts {
+    /// The gossip address of each, by its node's address.
+    pub(super) peers: BTreeMap<IpAddr, SocketAddr>,
+    pub(super) older: Option<ArpPeers>,
+}
+
+pub(super) struct Link {
+    /// The floating address, with the gossip port.
+    at: SocketAddr,
+    lan: Lan,
+    mailbox: Mailbox,
+    inbox: broadcast::Receiver<Vec<u8>>,
+    contacts: watch::Receiver<Contacts>,
+    check: Pin<Box<dyn Future<Output = Answer> + Send>>,
+    heard: Vec<Heard>,
+    arp_election: ArpElection,
+}
+
+impl Link {
+    pub(super) fn open(
+        card: NetworkCard,
+        at: SocketAddr,
+        mailbox: Mailbox,
+        contacts: watch::Receiver<Contacts>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            at,
+            lan: Lan::open(card, at.ip())?,
+            inbox: mailbox.subscribe(),
+            mailbox,
+            contacts,
+            check: Box::pin(pending()),
+            heard: Vec::new(),
+            arp_election: ArpElection::default(),
+        })
+    }
+
+    /// Completes when something may have arrived. Cancel-safe.
+    pub(super) async fn wait(&mut self) -> io::Result<()> {
+        tokio::select! {
+            waited = self.lan.wait() => waited?,
+            message = self.inbox.recv() => self.accept(&message.unwrap_or_default()),
+            answer = &mut self.check => {
+                self.check = Box::pin(pending());
+                self.heard.push(Heard::Checked(answer));
+            }
+        }
+        Ok(())
+    }
+
+    /// All that has arrived, without waiting.
+    pub(super) fn read(&mut self, now: Duration, election: &Election) -> io::Result<Vec<Heard>> {
+        loop {
+            match self.inbox.try_recv() {
+                Ok(message) => self.accept(&message),
+                Err(TryRecvError::Lagged(_)) => {}
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+
+        let contacts = self.contacts.borrow();
+        for frame in self.lan.read()? {
+            match frame {
+                Frame::InUse(card) => self.heard.push(Heard::InUse(card)),
+                Frame::Router(card) => self.heard.push(Heard::Router(card)),
+                Frame::Other(bytes) => {
+                    self.heard.extend(neighbour::is_between_neighbours(&bytes).then_some(Heard::Noise));
+                    if let Some(older) = &contacts.older {
+                        self.heard
+                            .extend(self.arp_election.hear(now, older, &bytes, election).map(Heard::Advert));
+                    }
+                }
+            }
+        }
+        Ok(std::mem::take(&mut self.heard))
+    }
+
+    pub(super) async fn send(
+        &mut self,
+        now: Duration,
+        output: Output,
+        election: &Election,
+    ) -> io::Result<()> {
+        if let Some(advert) = output.advert {
+            let message = advert.encode(self.at.ip());
+            for to in self.list_receivers(election) {
+                // The next advert replaces a lost one.
+                let _ = self.mailbox.send(to, &message).await;
+            }
+        }
+        if let Some(older) = &self.contacts.borrow().older {
+            self.arp_election.speak(now, older, &self.lan, election)?;
+        }
+
+        if output.announces {
+            self.lan.announce()?;
+        }
+        if output.probes {
+            self.lan.probe()?;
+        }
+        if output.check == Some(Check::Fresh) {
+            self.lan.card.forget_neighbour(self.at.ip());
+        }
+        if output.check.is_some() {
+            // A router may drop every connection, and must keep its address all the same.
+            self.check = if self.lan.is_gateway() {
+                Box::pin(async { Answer::Given })
+            } else {
+                Box::pin(check(self.at, API_PORT))
+            };
+        }
+        Ok(())
+    }
+
+    fn accept(&mut self, message: &[u8]) {
+        self.heard.extend(Advert::decode(message, self.at.ip()).map(Heard::Advert));
+    }
+
+    fn list_receivers(&self, election: &Election) -> Vec<SocketAddr> {
+        let mut peers = self.contacts.borrow().peers.clone();
+        for node in election.list_listeners() {
+            peers.entry(node).or_insert(SocketAddr::new(node, self.at.port()));
+        }
+        peers.into_values().collect()
+    }
+}

@@ -1,0 +1,53 @@
+//! Looks for a machine that uses an address before the cluster takes it.
+
+use std::net::{IpAddr, SocketAddr};
+
+use muster_core::config::Settings;
+use muster_core::types::{CaHash, server_url};
+use muster_features::address::election::{Answer, Hardware};
+use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::lan::Lan;
+use muster_sys::edge::http::Http;
+
+use super::api_proxy::API_PORT;
+use super::check::check;
+use super::leftover;
+
+/// Another machine that has the floating address.
+pub(crate) struct Occupant {
+    pub(crate) card: Option<Hardware>,
+    /// The hash of its cluster's CA, if k3s answers there.
+    pub(crate) ca_hash: Option<CaHash>,
+}
+
+/// Blocks for half a second if the address is free. `None` also without the privilege to probe.
+pub(crate) fn find_occupant(settings: &Settings, node: IpAddr) -> Option<Occupant> {
+    let at = SocketAddr::new(settings.floating_address?, settings.gossip_port);
+    let search = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
+        runtime.block_on(ask(at, node))
+    };
+    // The caller may be inside a runtime.
+    std::thread::Builder::new().spawn(search).ok()?.join().ok()?
+}
+
+async fn ask(at: SocketAddr, node: IpAddr) -> Option<Occupant> {
+    let address = at.ip();
+    let mut lan = Lan::open(NetworkCard::of(address, node).ok()?, address).ok()?;
+    let (card, answer) = tokio::join!(lan.find_card(), check(at, API_PORT));
+    let found = card.ok()?;
+
+    let answers = answer != Answer::Missing && !leftover::is_on_card(address);
+    // A firewall may drop every connection, and a router with proxy ARP answers for free addresses.
+    if !answers && found.as_ref().is_none_or(|found| found.may_be_proxy) {
+        return None;
+    }
+
+    let mut occupant = Occupant { card: found.map(|found| found.card), ca_hash: None };
+    if answers {
+        let served = SupervisorApi::new(&Http::new()).cacerts_hash(&server_url(address)).await;
+        occupant.ca_hash = served.yes().cloned();
+    }
+    Some(occupant)
+}
