@@ -36,6 +36,8 @@ pub fn find(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
         (beside.to_owned(), format!("{own}-{MARK}")),
         (data.to_owned(), MARK.to_owned()),
         (data.join("server/db"), MARK.to_owned()),
+        // k3s itself moves the database there when it restores a backup.
+        (data.join("server/db"), "etcd-old-".to_owned()),
         (data.join("agent/containerd"), MARK.to_owned()),
     ] {
         let Some(names) = fs::known_names(&place).into_result()? else { continue };
@@ -81,6 +83,14 @@ pub fn words(count: usize, bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_database_that_a_restore_has_replaced_is_listed() {
+        let data = tempfile::tempdir().unwrap();
+        let old = data.path().join("server/db/etcd-old-1797714000");
+        fs::create_directory(&old, 0o700).unwrap();
+        assert_eq!(find(data.path()).unwrap()[0].path, old);
+    }
 
     #[test]
     fn every_place_is_looked_at_and_the_newest_of_each_is_known() {

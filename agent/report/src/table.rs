@@ -262,6 +262,8 @@ mod tests {
             on: vec!["n1".to_owned()],
             stored: false,
             drilled_unix: None,
+            verified_unix: None,
+            sequence: None,
         });
         let lines = "; backed up 2 h ago\nlast backup of the configuration: 10 min ago, on n1\n";
         assert!(status_table(&status).ends_with(lines), "{}", status_table(&status));

@@ -1,9 +1,10 @@
 //! `muster backup`: makes, lists, shows and unpacks backups.
 
 mod check;
+pub(super) mod local;
+mod save;
 
-use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
@@ -12,12 +13,12 @@ use muster_client::cli::{DONE, FAILED, print_json, record, runtime};
 use muster_core::backup::StoreContents;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::decide::cluster_of;
-use muster_core::identity::BackupKey;
 use muster_core::types::{Known, Rule, Why, brief, columns, counted, span};
 use muster_k3s::backup::drill::DrillResult;
 use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::backup::store::Store;
-use muster_k3s::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill, pack, snapshot};
+use muster_k3s::backup::verify::verify_database;
+use muster_k3s::backup::{About, BackupDir, BackupMaker, Finder, Manifest, Reason, drill};
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::release::Arch;
 use muster_k3s::release::fetch::{self, RunBinary, WantedBinary};
@@ -26,6 +27,7 @@ use muster_sys::edge::{clock, systemd};
 use muster_sys::ledger;
 use serde::Serialize;
 
+use self::local::{LocalBackup, place};
 use crate::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, clap::Subcommand)]
@@ -33,6 +35,19 @@ pub(super) enum BackupCommand {
     /// Make a backup now, on a server. Others copy it within seconds.
     #[command(after_help = "Example:\n  muster backup now")]
     Now,
+    /// Save a backup as one encrypted file, to keep on another computer.
+    ///
+    /// With that file and the token, muster recover --from FILE brings the cluster back on a new machine.
+    #[command(
+        after_help = "Examples:\n  muster backup save --to cluster.backup\n  muster backup save --to /mnt/nas/backups --ssh root@10.0.0.11"
+    )]
+    Save {
+        /// Its name, or latest. Without one, a server makes a new backup.
+        id: Option<String>,
+        /// The file, which replaces an earlier backup of this cluster. Or a directory, for one file per backup.
+        #[arg(long, value_name = "FILE")]
+        to: PathBuf,
+    },
     /// Report that the external database was backed up. Run this at the end of the job that does it.
     #[command(after_help = "Example:\n  pg_dump ... && muster backup note")]
     Note,
@@ -47,7 +62,7 @@ pub(super) enum BackupCommand {
     /// Show what is in a backup.
     #[command(after_help = "Example:\n  muster backup show latest")]
     Show {
-        /// Its name, or latest.
+        /// Its name, latest, or a saved file.
         id: String,
     },
     /// Check that a backup is complete and readable.
@@ -55,7 +70,7 @@ pub(super) enum BackupCommand {
         after_help = "Example:\n  muster backup verify latest\n\nExit codes: 0 it is intact, 1 it is not."
     )]
     Verify {
-        /// Its name, or latest.
+        /// Its name, latest, or a saved file.
         id: String,
     },
     /// Test a backup: restore it in a sandbox on this machine, and count its objects. Muster does so every week.
@@ -75,7 +90,7 @@ pub(super) enum BackupCommand {
     /// Unpack a backup into a directory: the database, the configuration and a list. These files are secrets.
     #[command(after_help = "Example:\n  muster backup get latest --to ./backup")]
     Get {
-        /// Its name, or latest.
+        /// Its name, latest, or a saved file.
         id: String,
         /// A directory that is not there yet.
         #[arg(long, value_name = "DIRECTORY")]
@@ -100,6 +115,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
     let settings = ctx.settings_here()?;
     match command {
         BackupCommand::Now => now(ctx, &settings),
+        BackupCommand::Save { id, to } => save::save(ctx, &settings, id, &to),
         BackupCommand::Note => note(&settings),
         BackupCommand::List => list(ctx, &settings),
         BackupCommand::Check => check::check(ctx, &settings),
@@ -188,6 +204,10 @@ fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
 
 /// Makes a backup.
 pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<About> {
+    make_backup(ctx, settings, Reason::Hand)
+}
+
+fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow::Result<About> {
     let record = record(&settings.state_dir)?;
     let certificate = record.certificate.context("this machine is in no cluster yet: see muster why")?;
     let status = ctx.status()?;
@@ -195,8 +215,10 @@ pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<Abo
         eprintln!("muster: {warning}");
     }
     let maker = BackupMaker::new(settings, &status.node.name).context(WORKS_ONLY)?;
-    let taken =
-        runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, Reason::Hand));
+    // A broken store must not prevent a backup.
+    let maker = maker.with_store(store(settings).unwrap_or_default());
+    maker.follow(&status);
+    let taken = runtime()?.block_on(maker.make(&Http::new(), &certificate, &status.k3s.version, reason));
     taken.map_err(|cause| anyhow!("no backup was made: {cause:#}"))
 }
 
@@ -215,8 +237,13 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         println!("Backup {} was made and checked: etcd revision {}.", about.id, about.revision);
     }
     print_omitted(&LocalBackup::get(ctx, settings, &about.id)?.open(None)?.1);
-    if settings.backups.on && settings.backups.copies > 0 {
+    let has_peers = ctx.status()?.peers.iter().any(|peer| peer.live);
+    if settings.backups.on && settings.backups.copies > 0 && has_peers {
         println!("Other machines copy it now. To see who has it: muster backup list");
+    } else if settings.backups.on && settings.backups.store.is_some() {
+        println!("Muster puts it into the store now. To check that: muster backup list");
+    } else {
+        println!("This is the only copy. To keep one elsewhere: muster backup save --to FILE");
     }
     println!("Keep the cluster token in another place, too: no backup opens without it.");
     Ok(DONE)
@@ -434,14 +461,7 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
     let found = LocalBackup::get(ctx, settings, id)?;
     let room = found.backup_dir.scratch_dir()?;
     let checked = found.open(Some(room.path())).and_then(|(about, manifest)| {
-        if !manifest.has_cluster() {
-            return Ok((about, manifest));
-        }
-        let file = room.path().join(pack::SNAPSHOT);
-        let seen = snapshot::summary(&file, snapshot::checked(&file)?)?;
-        if (seen.revision, &seen.objects) != (about.revision, &manifest.objects) {
-            bail!("the snapshot does not hold what the backup says");
-        }
+        verify_database(room.path(), &about, &manifest)?;
         Ok((about, manifest))
     });
     match &checked {
@@ -458,71 +478,6 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
         Err(error) => println!("Backup {id} cannot be used: {error:#}."),
     }
     Ok(if checked.is_ok() { DONE } else { FAILED })
-}
-
-/// A backup that is on this machine, at least for now.
-pub(super) struct LocalBackup {
-    pub(super) backup_dir: BackupDir,
-    id: String,
-    path: PathBuf,
-    key: BackupKey,
-    /// Holds a backup that was fetched only for this command.
-    _scratch: tempfile::TempDir,
-}
-
-impl LocalBackup {
-    /// Finds it here, or fetches it from a machine that has it, or from the store.
-    pub(super) fn get(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<Self> {
-        let finder = finder(settings)?;
-        let (id, peers) = place(ctx, settings, id)?;
-        let scratch = finder.backup_dir.scratch_dir()?;
-        let path = runtime()?.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
-            anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
-        })?;
-        Ok(Self { backup_dir: finder.backup_dir, id, path, key: finder.key, _scratch: scratch })
-    }
-
-    /// Decrypts the backup, and unpacks it if a directory is given.
-    pub(super) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
-        let (about, manifest) = pack::open(&self.path, &self.key, into)?;
-        if about.id != self.id {
-            bail!("the file of backup {} holds {}", self.id, about.id);
-        }
-        Ok((about, manifest))
-    }
-}
-
-/// The whole name of a backup, and the machines that have it.
-fn place(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<(String, Vec<SocketAddr>)> {
-    let status = ctx.status().ok();
-    let newest = status.as_ref().and_then(|status| status.backup.as_ref());
-    let here = match BackupDir::new(&settings.state_dir).list().into_result() {
-        Err(unread) if id == "latest" => bail!("the latest backup is unknown: {unread}. Name one instead"),
-        here => here.ok().flatten().unwrap_or_default(),
-    };
-    let elsewhere =
-        newest.map(|newest| &*newest.id).filter(|id| here.iter().all(|(about, _)| about.id != *id));
-    let known = later(elsewhere, here.last().map(|(about, _)| &*about.id));
-    let id = match (id, known, store(settings)?) {
-        ("latest", Some(known), _) => known.to_owned(),
-        ("latest", None, Some(store)) => {
-            let contents = read_contents(&store, None)?;
-            contents.find_latest()?.context("there is no backup yet, and none in the store")?.id.clone()
-        }
-        ("latest", None, None) => {
-            bail!("there is no backup yet; to take one on a server: muster backup now")
-        }
-        (id, ..) => id.to_owned(),
-    };
-    let on = newest.filter(|newest| newest.id == id).map(|newest| newest.on.clone()).unwrap_or_default();
-    let peers = status.iter().flat_map(|status| &status.peers);
-    let peers = peers.filter(|peer| peer.live && on.contains(&peer.name));
-    Ok((id, peers.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
-}
-
-/// The status learns of a backup some seconds after `muster backup now` has made it. A name begins with its time.
-fn later<'a>(in_status: Option<&'a str>, on_disk: Option<&'a str>) -> Option<&'a str> {
-    in_status.into_iter().chain(on_disk).max_by_key(|id| id.split('-').next())
 }
 
 fn finder(settings: &Settings) -> anyhow::Result<Finder> {
@@ -547,11 +502,5 @@ mod tests {
         let reasons = [Why::new(Rule::Serving, "", ""), Why::new(Rule::DataReplaced, "", "")];
         assert!(replaced_data(&reasons).is_some_and(|warning| warning.contains("kubectl get")));
         assert_eq!(replaced_data(&reasons[..1]), None);
-    }
-
-    #[test]
-    fn the_latest_backup_may_be_one_that_the_status_does_not_have_yet() {
-        let (older, newer) = (Some("20261226T153519Z-ddbc96"), Some("20261226T153617Z-3a394c"));
-        assert_eq!([later(older, newer), later(newer, older), later(None, newer)], [newer; 3]);
     }
 }

@@ -118,7 +118,7 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
     if worker { keep_for_workers(settings) } else { settings }
 }
 
-fn without_own_flags(table: &mut Json) {
+pub(super) fn without_own_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
     let is_own =
         |argument: &Json| argument.as_str().is_some_and(|text| plain_key(text).starts_with("provider-id="));

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use super::args::{Cli, Command, ConfigCommand, TokenCommand};
 use super::backup::BackupCommand;
+use super::backup::local::names_file;
 use super::revisions::RevisionCommand;
 use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
@@ -125,14 +126,20 @@ fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>
 /// Gives the command local files in place of the workstation's. Its messages name those of the workstation.
 fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
     let mut staged = Vec::new();
-    for input in list_inputs(&mut cli.command) {
-        reply(&Reply::NeedFile { typed: input.display().to_string() })?;
+    let mut fetch = |typed: String| -> anyhow::Result<PathBuf> {
+        reply(&Reply::NeedFile { typed })?;
         let staging = make_staging(state_dir)?;
         let (path, origin) = files::receive_input(&mut io::stdin().lock(), &staging.path().join("input"))?;
 
         output::rename_file(&path, origin);
-        *input = path;
         staged.push(staging);
+        Ok(path)
+    };
+    for input in list_inputs(&mut cli.command) {
+        *input = fetch(input.display().to_string())?;
+    }
+    for input in list_backup_inputs(&mut cli) {
+        *input = fetch(input.clone())?.display().to_string();
     }
 
     let Some(result) = find_result(&mut cli.command) else {
@@ -175,9 +182,24 @@ fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
     }
 }
 
+/// A saved backup, and the token that a person keeps with it.
+fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
+    let backup = match &mut cli.command {
+        Command::Recover(args) => args.from.as_mut(),
+        Command::Backup(
+            BackupCommand::Show { id } | BackupCommand::Verify { id } | BackupCommand::Get { id, .. },
+        ) => Some(id),
+        _ => None,
+    };
+    match backup {
+        Some(file) if names_file(file) => [file].into_iter().chain(&mut cli.settings.token_file).collect(),
+        _ => Vec::new(),
+    }
+}
+
 fn find_result(command: &mut Command) -> Option<&mut PathBuf> {
     match command {
-        Command::Backup(BackupCommand::Get { to, .. }) => Some(to),
+        Command::Backup(BackupCommand::Get { to, .. } | BackupCommand::Save { to, .. }) => Some(to),
         Command::Support(args) => {
             Some(args.to.get_or_insert_with(|| format!("{}.tar.gz", support::name_archive()).into()))
         }

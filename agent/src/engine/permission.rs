@@ -10,6 +10,8 @@ use crate::engine::requests;
 
 /// How long an operator's request holds. Machines that take part by then finish the founding.
 pub(crate) const REQUEST_LIFETIME: Duration = Duration::from_secs(3_600);
+/// An order to restore alone moves into the ledger at once. A refused one must not take effect later.
+pub(crate) const LONE_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Leaves a request for the local agent to allow a founding.
 pub(crate) fn request_opening(
@@ -18,11 +20,13 @@ pub(crate) fn request_opening(
     reason: &str,
     restore: Option<OrderedRestore>,
 ) -> anyhow::Result<()> {
-    let until = clock::since_boot() + REQUEST_LIFETIME;
+    let is_alone = restore.as_ref().is_some_and(|restore| restore.is_alone);
+    let until = clock::since_boot() + if is_alone { LONE_REQUEST_LIFETIME } else { REQUEST_LIFETIME };
     let until_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
     let (restores, replaces, is_copy) =
         restore.map_or((None, None, false), |one| (Some(one.backup), one.replaces, one.is_copy));
-    let request = OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces, is_copy };
+    let request =
+        OpenRequest { era, until_ms, reason: reason.to_owned(), restores, replaces, is_copy, is_alone };
     requests::submit_for_this_boot(run_dir, &request)
 }
 
@@ -31,6 +35,7 @@ pub(crate) struct OrderedRestore {
     pub(crate) backup: String,
     pub(crate) replaces: Option<String>,
     pub(crate) is_copy: bool,
+    pub(crate) is_alone: bool,
 }
 
 #[cfg(test)]

@@ -178,9 +178,9 @@ impl RestoreJob {
 
     /// Keeps two halves of a partitioned network from both restoring the cluster.
     async fn take_right(&self) -> anyhow::Result<()> {
-        let store = self.finder.store.as_ref().context("there is no store")?;
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
         let Some(folder) = folder else { return Ok(()) };
+        let store = self.finder.store.as_ref().context("there is no store")?;
         match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Ours => Ok(()),
             ClaimResult::Untold if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
@@ -213,7 +213,7 @@ impl RestoreJob {
     }
 
     async fn is_stored(&self) -> anyhow::Result<bool> {
-        let store = self.finder.store.as_ref().context("there is no store")?;
+        let Some(store) = &self.finder.store else { return Ok(false) };
         Ok(store.list().await?.iter().any(|stored| stored.id == self.backup))
     }
 
@@ -236,6 +236,11 @@ impl RestoreJob {
 
         let source = room.join(SNAPSHOT);
         let mut gone = self.terms.gone_nodes.clone();
+        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it.
+        let restorer = &self.terms.restorer;
+        if self.terms.is_ordered && snapshot::is_node_of(&source, &restorer.name, &restorer.node)? {
+            gone.remove(&restorer.name);
+        }
         if self.terms.forgets_members {
             gone.extend(snapshot::list_members(&source)?);
         }

@@ -226,6 +226,7 @@ impl Loss {
             ca: certificate(9).ca_hash.clone(),
             version: DataVersion { era: 1, ..DataVersion::default() },
             taken_unix: 0,
+            sequence: 0,
         };
         let heartbeat = Heartbeat { age, written_unix: 0, roster: Some(roster) };
         seen.permission.store = Known::Yes(StoreContents::new(vec![backup], Some(heartbeat), None).into());

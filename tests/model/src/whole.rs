@@ -370,6 +370,7 @@ impl State {
                 trying_for: Duration::ZERO,
                 gave_up: None,
                 serving_since: None,
+                store_read_since: None,
             },
             checks,
             members: asked
@@ -400,6 +401,7 @@ impl State {
             cluster_id: None,
             by: id(LIAR),
             reason: "a lie".to_owned(),
+            restore: None,
         });
         if told.record.register == Register::default() || (certificate.is_none() && over.is_none()) {
             return None;

@@ -14,6 +14,7 @@ pub mod output;
 pub mod reboot;
 pub mod remote;
 pub mod remove;
+pub mod saved_backup;
 pub mod ssh;
 pub mod status;
 pub mod terminal;

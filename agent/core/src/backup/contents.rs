@@ -1,10 +1,9 @@
 //! What a store knows of a cluster: its line of backups, its heartbeat, and who has restored it.
 
-use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{BackupInfo, DataVersion, Heartbeat, Restorer, Roster, describe_time, made_at};
+use super::{BackupInfo, DataVersion, Heartbeat, Rank, Restorer, Roster, describe_time, made_at};
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Known};
 
@@ -73,12 +72,11 @@ impl StoreContents {
         let is_of_roster = all.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
         let continues = |backup: &BackupInfo| {
             Some(&backup.ca) == ca
-                && !(is_of_roster && all.is_given_up(&backup.id, &backup.cluster, backup.version))
+                && !(is_of_roster && all.is_given_up(backup.rank(), &backup.cluster, backup.version))
         };
 
         let (mut line, foreign): (Vec<_>, Vec<_>) = all.foreign.iter().cloned().partition(continues);
-        line.reverse();
-        line.sort_by_key(|backup| Reverse(backup.version));
+        line.sort_by(|one, other| other.rank().cmp(&one.rank()));
         Self { line, foreign, ..all }
     }
 
@@ -116,13 +114,14 @@ impl StoreContents {
     }
 
     /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
-    pub fn is_given_up(&self, id: &str, cluster: &ClusterId, version: DataVersion) -> bool {
+    pub fn is_given_up(&self, rank: Rank<'_>, cluster: &ClusterId, version: DataVersion) -> bool {
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
-        let is_undone =
-            rewind.filter(|rewind| rewind.backup != id && version < rewind.since).is_some_and(|rewind| {
+        let is_undone = rewind
+            .filter(|rewind| rewind.backup != rank.id && version < rewind.since)
+            .is_some_and(|rewind| {
                 let target =
                     self.list_all().find(|one| one.id == rewind.backup && one.version < rewind.since);
-                target.is_none_or(|target| version > target.version)
+                target.is_none_or(|target| rank > target.rank())
             });
         is_undone || self.is_fork(cluster, version)
     }
@@ -214,7 +213,7 @@ impl StoreContents {
             .list_all()
             .filter(|backup| Some(&backup.ca) == other_line.or(self.ca()) && backup.version.era < era);
 
-        let stored = earlier.max_by_key(|backup| backup.version).map(|backup| &backup.cluster);
+        let stored = earlier.max_by_key(|backup| backup.rank()).map(|backup| &backup.cluster);
         stored.or_else(|| Some(&self.roster().filter(|roster| roster.era < era)?.cluster)).map(folder)
     }
 }
@@ -239,6 +238,7 @@ mod tests {
             ca: CaHash::from_digest(&[line; 32]),
             version: DataVersion { era, recovery, revision },
             taken_unix: 0,
+            sequence: 0,
         }
     }
 
@@ -290,15 +290,21 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_a_line_ignores_the_clock() {
-        let all = vec![
-            backup("a", 1, (2, 1, 5)),
-            backup("b", 1, (2, 0, 70)),
-            backup("c", 1, (2, 0, 70)),
-            backup("d", 1, (2, 0, 60)),
-            backup("e", 1, (1, 4, 900)),
-        ];
-        assert_eq!(names(&StoreContents::new(all, None, None).line), ["a", "c", "b", "d", "e"]);
+    fn the_order_of_a_line_survives_wrong_clocks_and_rolled_back_disks() {
+        let mut all = vec![BackupInfo { sequence: 9_000, ..backup("e", 1, (1, 4, 900)) }];
+        for (id, version, now, known) in [
+            ("d", (2, 1, 70), 500, None),
+            // The clock is slow.
+            ("b", (2, 1, 80), 100, Some(500)),
+            // The disk is from before the recovery, and knows neither backup.
+            ("c", (2, 0, 5), 600, None),
+        ] {
+            all.push(BackupInfo {
+                sequence: crate::backup::next_sequence(now, known),
+                ..backup(id, 1, version)
+            });
+        }
+        assert_eq!(names(&StoreContents::new(all, None, None).line), ["c", "b", "d", "e"]);
     }
 
     #[test]

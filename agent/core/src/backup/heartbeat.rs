@@ -37,6 +37,9 @@ pub struct Roster {
     /// Where the cluster keeps its backups, if it has left this folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
+    /// Whether `muster pause` is in force. The silence that follows may be planned.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
 }
 
 /// The last time that a person took the cluster back to a backup. The data between the two is given up.
@@ -59,6 +62,7 @@ impl Roster {
             behind: BTreeSet::new(),
             rewind: None,
             moved_to: None,
+            is_paused: false,
         }
     }
 

@@ -14,4 +14,4 @@ pub use name::{DAY, HOUR, describe_time, made_at};
 pub use restorer::{RestoreTerms, Restorer};
 pub use standing::{FolderSeen, Standing};
 pub use store_check::{Ability, Lack, Outcome, StoreCheck};
-pub use version::{BackupInfo, DataVersion};
+pub use version::{BackupInfo, DataVersion, Rank, next_sequence};

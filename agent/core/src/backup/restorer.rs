@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Instance;
+use crate::types::{ClusterId, Instance};
 
 /// The machine that restores a cluster: a nominee, under its ballot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +29,9 @@ pub struct Restorer {
     /// The backup, if a person has chosen it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<String>,
+    /// The cluster that it takes for lost only because of its silence.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub presumes_lost: Option<ClusterId>,
 }
 
 impl Restorer {

@@ -1,7 +1,8 @@
 //! Which cluster may write to a folder of the store.
 //!
 //! The invariant: the heartbeat names the folder's owner. A restored cluster follows that owner only if its restorer
-//! has sealed a marker there, and no cluster follows an owner that still writes.
+//! has sealed a marker there, and no cluster follows an owner that still writes. The exception is a cluster that was
+//! only presumed lost: it takes its folder back.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
 use crate::founding::Certificate;
@@ -38,6 +39,10 @@ impl FolderSeen {
         let other = self.roster().filter(|other| other.cluster != own.cluster_id);
         let Some((last, other)) = self.heartbeat.as_ref().zip(other) else { return Standing::Owner };
 
+        if self.find_presumed_copy(own).is_some() {
+            return Standing::Owner;
+        }
+
         let line = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
         let stored = || line().filter(|backup| backup.cluster == own.cluster_id);
         let is_same_line =
@@ -65,6 +70,16 @@ impl FolderSeen {
         }
     }
 
+    /// The restorer of the cluster that has the folder, if nobody has confirmed the loss of this one.
+    pub fn find_presumed_copy(&self, own: &Certificate) -> Option<&Restorer> {
+        let other = self.roster().filter(|other| other.ca.as_ref() == Some(&own.ca_hash))?;
+        let later = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
+
+        let is_presumed = later().all(|marker| marker.presumes_lost.is_some())
+            && later().any(|marker| marker.presumes_lost.as_ref() == Some(&own.cluster_id));
+        later().find(|marker| is_presumed && marker.era == other.era)
+    }
+
     fn find_marker(&self, own: &Certificate) -> Option<&Restorer> {
         // Muster 0.4.0 writes no era.
         let is_own =
@@ -78,6 +93,9 @@ impl FolderSeen {
         let restored =
             chosen.map(|backup| Rewind { backup, since: DataVersion { era: own.era, ..Default::default() } });
         let earlier = self.roster().filter(|last| last.ca == roster.ca).and_then(|last| last.rewind.clone());
+        // A disk from before that rewind has undone it.
+        let earlier = earlier
+            .filter(|rewind| (rewind.since.era, rewind.since.recovery) <= (roster.era, roster.recovery));
 
         let all = [earlier, restored, roster.rewind.clone()].into_iter().flatten();
         Roster { rewind: all.max_by_key(|rewind| rewind.since), ..roster.clone() }
@@ -117,6 +135,7 @@ mod tests {
             ca: of.ca_hash.clone(),
             version,
             taken_unix,
+            sequence: 0,
         }
     }
 
@@ -148,6 +167,37 @@ mod tests {
         folder.backups.push(backup(&old, 3_600));
 
         assert_eq!(folder.find_standing(&old), Standing::Copy { owner: restored.cluster_id });
+    }
+
+    #[test]
+    fn a_cluster_that_was_only_presumed_lost_takes_the_folder_back_and_keeps_it() {
+        let original = cluster(1, 1);
+        let copy = cluster(1, 2);
+        let markers = vec![Restorer { presumes_lost: Some(original.cluster_id.clone()), ..marker(&copy) }];
+        let held_by = |owner| FolderSeen { markers: markers.clone(), ..owned_by(owner, 10) };
+
+        assert_eq!(held_by(&copy).find_standing(&original), Standing::Owner);
+        assert_eq!(
+            held_by(&original).find_standing(&copy),
+            Standing::Copy { owner: original.cluster_id.clone() }
+        );
+
+        let ordered = cluster(1, 3);
+        let mut folder = held_by(&ordered);
+        folder.markers.push(marker(&ordered));
+        assert_ne!(folder.find_standing(&original), Standing::Owner);
+    }
+
+    #[test]
+    fn a_disk_from_before_a_rewind_undoes_it() {
+        let own = cluster(1, 1);
+        let since = DataVersion { era: 1, recovery: 1, revision: 0 };
+        let mut folder = owned_by(&own, 10);
+        folder.heartbeat.as_mut().unwrap().roster.as_mut().unwrap().rewind =
+            Some(Rewind { backup: "b".into(), since });
+
+        assert!(folder.complete_roster(&Roster { recovery: 1, ..Roster::of(&own) }, &own).rewind.is_some());
+        assert_eq!(folder.complete_roster(&Roster::of(&own), &own).rewind, None);
     }
 
     #[test]

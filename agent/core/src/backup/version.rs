@@ -1,10 +1,10 @@
-//! The order of a cluster's data. It rests on no clock.
+//! The order of a cluster's backups, and the version of the data in them.
 
 use serde::{Deserialize, Serialize};
 
 use crate::types::{CaHash, ClusterId};
 
-/// How new some data is, in a backup or on a server. The greater value is newer.
+/// Tells whether a server lacks writes that a backup has. It does not order backups: see [`Rank`].
 ///
 /// A restore or a recovery may go back to a lower revision, so these come first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -26,4 +26,28 @@ pub struct BackupInfo {
     pub version: DataVersion,
     /// By its maker's clock, in seconds since 1970.
     pub taken_unix: i64,
+    /// See [`next_sequence`].
+    pub sequence: i64,
+}
+
+impl BackupInfo {
+    pub fn rank(&self) -> Rank<'_> {
+        Rank { era: self.version.era, sequence: self.sequence, id: &self.id }
+    }
+}
+
+/// The order in which the backups of a line were made. The greatest one is the latest.
+///
+/// Neither etcd's revision nor the number of the recovery is part of it: both go back with a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank<'a> {
+    pub era: u64,
+    pub sequence: i64,
+    pub id: &'a str,
+}
+
+/// The sequence number of a new backup, by a hybrid logical clock. The `known` numbers keep the order if the clock
+/// is wrong, and the clock keeps it if a rolled-back disk has forgotten them.
+pub fn next_sequence(now_unix: i64, known: impl IntoIterator<Item = i64>) -> i64 {
+    known.into_iter().map(|last| last.saturating_add(1)).fold(now_unix, i64::max)
 }

@@ -235,6 +235,8 @@ pub struct Watch {
     pub discarded_at: Duration,
     /// Since when its member has voted and its API has been ready.
     pub serving_since: Option<Duration>,
+    /// Since when this agent has read the store without a failure.
+    pub store_read_since: Option<Duration>,
 }
 
 /// The state of the k3s binary.

@@ -44,6 +44,7 @@ pub enum Fault {
     StoreUnusable(String),
     HeartbeatFailed(String),
     StoreShared { owner: crate::types::ClusterId, is_copy: bool, heartbeat: String },
+RestoredMeanwhile { by: String },
     StoreMoved { from: String, to: String, failure: Option<String> },
     BackupsNotShared { cause: String, is_port_of_k3s: bool },
     BalancerPortTaken(String),
@@ -234,6 +235,13 @@ impl Fault {
                 );
                 Why::new(Rule::StoreShared, detail, next)
             }
+            Self::RestoredMeanwhile { by } => Why::new(
+                Rule::TwoClusters,
+                format!(
+                    "{by} restored a copy while this cluster was silent. This cluster has taken the store back"
+                ),
+                "keep one of the two: docs/backups.md#if-the-original-returns. Then end this warning: systemctl restart muster",
+            ),
             Self::StoreMoved { from, to, failure } => {
                 let detail = format!("backups go to {to}, but this server's files name {from}");
                 let result = match failure {

@@ -28,7 +28,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     }
     let speaks_now = !seen.peers.asks;
     let undecided = seen.record.data == Data::None;
-    if seen.record.role() != Some(Role::Agent) && !undecided {
+    if seen.record.role() != Some(Role::Agent) && !undecided || seen.record.restores_alone() {
         return true;
     }
     // A restore needs this machine's vote, even with `founding = "never"`.

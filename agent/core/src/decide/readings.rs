@@ -124,6 +124,7 @@ pub struct Memory {
     departures: Departures,
     terminated: TerminatedPollers,
     serving_since: Option<Duration>,
+    store_read_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
     trial: Trial,
@@ -148,6 +149,7 @@ impl Memory {
             departures: Departures::default(),
             terminated: TerminatedPollers::default(),
             serving_since: None,
+            store_read_since: None,
             adopting: (None, now),
             pause: PauseTimer::default(),
             trial,
@@ -211,6 +213,9 @@ impl Memory {
         // Not in the watcher: with a database, only the completed facts show whether a server serves.
         self.serving_since = seen.serves().then(|| self.serving_since.unwrap_or(now));
         seen.watch.serving_since = self.serving_since;
+        self.store_read_since =
+            seen.permission.store.yes().is_some().then(|| self.store_read_since.unwrap_or(now));
+        seen.watch.store_read_since = self.store_read_since;
         if self.adopting.0 != seen.record.adopting() {
             self.adopting = (seen.record.adopting(), now);
         }

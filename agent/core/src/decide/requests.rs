@@ -123,6 +123,7 @@ mod tests {
             restores: None,
             replaces: None,
             is_copy: false,
+            is_alone: false,
         };
         assert!(open(1, 60_001).counts(&new, NOW) && !open(1, 60_000).counts(&new, NOW));
         assert!(!open(1, 60_001).counts(&certified, NOW));

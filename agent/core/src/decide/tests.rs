@@ -442,7 +442,7 @@ fn a_member_whose_data_is_gone_never_starts_on_an_empty_disk() {
 fn an_annulment_opens_the_next_era_except_where_its_cluster_is_in_use() {
     let ours = settings(&[]);
     let (mut seen, born) = certified(&ours);
-    let annulment = Annulment { era: 1, cluster_id: None, by: id(2), reason: "burnt".into() };
+    let annulment = Annulment { era: 1, cluster_id: None, by: id(2), reason: "burnt".into(), restore: None };
     *view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut() =
         Claim { annulment: Some(annulment.clone()), era: 2, ..claim(2, &ours) };
     let plan = decide(&seen, &ours);
@@ -450,7 +450,8 @@ fn an_annulment_opens_the_next_era_except_where_its_cluster_is_in_use() {
     assert_eq!((next.era, &next.certificate, &next.annulment), (2, &None, &Some(annulment)));
 
     // No era follows the last one, so such an annulment would be followed endlessly.
-    let last = Annulment { era: u64::MAX, cluster_id: None, by: id(2), reason: "a lie".into() };
+    let last =
+        Annulment { era: u64::MAX, cluster_id: None, by: id(2), reason: "a lie".into(), restore: None };
     let mut lied = seen.clone();
     view(&mut lied).peers.get_mut(&id(2)).unwrap().claim_mut().annulment = Some(last);
     assert_ne!(rule(&decide(&lied, &ours)), "era-annulled");
@@ -771,7 +772,7 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
     let ours = settings(&[]);
     let mut next = Record::new(&ours.cluster);
     let by = id(1);
-    next.open_next_era(Annulment { era: 1, cluster_id: None, by, reason: "gone".into() });
+    next.open_next_era(Annulment { era: 1, cluster_id: None, by, reason: "gone".into(), restore: None });
     assert!(GateLedger::of(&next).annulled);
     next.data = Data::Discarding { reason: "annulled".into() };
     assert!(GateLedger::of(&next).annulled);

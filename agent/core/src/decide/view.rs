@@ -9,7 +9,7 @@ use super::facts::{K3sSeen, UnitSeen};
 use super::heal::quorum::{self, has_vote, voters};
 use super::observed::Observed;
 use crate::config::Settings;
-use crate::founding::{Certificate, OpenRequest};
+use crate::founding::{Certificate, OpenRequest, RestoreKind};
 use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
@@ -186,7 +186,8 @@ impl Observed {
 
     /// The request with which an operator allowed this era's founding on this machine.
     pub(super) fn open_request(&self) -> Option<&OpenRequest> {
-        self.permission.opened.as_ref().filter(|request| request.era == self.record.era)
+        let request = self.permission.opened.as_ref().filter(|request| request.era == self.record.era);
+        self.record.pending_lone_restore().or(request)
     }
 
     /// The machine on which an operator allowed this founding, if any: this one or a live peer.
@@ -199,7 +200,11 @@ impl Observed {
 
     /// Whether an operator is restoring this era's cluster, here or on a live peer.
     pub(super) fn is_restored(&self, era: u64) -> bool {
-        self.record.restores.is_some() || self.live().any(|claim| claim.era > era && claim.restores.is_some())
+        let restores = |claim: &Claim| {
+            claim.restores.is_some()
+                || claim.annulment.as_ref().is_some_and(|end| end.restore == Some(RestoreKind::Alone))
+        };
+        self.record.restores.is_some() || self.live().any(|claim| claim.era > era && restores(claim))
     }
 }
 

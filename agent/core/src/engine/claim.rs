@@ -113,6 +113,9 @@ pub fn build_claim(
         why: asks.map_or_else(|| blocking(plan), |asks| asks.rule().into()),
     };
 
+    if record.restores_alone() {
+        crate::decide::founding::alone::hide_founding(&mut claim);
+    }
     for feature in seen.features.iter() {
         feature.claim(seen.view(), &mut claim);
     }

@@ -131,4 +131,18 @@ pub struct Annulment {
     /// The node that annulled it.
     pub by: NodeId,
     pub reason: String,
+    /// Set if the next era begins with a restore that other machines must know of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<RestoreKind>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RestoreKind {
+    /// A person has ordered one machine to restore the cluster.
+    Alone,
+    /// Neither a person nor a cloud has confirmed the loss, so the original may return.
+    OnSilence,
+    #[serde(other)]
+    Unknown,
 }

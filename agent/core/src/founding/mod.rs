@@ -10,6 +10,6 @@ pub mod quorum;
 pub mod testing;
 
 pub use ballot::{
-    Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register,
+    Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register, RestoreKind,
 };
 pub use permission::{FoundingDays, OpenRequest, Permission, PermissionClaim, PermissionSeen};

@@ -35,7 +35,7 @@ impl FoundingDays {
 }
 
 /// An operator's request on this machine to allow creating a cluster.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct OpenRequest {
     /// The era that it allows.
     pub era: u64,
@@ -52,6 +52,9 @@ pub struct OpenRequest {
     /// Whether the backup is restored as a copy, which writes nothing to the store.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
+    /// Whether this machine has the backup, and restores it without the votes of others.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_alone: bool,
 }
 
 /// The part of a claim about the permission to create a cluster.
@@ -71,6 +74,9 @@ pub struct PermissionClaim {
     /// The operator's request on this node is for a copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copy: bool,
+    /// The node restores a backup without votes, and the others wait for its cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub alone: bool,
 }
 
 impl PermissionClaim {

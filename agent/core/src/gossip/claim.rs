@@ -108,7 +108,10 @@ pub struct BackupClaim {
     /// When its last restore drill succeeded, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled: Option<i64>,
-    /// The backup of that drill, which is kept.
+    /// When it last verified a backup because it could not run a drill.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified: Option<i64>,
+    /// The backup of its last drill, which is kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proven: Option<String>,
     /// The highest revision of the cluster's settings that a backup on its disk has.
@@ -120,6 +123,21 @@ pub struct BackupClaim {
 pub struct BackupData {
     pub cluster: ClusterId,
     pub version: crate::backup::DataVersion,
+    /// Versions before 0.7.0 do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
+}
+
+impl BackupClaim {
+    /// The sequence number of its newest backup, if it has one.
+    pub fn sequence(&self) -> Option<i64> {
+        self.data.as_ref().and_then(|data| data.sequence).or_else(|| crate::backup::made_at(&self.newest))
+    }
+
+    /// The rank of its newest backup, which is of this era.
+    pub fn rank(&self, era: u64) -> Option<crate::backup::Rank<'_>> {
+        Some(crate::backup::Rank { era, sequence: self.sequence()?, id: &self.newest })
+    }
 }
 
 /// A machine's planned restarts and its next k3s release.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::founding::{Annulment, Ballot, Certificate, Proposal, Register};
+use crate::founding::{Annulment, Ballot, Certificate, OpenRequest, Proposal, Register};
 use crate::gossip::Role;
 use crate::types::{
     Adoption, AdoptionStep, ClusterId, Instance, NodeId, ParametersHash, Pause, Recovery, Upgrade,
@@ -175,6 +175,9 @@ pub struct Record {
     /// The era for which a person chose that backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deliberate_restore: Option<u64>,
+    /// A person's order that this machine restores the cluster alone. It names its era.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lone_restore: Option<Box<OpenRequest>>,
     /// Whether this node has ever held a certificate, in any era.
     pub ever_certified: bool,
     /// k3s's data here.
@@ -243,6 +246,15 @@ impl Record {
     /// Whether a person chose the backup with which this era begins, so that no newer one takes its place.
     pub fn restores_deliberately(&self) -> bool {
         self.deliberate_restore == Some(self.era)
+    }
+
+    /// The order to restore the cluster alone, until there is a cluster.
+    pub fn pending_lone_restore(&self) -> Option<&OpenRequest> {
+        self.lone_restore.as_deref().filter(|order| order.era == self.era && self.certificate.is_none())
+    }
+
+    pub fn restores_alone(&self) -> bool {
+        self.pending_lone_restore().is_some()
     }
 
     /// The step of an adoption, until Muster has taken k3s over.
@@ -337,6 +349,7 @@ impl Record {
         self.fold = None;
         self.restores = None;
         self.deliberate_restore = None;
+        self.lone_restore = None;
         self.annulment = Some(annulment);
     }
 }

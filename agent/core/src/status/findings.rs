@@ -456,8 +456,19 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         // Files alone need no drill.
         return;
     }
+    if status.peers.is_empty() && !backup.stored {
+        let detail = "Muster keeps all backups on this machine, so they are lost with it";
+        let next = "regularly save one on another computer: muster backup save --to FILE";
+        found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)));
+    }
     let tried = backup.drilled_unix.map_or(served, age);
-    if tried > DRILL_DEADLINE {
+    let is_verified = backup.verified_unix.is_some_and(|at| age(at) <= DRILL_DEADLINE);
+    if tried > DRILL_DEADLINE && is_verified {
+        let detail =
+            "no machine can start k3s on a backup, so Muster only verifies its checksums and its database";
+        let next = "to see what the full test needs: muster backup drill latest";
+        found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupUntried, detail, next)));
+    } else if tried > DRILL_DEADLINE {
         let detail = format!("no backup has been tested for {}", span(tried.as_secs()));
         let next = "run muster backup drill latest";
         found.push(finding(FixedBy::You, Some(tried.as_secs()), Why::new(Rule::BackupUntried, detail, next)));

@@ -145,6 +145,12 @@ pub struct StatusBackup {
     /// When a machine last restored a backup in its sandbox, seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drilled_unix: Option<i64>,
+    /// When a machine that cannot run the sandbox last verified a backup instead.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_unix: Option<i64>,
+    /// Its place in the order of the cluster's backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

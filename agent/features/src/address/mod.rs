@@ -64,6 +64,10 @@ fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
 }
 
 fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
+    if muster_core::decide::loss::yields_to_original(seen.record, seen.peers) {
+        return false;
+    }
+
     let is_leaving = seen.requests.leave.is_some();
     if is_balancer(seen, settings) {
         return !is_leaving && seen.discovery.ending.is_none() && seen.record.certificate.is_some();

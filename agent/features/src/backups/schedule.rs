@@ -140,18 +140,19 @@ fn proven(all: &[Holder<'_>]) -> Option<String> {
     passed.max().map(|(_, id)| id.clone())
 }
 
-/// The newest backup across all machines. Ignores backups that a wrong clock dated into the future.
+/// The backup that was made last, across all machines. Ignores backups that a wrong clock dated into the future.
 fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
-    let names = all.iter().map(|one| one.has.newest.as_str());
-    let made = names.filter_map(|name| Some((made_at(name)?, name)));
-    made.filter(|(at, _)| *at <= now_unix + MAX_CLOCK_LEAD).max().map(|(_, name)| name)
+    let is_past = |has: &&BackupClaim| made_at(&has.newest).is_some_and(|at| at <= now_unix + MAX_CLOCK_LEAD);
+    // All of them are of one era.
+    all.iter().map(|one| one.has).filter(is_past).filter_map(|has| has.rank(0)).max().map(|rank| rank.id)
 }
 
 /// For how long a backup has been due, if it is.
 fn find_overdue(case: &Case<'_>) -> Option<Duration> {
     let Case { seen, settings, here, all } = case;
-    // Only a stored backup proves a store, so the first one does not wait.
-    let first_delay = if settings.backups.store.is_some() { Duration::ZERO } else { FIRST_BACKUP_DELAY };
+    // Only a stored backup proves a store, and a restored cluster has data to lose.
+    let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
+    let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
     let settled_for = seen.kernel.serving_for().checked_sub(first_delay);
     let scheduled = match newest(all, here.now_unix).and_then(made_at) {
         None => settled_for,

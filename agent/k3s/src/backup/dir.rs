@@ -90,7 +90,7 @@ impl BackupDir {
         names
     }
 
-    /// All backups, the oldest data first, with the sizes of their files. Files that cannot be read are left out.
+    /// All backups, the latest last, with the sizes of their files. Files that cannot be read are left out.
     pub fn list(&self) -> Known<Vec<(About, u64)>> {
         let Some(names) = try_known!(fs::known_names(&self.0)) else { return Known::Yes(Vec::new()) };
         let mut found: Vec<(About, u64)> = names
@@ -108,7 +108,9 @@ impl BackupDir {
         rule::inherit_recoveries(found.iter_mut().map(|(about, _)| about));
         let ends: BTreeMap<CaHash, i64> =
             found.iter().map(|(about, _)| (about.ca.clone(), about.taken_unix)).collect();
-        found.sort_by_cached_key(|(about, _)| (ends.get(&about.ca), about.version(), about.id.clone()));
+        found.sort_by(|(one, _), (other, _)| {
+            (ends.get(&one.ca), one.rank()).cmp(&(ends.get(&other.ca), other.rank()))
+        });
         Known::Yes(found)
     }
 

@@ -9,7 +9,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use muster_core::config::Settings;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Known, Rule, SUPERVISOR_PORT, Secret};
@@ -21,11 +21,12 @@ use muster_sys::edge::{clock, fs};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::pack::{self, SNAPSHOT};
+use super::pack::{self, PackError, SNAPSHOT};
 use super::rehearsal::{LAST_ARGUMENT, Rehearsal};
 use super::sandbox_flags::SandboxFlags;
 use super::sandbox_load::Load;
 use super::sandbox_lock::lock_sandbox;
+use super::verify::verify_database;
 use super::{Finder, sandbox_limits, snapshot};
 use crate::config::place;
 use crate::config::render::{UNSET, WantedFile, unit_path};
@@ -83,6 +84,10 @@ pub struct Starved(String);
 pub const LAST: StateFile<DrillResult> =
     StateFile::json("drill.json", "the next test of a backup writes it again");
 
+/// When this machine last verified a backup because it could not run a drill, in seconds since 1970.
+pub const VERIFIED: StateFile<i64> =
+    StateFile::json("backup-verified.json", "the next test of a backup writes it again");
+
 /// The backup on which a sandbox starts.
 #[derive(Clone, Copy)]
 struct Backup<'a> {
@@ -109,12 +114,39 @@ pub async fn run(
     let seconds = clock::since_boot().saturating_sub(began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
-        Err(Attempt::Unfit(cause)) => return Err(cause),
+        Err(Attempt::Unfit(cause)) if cause.is::<Starved>() => return Err(cause),
+        Err(Attempt::Unfit(cause)) => match verify_copy(finder, id, peers).await {
+            Ok(objects) => {
+                VERIFIED.replace(&settings.state_dir, &at_unix)?;
+                bail!(
+                    "{cause:#}. Muster has verified it without k3s instead: its checksums are right, and its database has all {objects} objects"
+                );
+            }
+            Err(Attempt::Unfit(_)) => return Err(cause),
+            Err(Attempt::Bad(damage)) => (0, Some(damage)),
+        },
         Err(Attempt::Bad(cause)) => (0, Some(cause)),
     };
     let drilled = DrillResult { id: id.to_owned(), at_unix, objects, seconds, failed };
     LAST.replace(&settings.state_dir, &drilled)?;
     Ok(drilled)
+}
+
+/// Returns the number of objects in the backup.
+async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<u64, Attempt> {
+    let room = finder.backup_dir.scratch_dir()?;
+    let file = finder.find_copy(id, peers, room.path()).await?;
+    let key = finder.key.clone();
+
+    let verify = move || {
+        let (about, manifest) = match pack::open(&file, &key, Some(room.path())) {
+            Err(PackError::Io(error)) => return Err(error.into()),
+            opened => opened.map_err(bad)?,
+        };
+        verify_database(room.path(), &about, &manifest).map_err(bad)?;
+        Ok(manifest.objects.values().sum())
+    };
+    tokio::task::spawn_blocking(verify).await?
 }
 
 /// Starts a k3s with other arguments or another release on a backup. Returns the cause if that fails, while the

@@ -4,20 +4,26 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 
 use muster_config::sources::revision;
+use muster_core::backup::next_sequence;
 use muster_core::config::revisions::{Failure, Stage};
 use muster_core::config::{DatastoreSettings, Settings};
 use muster_core::founding::Certificate;
 use muster_core::identity::BackupKey;
 use muster_core::identity::successor::ages;
-use muster_core::types::{Known, Secret, try_yes};
+use muster_core::status::Status;
+use muster_core::types::{ClusterId, Known, Secret, try_yes};
 use muster_database::DatabaseAddress;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 
 use super::dir::proven;
 use super::pack::{self, About, Manifest, Reason};
+use super::store::Store;
 use super::{BackupDir, rule, snapshot};
 use crate::Paths;
 use crate::config::memory_reserve;
@@ -27,6 +33,8 @@ use crate::passwords::PasswordHistory;
 /// Limits for configuration files.
 const MAX_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 500;
+/// A store that hangs must not prevent a backup.
+const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes backups on this machine.
 #[derive(Clone)]
@@ -43,6 +51,9 @@ pub struct BackupMaker {
     /// The external database that has the cluster.
     datastore: Option<DatastoreSettings>,
     is_etcd_stopped: bool,
+    store: Option<Arc<Store>>,
+    /// The highest sequence number that another machine has reported.
+    reported: Arc<AtomicI64>,
 }
 
 impl BackupMaker {
@@ -68,7 +79,37 @@ impl BackupMaker {
             secrets,
             datastore: settings.k3s.datastore.clone(),
             is_etcd_stopped: false,
+            store: None,
+            reported: Arc::default(),
         })
+    }
+
+    /// A maker whose backups follow those in this store.
+    pub fn with_store(self, store: Option<Arc<Store>>) -> Self {
+        Self { store, ..self }
+    }
+
+    /// Makes later backups follow the newest one in the status.
+    pub fn follow(&self, status: &Status) {
+        if let Some(sequence) = status.backup.as_ref().and_then(|backup| backup.sequence) {
+            self.reported.fetch_max(sequence, Ordering::Relaxed);
+        }
+    }
+
+    /// The sequence numbers of this cluster's backups: here, on other machines, and in the store.
+    async fn list_sequences(&self, cluster: &ClusterId) -> Vec<i64> {
+        let here =
+            self.backup_dir.list().assume_absent("the clock then orders the backups").unwrap_or_default();
+        let ours = here.iter().filter(|(about, _)| about.cluster_id == *cluster);
+        let mut known: Vec<i64> = ours.map(|(about, _)| about.rank().sequence).collect();
+        known.push(self.reported.load(Ordering::Relaxed));
+
+        if let Some(store) = &self.store
+            && let Ok(Ok(last)) = tokio::time::timeout(STORE_TIMEOUT, store.find_last_sequence(cluster)).await
+        {
+            known.extend(last);
+        }
+        known
     }
 
     /// A maker that copies etcd's database from the disk. k3s must be down.
@@ -89,10 +130,11 @@ impl BackupMaker {
         // Room for the snapshot and for the backup.
         self.backup_dir.has_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
-        // The newest backup is found by its name, and the names of one second have a random order.
+        let known = self.list_sequences(&certificate.cluster_id).await;
+        // An older Muster finds the newest backup by its name, and the names of one second have a random order.
         let this_second = clock::utc_short(clock::wall_seconds());
         if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let taken_unix = clock::wall_seconds();
         let recovery = muster_sys::ledger::peek(&self.paths.state_dir)?
@@ -122,6 +164,8 @@ impl BackupMaker {
             k3s: k3s.to_owned(),
             salt: hex::encode(&chance[3..]),
             token: self.key.age(),
+            sequence: Some(next_sequence(taken_unix, known)),
+            key_mark: Some(self.key.mark()),
             settings: revisions.map(|revisions| revisions.settled_number()),
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };

@@ -22,6 +22,7 @@ mod sandbox_lock;
 pub mod sizes;
 pub mod snapshot;
 pub mod store;
+pub mod verify;
 
 pub use dir::BackupDir;
 pub use find::Finder;

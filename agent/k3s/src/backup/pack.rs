@@ -18,7 +18,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::path::Path;
 
-use muster_core::backup::{BackupInfo, DataVersion};
+use muster_core::backup::{BackupInfo, DataVersion, Rank};
 use muster_core::identity::BackupKey;
 use muster_core::types::{CaHash, ClusterId};
 use muster_sys::edge::fs;
@@ -88,11 +88,33 @@ pub struct About {
     /// Whether the cluster's kubelets reserve memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reserves_memory: bool,
+    /// See [`muster_core::backup::next_sequence`]. Before Muster 0.7.0, the time takes its place.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<i64>,
+    /// [`BackupKey::mark`], which tells a wrong token from a damaged file. `None` before Muster 0.7.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_mark: Option<String>,
 }
 
 impl About {
     pub fn version(&self) -> DataVersion {
         DataVersion { era: self.era, recovery: self.recovery.unwrap_or_default(), revision: self.revision }
+    }
+
+    pub fn rank(&self) -> Rank<'_> {
+        Rank { era: self.era, sequence: self.sequence.unwrap_or(self.taken_unix), id: &self.id }
+    }
+
+    /// Why the backup is [`PackError::Sealed`] for this key.
+    pub fn explain_seal(&self, key: &BackupKey) -> &'static str {
+        match &self.key_mark {
+            Some(mark) if *mark != key.mark() => "the token is not that of its cluster",
+            _ if key.of_file(self.token.as_deref(), "").is_none() => {
+                "it needs another token, which muster token rotate has made"
+            }
+            Some(_) => "the token is right, but the file is damaged or cut off",
+            None => "it does not open with this cluster's token, or it is damaged",
+        }
     }
 
     pub fn info(&self) -> BackupInfo {
@@ -102,6 +124,7 @@ impl About {
             ca: self.ca.clone(),
             version: self.version(),
             taken_unix: self.taken_unix,
+            sequence: self.rank().sequence,
         }
     }
 }
@@ -485,6 +508,8 @@ pub mod testing {
             token: None,
             settings: None,
             reserves_memory: false,
+            sequence: None,
+            key_mark: None,
         }
     }
 

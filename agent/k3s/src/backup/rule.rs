@@ -17,11 +17,11 @@ fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// Selects the backups of one line to keep: the one with the newest data, and those of [`kept_by_age`].
+/// Selects the backups of one line to keep: the latest, and those of [`kept_by_age`].
 pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
-    let newest = all.clone().into_iter().map(|about| (about.version(), about.id.as_str())).max();
+    let newest = all.clone().into_iter().map(About::rank).max();
     let mut kept = kept_by_age(all, now_unix);
-    kept.extend(newest.map(|(_, id)| id));
+    kept.extend(newest.map(|rank| rank.id));
     kept
 }
 
@@ -106,8 +106,10 @@ mod tests {
         assert!((0..24).all(|hours| kept_now.contains(&named(hours * HOUR))));
         let old = [made(90 * DAY), made(91 * DAY)];
         assert_eq!(kept(&old), [old[0].id.clone()].into());
-        let slow_clock = [made(90 * DAY), About { revision: 9, ..made(91 * DAY) }];
+        let slow_clock = [made(90 * DAY), About { sequence: Some(NOW), ..made(91 * DAY) }];
         assert_eq!(kept(&slow_clock), [slow_clock[1].id.clone()].into());
+        let rolled_back = [made(90 * DAY), About { revision: 900, ..made(91 * DAY) }];
+        assert_eq!(kept(&rolled_back), [rolled_back[0].id.clone()].into());
         let by_hand = [made(0), About { why: Reason::Hand, ..made(13 * DAY) }, made(29 * DAY)];
         assert!(kept(&by_hand).contains(&by_hand[1].id));
     }

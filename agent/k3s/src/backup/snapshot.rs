@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufReader, Read, Seek, SeekFrom, Write};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -262,6 +263,48 @@ pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
     Ok(names)
 }
 
+/// Reads one fact from the last state of each Node in a snapshot.
+fn read_nodes<T>(
+    path: &Path,
+    read: impl Fn(&[u8]) -> Option<T>,
+) -> Result<HashMap<Vec<u8>, Option<T>>, SnapshotError> {
+    let (bolt, changes) = open_bucket(path, b"key")?;
+    let mut nodes = HashMap::new();
+    bolt.each(&changes, &mut |_, change| {
+        if let Some(name) = key_of(change).and_then(|key| key.strip_prefix(b"/registry/minions/")) {
+            // A deletion has no value.
+            nodes.insert(name.to_vec(), field_of(change, VALUE).and_then(&read));
+        }
+        Ok(())
+    })?;
+    Ok(nodes)
+}
+
+pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotError> {
+    Ok(read_nodes(path, read_node_address)?.into_values().flatten().collect())
+}
+
+/// Whether the Node of this name is marked with this identity of a machine.
+pub fn is_node_of(path: &Path, name: &str, identity: &str) -> Result<bool, SnapshotError> {
+    let marks = read_nodes(path, |node| memchr::memmem::find(node, identity.as_bytes()))?;
+    Ok(marks.get(name.as_bytes()).is_some_and(Option::is_some))
+}
+
+/// The API server stores a Node as protobuf, or as JSON if `storage-media-type` says so.
+fn read_node_address(node: &[u8]) -> Option<IpAddr> {
+    /// A `NodeAddress` of this type, up to the length of its address.
+    const INTERNAL_IP: &[u8] = b"\x0a\x0aInternalIP\x12";
+
+    if let Ok(node) = serde_json::from_slice::<serde_json::Value>(node) {
+        let internal =
+            node["status"]["addresses"].as_array()?.iter().find(|one| one["type"] == "InternalIP")?;
+        return internal["address"].as_str()?.parse().ok();
+    }
+    let start = memchr::memmem::find(node, INTERNAL_IP)? + INTERNAL_IP.len();
+    let (length, rest) = node[start..].split_first()?;
+    std::str::from_utf8(rest.get(..usize::from(*length))?).ok()?.parse().ok()
+}
+
 /// The Node that a key belongs to. These keys would keep out a new machine with the same name.
 fn find_node(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
@@ -469,6 +512,16 @@ mod tests {
         ("/registry/secrets/kube-system/node1.node-password.k3s", Some("s")),
         ("/registry/secrets/kube-system/mine", Some("s")),
     ];
+
+    #[test]
+    fn the_address_of_a_node_is_read_in_both_encodings() {
+        let protobuf = b"k8s\0\x2a\x16\x0a\x0aInternalIP\x12\x0810.0.0.7\x2a";
+        let json = br#"{"status":{"addresses":[{"type":"InternalIP","address":"10.0.0.7"}]}}"#;
+
+        assert_eq!(read_node_address(protobuf), Some([10, 0, 0, 7].into()));
+        assert_eq!(read_node_address(json), Some([10, 0, 0, 7].into()));
+        assert_eq!(read_node_address(&protobuf[..24]), None);
+    }
 
     #[test]
     fn only_the_present_values_decide_which_keys_a_snapshot_needs() {

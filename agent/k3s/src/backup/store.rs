@@ -228,6 +228,12 @@ impl Store {
         Ok(contents)
     }
 
+    /// The highest sequence number of this cluster's backups.
+    pub async fn find_last_sequence(&self, cluster: &ClusterId) -> Result<Option<i64>, StoreError> {
+        let all = list_intact(&self.describe_all(&mut DescriptionCache::default()).await?);
+        Ok(all.iter().filter(|backup| backup.cluster == *cluster).map(|backup| backup.sequence).max())
+    }
+
     /// Fetches a backup into a file. The caller checks whether it is complete.
     pub async fn fetch(&self, stored: &StoredBackup, to: &mut File) -> Result<(), StoreError> {
         let fetched = self.bucket.fetch(&self.place(stored), stored.bytes, to).await;

@@ -40,6 +40,8 @@ fn well(machines: usize) -> Status {
         on,
         stored: false,
         drilled_unix: None,
+        verified_unix: None,
+        sequence: None,
     });
     status
 }

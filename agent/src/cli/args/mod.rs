@@ -233,10 +233,13 @@ pub(super) enum Command {
     ///
     /// Data that only the lost servers had is gone. Refused if it is enough to start the missing servers.
     ///
+    /// With --from, restore a backup instead. That also works on a new machine, after the loss of all servers.
+    ///
     /// While the cluster has its quorum, --destroyed alone lets the pods of dead machines start elsewhere, with their volumes.
     #[command(
         after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack burnt\" --yes\n  \
-                      muster recover --destroyed node4 --yes"
+                      muster recover --destroyed node4 --yes\n  \
+                      muster recover --from cluster.backup --token-file token --yes"
     )]
     Recover(RecoverArgs),
     /// Repair a split cluster: move this machine into the other half. Data that only this half has is lost.

@@ -1,8 +1,13 @@
 //! `muster recover` and `muster fold`: show the evidence and the possible loss, and write the request that
 //! the agent carries out.
 
+mod alone;
+mod args;
+mod copy;
 pub(super) mod destroyed;
+mod other_cluster;
 mod restore;
+mod setup;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +21,7 @@ use muster_client::cli::order::{
     Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow,
 };
 use muster_client::cli::{DONE, FAILED, record, runtime, status};
+use muster_config::Flags;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum::majority;
 use muster_core::decide::recover::{FoldRequest, Outlook, RecoverRequest};
@@ -34,7 +40,9 @@ use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 
+pub(super) use self::args::RecoverArgs;
 use super::backup;
+use super::backup::local::{names_file, read_description};
 use super::rollout::ask_agent;
 use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
@@ -42,31 +50,6 @@ use crate::engine::requests;
 /// How long `muster fold` waits for the machine that stays, and how often it checks.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(clap::Args)]
-pub(super) struct RecoverArgs {
-    /// This server's node name, as a confirmation.
-    #[arg(long, value_name = "NAME")]
-    survivor: Option<String>,
-    /// Machines that will never start again with their disks.
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
-    destroyed: Vec<String>,
-    /// Continue although silent servers may still have their disks. Danger: if most of them start without reaching this server,
-    /// you have two clusters.
-    #[arg(long = "although-they-may-return")]
-    may_return: bool,
-    /// The reason. All machines keep it in their log.
-    #[arg(long, default_value = "muster recover")]
-    reason: String,
-    /// Go back to a backup on this server: its name, or latest. Everything written after it is lost.
-    #[arg(long, value_name = "BACKUP", conflicts_with_all = ["destroyed", "may_return"])]
-    from: Option<String>,
-    /// Do it. Without --yes the command only says what it would do.
-    #[arg(long)]
-    yes: bool,
-    #[command(flatten)]
-    wait: Wait,
-}
 
 pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8> {
     if args.yes {
@@ -84,6 +67,20 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if let Some(cause) = ctx.load().ok().and_then(|loaded| backup::outside(&loaded.settings)) {
         bail!(cause);
     }
+    if let Some(file) = args.from.as_deref().filter(|from| names_file(from)) {
+        let about = read_description(Path::new(file)).map_err(alone::unchanged)?;
+        if !alone::is_server_of(ctx, &about)? {
+            return alone::restore(ctx, &args, Path::new(file));
+        }
+        // A server has the token of its own cluster.
+        let flags = Flags { token_file: None, ..ctx.flags.clone() };
+        return recover_here(&ctx.local(flags, ctx.json), &args);
+    }
+    recover_here(ctx, &args)
+}
+
+/// On a machine on which Muster runs.
+fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
     let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
     let status = ctx.status()?;
@@ -93,10 +90,10 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
             println!("Recovery {number} is under way on this machine: muster why");
             return Ok(DONE);
         }
-        RecoverySource::Store(backup) => return restore::all_lost(ctx, backup, &args, &record),
+        RecoverySource::AllLost(backup) => return restore::all_lost(ctx, backup, args, &record),
         RecoverySource::Backup(backup) => {
             ask_agent(&status, Operation::Recover)?;
-            return restore::living(ctx, backup, &args, &record, &status);
+            return restore::living(ctx, backup, args, &record, &status);
         }
         RecoverySource::OwnData => {}
     }
@@ -109,7 +106,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
         );
     }
     evidence(&status, &ctx.local_k3s().0);
-    survive(ctx, &args, &record, status)
+    survive(ctx, args, &record, status)
 }
 
 /// Prints the agent's judgement, and asks it to make this server the survivor.
@@ -400,7 +397,6 @@ async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
 
 #[cfg(test)]
 mod tests {
-    use muster_config::Flags;
     use muster_core::status::stuck;
     use muster_report::file::{status_path, write_status};
 

@@ -2,12 +2,11 @@
 //! machine.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use anyhow::{Context, bail};
-use muster_client::cli::context::Invocation;
+use muster_client::cli::context::{Invocation, unconfirmed};
 use muster_client::cli::{FAILED, runtime};
-use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, Heartbeat, StoreContents};
+use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, StoreContents};
 use muster_core::config::Settings;
 use muster_core::decide::admission::requirements::Restore;
 use muster_core::decide::recover::RecoverRequest;
@@ -18,15 +17,16 @@ use muster_core::types::recovery::number;
 use muster_k3s::Paths;
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::snapshot;
-use muster_k3s::backup::store::Store;
 use muster_k3s::data::reset::restored;
 use muster_k3s::etcd::{EtcdReader, bootstrap};
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 
-use super::{RecoverArgs, follow_recovery};
-use crate::cli::backup::{LocalBackup, WORKS_ONLY, age, describe, read_contents, store};
+use super::copy::is_copy;
+use super::{RecoverArgs, alone, follow_recovery};
+use crate::cli::backup::local::{LocalBackup, names_file};
+use crate::cli::backup::{WORKS_ONLY, age, describe, read_contents, store};
 use crate::cli::up::arrival::follow_founding;
 use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
@@ -48,6 +48,9 @@ pub(super) fn living(
     let room = found.backup_dir.scratch_dir()?;
     let (about, manifest) = found.open(Some(room.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
+    if about.ca != certificate.ca_hash {
+        return alone::restore(ctx, args, &found.path);
+    }
     let passwords = PasswordHistory::of(&settings);
     let opens = manifest.opens_with(&passwords);
     let backup = Restore { id: &about.id, ca: &about.ca, release: &about.k3s, opens };
@@ -77,6 +80,9 @@ pub(super) fn living(
     println!("  3  k3s starts; when it serves, the others join one at a time");
     println!("The API is down for a minute or two. Agents and their pods keep running.");
     if !args.yes {
+        if names_file(id) {
+            return Ok(unconfirmed());
+        }
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
     }
@@ -122,7 +128,8 @@ fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreCon
     }
 }
 
-/// On a machine that knows no cluster: the group creates one from a backup in the store.
+/// After the loss of all servers. New machines restore a backup in the store together; any other backup is
+/// restored by this machine alone.
 pub(super) fn all_lost(
     ctx: &Invocation,
     id: &str,
@@ -131,38 +138,48 @@ pub(super) fn all_lost(
 ) -> anyhow::Result<u8> {
     let settings = ctx.settings()?;
     settings.backup_key().context(WORKS_ONLY)?;
-    let store = store(&settings)?.with_context(|| {
-        let anew = match record.certificate {
-            Some(_) => "muster founding annul",
-            None => "muster founding open",
-        };
-        format!(
-            "no store of backups is configured here. If there is one, set backup.bucket and restart muster. If there is none, the \
-             cluster's data is lost with its servers; to begin with an empty cluster: {anew}"
-        )
-    })?;
+    let restore_alone = |id: &str| alone::restore(ctx, args, &LocalBackup::get(ctx, &settings, id)?.path);
+    let Some(store) = store(&settings)? else { return restore_alone(id) };
+
     let named = Some(id).filter(|id| *id != "latest");
-    let contents = read_contents(&store, named)?;
+    let contents = match read_contents(&store, named) {
+        Ok(contents) if contents.name_any_backup().is_none() && contents.heartbeat.is_none() => {
+            return restore_alone(id);
+        }
+        Ok(contents) => contents,
+        Err(_) if named.is_some() => return restore_alone(id),
+        Err(cause) => bail!(
+            "{cause:#}. To restore without the store, name a saved file, or a backup from muster backup list"
+        ),
+    };
     let latest = contents.find_latest();
     if let (Err(ambiguity), None) = (&latest, named) {
         bail!("{ambiguity}. Nothing was done");
     }
 
     let copy = find_unstored_copy(ctx, &settings, &contents);
-    let continued = copy.iter().filter(|copy| !contents.is_given_up(&copy.id, &copy.cluster, copy.version));
-    let newest = contents.line.iter().chain(continued).max_by_key(|backup| (backup.version, &backup.id));
+    let continued =
+        copy.iter().filter(|copy| !contents.is_given_up(copy.rank(), &copy.cluster, copy.version));
+    let newest = contents.line.iter().chain(continued).max_by_key(|backup| backup.rank());
     let found = if named.is_some() {
         contents.list_all().chain(&copy).find(|backup| backup.id == id)
     } else {
         newest
     };
-    let about = found.with_context(|| match contents.foreign.last().filter(|_| named.is_none()) {
+    if found.is_none() && named.is_some() {
+        return restore_alone(id);
+    }
+    let about = found.with_context(|| match contents.foreign.last() {
         Some(other) => format!(
             "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
             other.id
         ),
         None => "there is no such backup of this cluster in the store: see muster backup list".to_owned(),
     })?;
+    // An agent would wait for new machines that may never come.
+    if record.is_member() || record.restores_alone() {
+        return restore_alone(&about.id);
+    }
     paragraph!(
         "Backup {} of cluster {}: made {} ago, etcd revision {}.",
         about.id,
@@ -211,8 +228,12 @@ pub(super) fn all_lost(
         return Ok(FAILED);
     }
     let is_copy = is_copy(&store, fresh)?;
-    let restore =
-        OrderedRestore { backup: about.id.clone(), replaces: before.map(|before| before.node), is_copy };
+    let restore = OrderedRestore {
+        backup: about.id.clone(),
+        replaces: before.map(|before| before.node),
+        is_copy,
+        is_alone: false,
+    };
     let reason = format!("back to backup {}", about.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
     let era = record.era.max(contents.next_era()).max(about.version.era.saturating_add(1));
@@ -222,42 +243,4 @@ pub(super) fn all_lost(
         REQUEST_LIFETIME.as_secs() / 60
     );
     follow_founding(ctx, OrderKind::Recover, era, args.wait)
-}
-
-/// Whether the restored cluster must leave the store alone. `fresh` is a heartbeat that may be of a living cluster.
-fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Result<bool> {
-    let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
-        "The cluster still runs"
-    } else if runtime()?.block_on(store.check()).denies_marker() {
-        "These credentials may not change the store"
-    } else {
-        return Ok(false);
-    };
-
-    paragraph!(
-        "\n{cause}, so Muster restores a copy. The copy stores no backups. To give it the folder later, see: \
-         muster why"
-    );
-    Ok(true)
-}
-
-/// Waits until a server writes the next heartbeat, or until that is overdue.
-fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
-    const POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-    let left = HEARTBEAT_SILENCE.saturating_sub(last.age);
-    paragraph!("\nMuster waits for up to {} s to see whether that cluster still runs.", left.as_secs());
-
-    let deadline = clock::since_boot() + left;
-    runtime()?.block_on(async {
-        loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if store.read_heartbeat().await?.is_some_and(|now| now.written_unix > last.written_unix) {
-                return Ok(true);
-            }
-            if clock::since_boot() >= deadline {
-                return Ok(false);
-            }
-        }
-    })
 }

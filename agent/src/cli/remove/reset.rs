@@ -120,6 +120,23 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     Ok(DONE)
 }
 
+/// Moves this machine's cluster aside for a restore. Muster stays stopped, or it might create the next one.
+pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
+    let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
+    let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
+    let check = WipeCheck::new(ctx, paths, None, true);
+    check.run(Wipe::Reset).await?;
+
+    init.stop("muster", STOP_TIMEOUT).await?;
+    match gives_up(&*init, paths, &mounts, async || check.run(Wipe::Reset).await).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(cause)) | Err(cause) => {
+            init.start("muster").await?;
+            Err(cause)
+        }
+    }
+}
+
 /// Stops k3s, checks once more, and moves everything aside. Returns the reason if that check refuses.
 async fn gives_up(
     init: &dyn Init,

@@ -264,7 +264,7 @@ fn print_file_notes(proposal: &Proposal) {
                 paragraph!("Every server runs this pod. For agents, too: --as static-pod")
             }
             Some(FileKind::ServerFile) => {
-                paragraph!("It replaces {path} on every machine with the cluster token.")
+                paragraph!("It replaces {path} on all servers and spares.")
             }
             Some(FileKind::File) => paragraph!("It replaces {path} on every machine, workers included."),
             _ => {}

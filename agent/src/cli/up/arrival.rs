@@ -51,7 +51,9 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
     let id = OrderId::new(kind, era);
     let run_dir = ctx.run_dir();
     let mut arrival = Arrival::default();
-    let has_not_begun = |record: Record| record.certificate.is_none() && record.register.promised.is_none();
+    let has_not_begun = |record: Record| {
+        record.certificate.is_none() && record.register.promised.is_none() && !record.restores_alone()
+    };
 
     let answer = follow_order(ctx, Follow { wait, ..Follow::default() }, &mut |status| {
         // The agent deletes the request after it has written the ledger, so the request is read first.

@@ -39,6 +39,8 @@ pub(super) struct HeartbeatWriter {
     pub(super) serving: watch::Receiver<Serving>,
     pub(super) started: Duration,
     pub(super) cache: DescriptionCache,
+    /// The machine that has restored a copy, from which this server has taken the folder back.
+    pub(super) copied_by: Option<String>,
 }
 
 enum Attempt {
@@ -55,7 +57,10 @@ impl HeartbeatWriter {
         let (owner, is_copy) = match folder.find_standing(own) {
             Standing::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, own)).await?;
-                return Ok(Attempt::Ended(None));
+                if let Some(restorer) = folder.find_presumed_copy(own) {
+                    self.copied_by = Some(restorer.name.clone());
+                }
+                return Ok(Attempt::Ended(self.copied_by.clone().map(|by| Fault::RestoredMeanwhile { by })));
             }
             Standing::Guest { owner } => (owner, false),
             Standing::Copy { owner } => (owner, true),

@@ -56,7 +56,7 @@ pub(super) struct BackupDriver {
 
 impl Driver for BackupDriver {
     type Feature = Backups;
-    const STATE_FILES: &[&dyn AnyStateFile] = &[&drill::LAST];
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&drill::LAST, &drill::VERIFIED];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let (settings, k3s) = (context.settings, context.k3s());
@@ -124,6 +124,9 @@ impl Driver for BackupDriver {
 
     fn show(&mut self, seen: View<'_, Backups>, context: &Context<'_>, status: &mut Status) {
         status.backup = self.status(seen, context.claim());
+        if let Some(worker) = &self.worker {
+            worker.maker.follow(status);
+        }
         status.notes.extend(self.warnings(context));
     }
 
@@ -145,6 +148,7 @@ impl BackupDriver {
         wake: &Arc<Notify>,
     ) -> Self {
         let worker = store.finder.clone().zip(BackupMaker::new(settings, name)).map(|(finder, maker)| {
+            let maker = maker.with_store(finder.store.clone());
             Worker { settings: settings.clone(), maker, finder, init: Arc::clone(init) }
         });
         Self {
@@ -178,6 +182,7 @@ impl BackupDriver {
             serving: self.serving.subscribe(),
             started: clock::since_boot(),
             cache: Default::default(),
+            copied_by: None,
         });
     }
 
@@ -248,7 +253,12 @@ impl BackupDriver {
             seen.own.newest = ours.peek().map(|about| about.id.clone()).unwrap_or_default();
             seen.own.settings = ours.clone().filter_map(|about| about.settings).max();
             seen.own.data = ours.peek().map(|about| {
-                BackupData { cluster: about.cluster_id.clone(), version: about.version() }.into()
+                BackupData {
+                    cluster: about.cluster_id.clone(),
+                    version: about.version(),
+                    sequence: about.sequence,
+                }
+                .into()
             });
             let made_here = ours.find(|about| about.by == worker.maker.name).map(|about| about.id.clone());
             seen.unstored = made_here.filter(|id| worker.finder.store.is_some() && !backup_dir.is_stored(id));
@@ -258,6 +268,8 @@ impl BackupDriver {
         // A person may have tested one, too.
         let last =
             drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
+        seen.own.verified =
+            drill::VERIFIED.read(&worker.settings.state_dir).assume_absent("it is verified again");
         let passed = last.filter(|drilled| drilled.failed.is_none());
         (seen.own.drilled, seen.own.proven) = passed.map(|drilled| (drilled.at_unix, drilled.id)).unzip();
         seen.now_unix = clock::wall_seconds();
@@ -277,18 +289,25 @@ impl BackupDriver {
                 Some((muster_core::backup::made_at(&backup.newest)?, backup, claim.name.as_str()))
             })
             .collect();
-        // Muster 0.4.0 does not say what its backup holds. Only the times can then be compared.
-        let has_versions = held.iter().all(|(_, backup, _)| backup.data.is_some());
-        let version =
-            |backup: &BackupClaim| backup.data.as_ref().filter(|_| has_versions).map(|data| data.version);
-        let (_, taken_unix, id) =
-            held.iter().map(|(at, backup, _)| (version(backup), *at, backup.newest.as_str())).max()?;
+        let &(taken_unix, latest, _) =
+            held.iter().max_by_key(|(_, backup, _)| backup.rank(seen.record.era))?;
+        let id = latest.newest.as_str();
         let of_it = || held.iter().filter(|(_, backup, _)| backup.newest == id);
         let mut on: Vec<String> = of_it().map(|(_, _, name)| (*name).to_owned()).collect();
         on.sort();
         let stored = of_it().any(|(_, backup, _)| backup.stored);
         let drilled_unix = held.iter().filter_map(|(_, backup, _)| backup.drilled).max();
-        Some(StatusBackup { id: id.to_owned(), taken_unix, on, stored, drilled_unix })
+        let verified_unix = held.iter().filter_map(|(_, backup, _)| backup.verified).max();
+        let sequence = latest.sequence();
+        Some(StatusBackup {
+            id: id.to_owned(),
+            taken_unix,
+            on,
+            stored,
+            drilled_unix,
+            verified_unix,
+            sequence,
+        })
     }
 
     /// Why backups fail, if they do.

@@ -106,6 +106,7 @@ fn a_new_era_keeps_nothing_that_was_voted() {
         cluster_id: None,
         by: muster_core::founding::testing::id(2),
         reason: "the founder burnt".into(),
+        restore: None,
     };
     record.open_next_era(annulment.clone());
     let expected = Record { cluster: "lab".into(), era: 2, annulment: Some(annulment), ..Record::default() };

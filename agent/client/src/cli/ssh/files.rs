@@ -9,6 +9,7 @@ use anyhow::{Context, bail, ensure};
 use muster_sys::edge::{fs, os};
 
 use super::protocol::{Reply, Upload, receive, send};
+use crate::cli::saved_backup;
 
 /// More than any program or setting has.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
@@ -81,6 +82,22 @@ pub(super) fn receive_result(stream: &mut impl BufRead, to: &Path) -> anyhow::Re
             _ => bail!("the machine has sent something else than the result"),
         }
     }
+}
+
+/// The same for `muster backup save`, which may replace its earlier file, or add one to a directory.
+pub(super) fn receive_backup(stream: &mut impl BufRead, to: &Path) -> anyhow::Result<String> {
+    let whole = std::path::absolute(to)?;
+    let is_directory = fs::known_directory(to).into_result()?.is_some();
+    let place = if is_directory { &whole } else { fs::directory_of(&whole) };
+    let staging = tempfile::Builder::new().prefix(".muster-").tempdir_in(place);
+    let staging = staging.with_context(|| format!("cannot create {}", to.display()))?;
+
+    let backup = staging.path().join("backup");
+    let output = receive_result(stream, &backup)?;
+    if !fs::known_there(&backup).is_absent() {
+        saved_backup::put(&backup, to)?;
+    }
+    Ok(output)
 }
 
 fn receive_file(stream: &mut impl BufRead, path: &Path, bytes: u64) -> anyhow::Result<File> {

@@ -114,7 +114,7 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 drop(connection);
                 return pass_on(request, &servers, port);
             }
-            Reply::NeedFile { typed } if request.arguments.contains(&typed) => {
+            Reply::NeedFile { typed } if is_wanted_input(&request.arguments, &typed) => {
                 files::send_input(&mut connection.input, Path::new(&typed)).context("nothing was changed")?;
             }
             Reply::Start { only_shows, prints_secret } => {
@@ -124,7 +124,9 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 return follow(connection, &request, only_shows);
             }
             Reply::StartForResult { to } if is_wanted_result(&request.arguments, &to) => {
-                let text = files::receive_result(&mut connection.output, Path::new(&to));
+                let saves_backup = request.arguments.windows(2).any(|pair| pair == ["backup", "save"]);
+                let receive = if saves_backup { files::receive_backup } else { files::receive_result };
+                let text = receive(&mut connection.output, Path::new(&to));
                 print!("{}", text.context("nothing was saved")?);
                 return convert_code(connection.ssh.wait()?, &request, true);
             }
@@ -145,6 +147,13 @@ fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::R
         "no server was reached through {}. Nothing was changed. Name a server with --ssh",
         request.destination
     )
+}
+
+/// A machine gets only the files that the user has named.
+fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
+    arguments.iter().any(|word| {
+        ["", "--from=", "--token-file="].iter().any(|flag| word.strip_prefix(flag) == Some(typed))
+    })
 }
 
 /// A machine chooses no place on the workstation.

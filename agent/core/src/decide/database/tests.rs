@@ -99,6 +99,7 @@ fn a_silent_founder_is_replaced_only_by_an_operators_word() {
         restores: None,
         replaces: None,
         is_copy: false,
+        is_alone: false,
     });
     let takes = Act::HoldDatabase { instead: Some(id(2).as_str().to_owned()) };
     assert!(decide(&seen, &ours).acts.contains(&takes));

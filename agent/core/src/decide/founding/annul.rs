@@ -10,13 +10,13 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{restore, trust};
+use super::{alone, restore, trust};
 use crate::config::Settings;
 use crate::decide::facts::NodeFacts;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::view::{claims_data, claims_it_began};
-use crate::founding::{Annulment, Certificate, Register};
+use crate::founding::{Annulment, Certificate, Register, RestoreKind};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
@@ -237,10 +237,11 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
             cluster_id: record.certificate.as_ref().map(|certificate| certificate.cluster_id.clone()),
             by: seen.node.id.clone(),
             reason: request.reason.clone(),
+            restore: None,
         }));
     }
-    if let Some((era, reason)) = restore::ends(seen, settings) {
-        return Some(Ok(Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason }));
+    if let Some(annulment) = restore::ends(seen, settings) {
+        return Some(Ok(annulment));
     }
     // No era follows the highest one. Accepting its end would rewrite the ledger on every tick.
     let ends = |annulment: &&Annulment| (record.era..u64::MAX).contains(&annulment.era);
@@ -266,7 +267,21 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
     }
     let detail = format!("{by} annulled era {}, and this machine does not follow: {against}", annulment.era);
-    let next = if let Some(later) = successor(seen) {
+    let is_on_silence = annulment.restore == Some(RestoreKind::OnSilence);
+    // The copy was given up, and only its last claims are left.
+    if is_on_silence && !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
+        return None;
+    }
+    let next = if let Some(later) = successor(seen)
+        && is_on_silence
+    {
+        format!(
+            "{0} serves a copy that was restored while this cluster was silent, and that lacks its last writes. \
+             Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
+             Only to keep the copy: muster fold --into {0} --yes",
+            later.name
+        )
+    } else if let Some(later) = successor(seen) {
         format!(
             "nothing is changed here. {0} serves the cluster that came after it. To give up this machine's \
              data and join that cluster: muster fold --into {0} --yes",
@@ -313,6 +328,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
         cluster_id: Some(own.cluster_id.clone()),
         by: later.owner.clone(),
         reason: "its cluster was restored".to_owned(),
+        restore: None,
     }));
     next.era = theirs.era;
     next.served = record.served;
@@ -456,6 +472,9 @@ pub(in crate::decide) fn follow(seen: &Observed, settings: &Settings, annulment:
         next.restores = Some(choice.backup);
         next.deliberate_restore = choice.is_by_person.then_some(next.era);
     }
+    if annulment.by == seen.node.id && annulment.restore == Some(RestoreKind::Alone) {
+        next.lone_restore = seen.permission.opened.clone().map(Box::new);
+    }
     if next.data != Data::None {
         next.data =
             Data::Discarding { reason: format!("era {} was annulled: {}", annulment.era, annulment.reason) };
@@ -487,7 +506,7 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
     );
     let blank =
         record.register == Register::default() && record.proposal.is_none() && record.data == Data::None;
-    if !blank {
+    if !blank && !record.restores_alone() {
         let next =
             "no other cluster is created next to it. To join it, make this machine a new node: muster reset";
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
@@ -497,6 +516,9 @@ pub(in crate::decide) fn annulled_but_live(seen: &Observed, settings: &Settings)
         return Some(waits(Phase::Seeking, Why::new(Rule::AnnulledClusterLives, detail, next), WAITING_TICK));
     }
     let mut next = Record::clone(record);
+    if record.restores_alone() {
+        alone::give_up(&mut next);
+    }
     next.era = cluster.era;
     next.certificate = Some(cluster.clone());
     next.ever_certified = true;

@@ -24,7 +24,7 @@ pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option
                     that address answers";
         return Some(Why::new(Rule::ApiAnswers, detail, next));
     }
-    if restore::is_proven(seen, settings) {
+    if restore::is_proven(seen, settings) || seen.record.restores_alone() {
         return None;
     }
     let (address, unread) = seen.api.iter().find_map(|(address, answer)| match answer {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{api, founders, restore};
+use super::{alone, api, founders, restore};
 use crate::config::discovery::Find;
 use crate::config::{FoundingMode, Settings};
 use crate::decide::facts::{Neighbours, SourceSeen};
@@ -23,6 +23,7 @@ const BOOT_PERIOD: Duration = Duration::from_secs(120);
 
 /// The first match wins. Faults that need a person come before those that end by themselves.
 const FENCES: &[Check] = &[
+    another_machine_restores,
     each_machine_could_found,
     group_has_a_cluster,
     no_peer_answers,
@@ -42,8 +43,27 @@ const FENCES: &[Check] = &[
     its_disk_cannot_be_read,
 ];
 
+/// A machine that restores alone needs no voters, and has a person's permission.
+const FENCES_OF_LONE_RESTORE: &[Check] = &[
+    another_machine_restores,
+    is_to_be_an_agent,
+    an_api_stands_in_the_way,
+    host_is_not_ready,
+    no_server_may_run_here,
+    k3s_is_not_there,
+    its_disk_cannot_be_read,
+];
+
 pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
-    first(FENCES.iter().map(|rule| rule(seen, settings))).0
+    let fences = if seen.record.restores_alone() { FENCES_OF_LONE_RESTORE } else { FENCES };
+    first(fences.iter().map(|rule| rule(seen, settings))).0
+}
+
+fn another_machine_restores(seen: &Observed, _: &Settings) -> Option<RuleResult> {
+    if let Some(why) = alone::find_other_restorer(seen) {
+        return stays_out(Phase::Seeking, why);
+    }
+    stays_out(Phase::Seeking, alone::listen_first(seen)?)
 }
 
 fn stays_out(phase: Phase, why: Why) -> Option<RuleResult> {

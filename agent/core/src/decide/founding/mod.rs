@@ -9,6 +9,7 @@
 //! [`judge`] holds the whole algorithm, and the exhaustive model checks it. `seek.rs` turns its result into a
 //! plan.
 
+pub(crate) mod alone;
 pub mod annul;
 mod api;
 mod fenced;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::alone;
 use crate::backup::{HEARTBEAT_SILENCE, RestoreTerms, describe_time};
 use crate::config::Settings;
 use crate::decide::loss::{self, Doubt};
@@ -10,7 +11,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
 use crate::decide::view::claims_data;
-use crate::founding::Certificate;
+use crate::founding::{Annulment, Certificate, RestoreKind};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
@@ -70,22 +71,32 @@ fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
         && crate::decide::may_vote(seen, settings)
 }
 
-/// The era that a restore on this machine ends, and the reason. It shows a server of that era that its data
-/// is old.
-pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<(u64, String)> {
+/// The end of an era by a restore on this machine. It shows a server of that era that its data is old.
+pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
     let record = &seen.record;
+    let end =
+        |era, reason, restore| Annulment { era, cluster_id: None, by: seen.node.id.clone(), reason, restore };
+
     if let Some(request) = &seen.permission.opened
-        && (record.certificate.is_none() || seen.is_bare())
         && request.restores.is_some()
         && request.era > record.era
     {
-        return Some((request.era - 1, request.reason.clone()));
+        let obeys = if request.is_alone {
+            alone::may_begin(seen)
+        } else {
+            record.certificate.is_none() || seen.is_bare()
+        };
+        if obeys {
+            let kind = request.is_alone.then_some(RestoreKind::Alone);
+            return Some(end(request.era - 1, request.reason.clone(), kind));
+        }
     }
-    if record.certificate.is_some() && !takes_part(seen, settings) {
+    if record.restores_alone() || record.certificate.is_some() && !takes_part(seen, settings) {
         return None;
     }
     let era = loss::find_lost_era(seen).filter(|era| *era >= record.era)?;
-    Some((era, format!("back to backup {}", automatic(seen, settings)?)))
+    let reason = format!("back to backup {}", automatic(seen, settings)?);
+    Some(end(era, reason, (!loss::needs_proof(seen, settings)).then_some(RestoreKind::OnSilence)))
 }
 
 /// The backup with which an era begins. A person's choice ranks above Muster's.
@@ -196,7 +207,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
         );
         return Some(Why::new(Rule::RestoredElsewhere, detail, next));
     }
-    if !seen.heal.restore.sealed && find_marker_folder(seen, backup).is_none() {
+    if !seen.heal.restore.sealed && awaits_store(seen, backup) {
         let cause = match &seen.permission.store {
             Known::Unknown(unread) => &*unread.cause,
             Known::Yes(_) | Known::Absent => "this machine finds no backup there",
@@ -224,7 +235,11 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
             Some(Why::new(
                 Rule::RestoreFailed,
                 detail,
-                "tried again here, and after a while on another machine",
+                if seen.record.restores_alone() {
+                    "Muster retries. To restore another backup instead: muster recover --from BACKUP"
+                } else {
+                    "tried again here, and after a while on another machine"
+                },
             ))
         }
         ResetSeen::NotRun | ResetSeen::Running => Some(announce(seen, backup)),
@@ -240,13 +255,11 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
         ResetSeen::Failed(_, since) => since.is_none_or(|since| since >= RETRY_AFTER),
         ResetSeen::Running | ResetSeen::Unknown(_) => false,
     };
-    let folder = find_marker_folder(seen, backup).filter(|_| due && find_doubt(seen, settings).is_none());
-    let restore = |folder| Act::Restore {
-        backup: backup.clone(),
-        ballot: ballot.counter,
-        terms: build_terms(seen, settings, backup, folder).into(),
-    };
-    Some(folder.map(restore).into_iter().collect())
+    if !due || awaits_store(seen, backup) || find_doubt(seen, settings).is_some() {
+        return Some(Vec::new());
+    }
+    let terms = build_terms(seen, settings, backup).into();
+    Some(vec![Act::Restore { backup: backup.clone(), ballot: ballot.counter, terms }])
 }
 
 /// Whether another machine restores the cluster instead. Both copies would run the users' controllers, so this one
@@ -255,6 +268,10 @@ pub(super) fn is_superseded(seen: &Observed) -> bool {
     let record = &seen.record;
     if !record.has_unproposed_restore() || seen.heal.restore.sealed {
         return false;
+    }
+
+    if record.restores_alone() {
+        return alone::find_other_restorer(seen).is_some() || seen.heal.restore.restorer.is_some();
     }
 
     let rivals = seen.live().filter(|claim| claim.era == record.era);
@@ -267,8 +284,10 @@ pub(super) fn is_superseded(seen: &Observed) -> bool {
 pub(super) fn seal(seen: &Observed, settings: &Settings) -> Option<Act> {
     let Data::Provisional { restores: Some(backup), .. } = &seen.record.data else { return None };
     let is_due = !seen.heal.restore.sealed && find_doubt(seen, settings).is_none();
-    let folder = find_marker_folder(seen, backup).filter(|_| is_due)?;
-    Some(Act::Seal { backup: backup.clone(), folder: Some(folder).filter(|_| !is_copy(seen)) })
+    if !is_due || awaits_store(seen, backup) {
+        return None;
+    }
+    Some(Act::Seal { backup: backup.clone(), folder: find_marker_folder(seen, backup) })
 }
 
 /// Whether the marker rules out a second restorer. Outside a cloud, a person's restore also proceeds in a store that
@@ -293,10 +312,18 @@ pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
 }
 
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
+    if is_copy(seen) {
+        return None;
+    }
     loss::store(seen)?.find_marker_folder(seen.record.era, Some(backup))
 }
 
-fn build_terms(seen: &Observed, settings: &Settings, backup: &str, folder: String) -> RestoreTerms {
+/// Whether the restore needs a marker, and the store has not shown its place.
+fn awaits_store(seen: &Observed, backup: &str) -> bool {
+    !is_copy(seen) && find_marker_folder(seen, backup).is_none()
+}
+
+fn build_terms(seen: &Observed, settings: &Settings, backup: &str) -> RestoreTerms {
     let is_ordered = seen.opened().is_some();
     let declared = seen.open_request().and_then(|request| request.replaces.as_deref());
     let proven = || automatic(seen, settings).and_then(|_| loss::find_replaced_restorer(seen));
@@ -311,7 +338,7 @@ fn build_terms(seen: &Observed, settings: &Settings, backup: &str, folder: Strin
     gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());
 
     RestoreTerms {
-        folder: Some(folder).filter(|_| !is_copy(seen)),
+        folder: find_marker_folder(seen, backup),
         restorer: loss::build_marker(seen, settings, backup),
         heard: seen.record.heard.iter().map(|id| id.as_str().to_owned()).collect(),
         replaces: declared.or_else(proven).map(str::to_owned),

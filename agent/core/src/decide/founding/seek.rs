@@ -81,7 +81,11 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     // A machine that does not gossip does not vote. Neither does one that reports a certificate, and its
     // report alone must not enter it in the ledger as a participant.
     let voting = seen.peers.peers.values().filter(|peer| !peer.quiet && peer.claim.certificate.is_none());
-    let others: Vec<Other> = voting.map(|peer| other(peer, settings)).collect();
+    let others: Vec<Other> = if seen.record.restores_alone() {
+        Vec::new()
+    } else {
+        voting.map(|peer| other(peer, settings)).collect()
+    };
     let terms = terms(seen, settings);
     let judgement = judge(&own, &others, &terms, &Checks(&seen.checks));
     let mut plan = waits(judgement.phase, Why::named("", "", ""), WAITING_TICK);
@@ -254,6 +258,7 @@ pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Re
         closed: record.register.promised.is_none() && permission(seen, settings) != Permission::Open,
         opened: seen.permission.opened.as_ref().is_some_and(|request| request.era == record.era),
         deliberate: record.restores_deliberately(),
+        alone: record.restores_alone(),
         copy: seen
             .permission
             .opened
@@ -285,7 +290,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
     let is_restore = restore::backup(seen, settings).is_some();
 
     Terms {
-        founders: settings.founders,
+        founders: if seen.record.restores_alone() { 1 } else { settings.founders },
         servers: settings.servers,
         parameters: seen.shared.hash.clone(),
         fitness: seen.node.fitness,

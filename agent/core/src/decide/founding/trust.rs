@@ -48,7 +48,8 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
                     show), and make the machines of the other one new nodes: muster reset";
         return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));
     }
-    if record.register == Register::default() {
+    // The votes of a lone restorer bind nobody, because it has not published them.
+    if record.register == Register::default() || record.restores_alone() {
         if seen.age(seen.watch.started) < LISTEN_PERIOD {
             let cause = format!(
                 "this machine listens for {} s, in case others know of another cluster",

@@ -35,6 +35,7 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
             why.next = format!("{}. Note that {ambiguity}", why.next).into();
         }
     }
+    plan.why.extend(super::returned::warn_of_original(seen));
     plan.why.extend(warn_of_unknown_instance(seen, settings));
 }
 
@@ -122,6 +123,10 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
         (Err(Doubt::RecentHeartbeat(silence)), ..) => format!(
             "Or wait: Muster gives up lost servers {} s after their last heartbeat in the store",
             silence.as_secs()
+        ),
+        (Err(Doubt::Unwatched(grace)), ..) => format!(
+            "Or wait: Muster restores the cluster when this machine has watched its silence for {} s",
+            grace.as_secs()
         ),
         (Err(Doubt::NoHeartbeat), ..) if why.rule != Rule::BackupsFound => return,
         (Err(doubt), ..) => format!("Muster does not continue by itself: {doubt}"),

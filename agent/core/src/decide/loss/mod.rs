@@ -6,6 +6,7 @@
 mod advice;
 mod newest;
 mod restorer;
+mod returned;
 mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::time::Duration;
 pub(super) use advice::explain;
 pub(super) use newest::{find_newer_backup, find_newest_backup, list_damaged};
 pub(super) use restorer::{build_marker, find_lost_era, find_replaced_restorer};
+pub use returned::yields_to_original;
 pub use roster::build_roster;
 
 use super::heal::GoneProof;
@@ -50,6 +52,10 @@ pub(super) enum Doubt {
     MayExist(String),
     #[error("a server has written to the store in the last {} s", .0.as_secs())]
     RecentHeartbeat(Duration),
+    #[error("this machine has not yet watched its silence for {} s", .0.as_secs())]
+    Unwatched(Duration),
+    #[error("the cluster was paused, so it may only be switched off")]
+    Paused,
     #[error("{0} may have the cluster's data")]
     Survivor(String),
 }
@@ -179,9 +185,16 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
     if store.list_all().any(|backup| heartbeat.is_long_before(backup)) {
         return Err(Doubt::OutdatedHeartbeat);
     }
+    if store.roster().is_some_and(|roster| roster.is_paused) {
+        return Err(Doubt::Paused);
+    }
     if !needs_proof(seen, settings) {
         check_line(seen)?;
-        return check_silence(seen, UNPROVEN_SILENCE);
+        check_silence(seen, UNPROVEN_SILENCE)?;
+        // An outage that this machine has shared says nothing: the servers may be booting, too.
+        let watched = seen.age(seen.watch.store_read_since).min(heartbeat.age);
+        let grace = settings.healing.grace;
+        return if watched < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) };
     }
 
     account_for_servers(seen)?;

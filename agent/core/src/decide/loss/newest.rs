@@ -1,13 +1,13 @@
 //! Finds the newest data among the store's backups, the copies on machines, and this server's own.
 
 use super::store;
-use crate::backup::DataVersion;
+use crate::backup::{DataVersion, Rank};
 use crate::decide::observed::Observed;
 use crate::types::ClusterId;
 use crate::types::recovery::number;
 
 /// Every backup of the line that is within reach, damaged or not.
-fn list_backups(seen: &Observed) -> impl Iterator<Item = (DataVersion, &str)> {
+fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)> {
     let store = store(seen);
     let line = move || store.into_iter().flat_map(|store| &store.line);
     let is_of_line = move |cluster: &ClusterId| {
@@ -18,15 +18,17 @@ fn list_backups(seen: &Observed) -> impl Iterator<Item = (DataVersion, &str)> {
     let own = seen.condition.backups.as_ref();
     let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
         let data = held.data.as_ref().filter(|data| is_of_line(&data.cluster))?;
-        let is_given_up = store?.is_given_up(&held.newest, &data.cluster, data.version);
-        (!is_given_up).then_some((data.version, held.newest.as_str()))
+        let rank = held.rank(data.version.era)?;
+        let is_given_up = store?.is_given_up(rank, &data.cluster, data.version);
+        (!is_given_up).then_some((rank, data.version))
     });
-    line().map(|backup| (backup.version, backup.id.as_str())).chain(copies)
+    line().map(|backup| (backup.rank(), backup.version)).chain(copies)
 }
 
-/// The backup with the newest data, except those that this machine has found damaged.
+/// The backup that was made last, except those that this machine has found damaged.
 pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVersion, &str)> {
-    list_backups(seen).filter(|(_, id)| !seen.heal.restore.damaged.contains(*id)).max()
+    let intact = list_backups(seen).filter(|(rank, _)| !seen.heal.restore.damaged.contains(rank.id));
+    intact.max().map(|(rank, version)| (version, rank.id))
 }
 
 /// A backup with writes that this server lacks. Without its own revision, that may be any backup.

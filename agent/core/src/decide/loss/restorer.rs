@@ -1,6 +1,6 @@
 //! Lets a restore continue after its restorer was terminated.
 
-use super::{answers, has_cloud, list_candidates, store};
+use super::{answers, has_cloud, list_candidates, needs_proof, store};
 use crate::backup::{Restorer, StoreContents};
 use crate::config::Settings;
 use crate::decide::heal::GoneProof;
@@ -14,6 +14,9 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         let instance = claim.instance.clone().unwrap_or_else(|| Instance::unidentified(&claim.name));
         (instance, claim.name.clone())
     });
+    let is_by_person = seen.opened().is_some() || seen.record.restores_deliberately();
+    let is_confirmed = is_by_person || needs_proof(seen, settings);
+    let silent = store(seen).and_then(StoreContents::roster).map(|roster| roster.cluster.clone());
     Restorer {
         node: seen.node.id.as_str().to_owned(),
         name: seen.node.name.clone(),
@@ -22,7 +25,8 @@ pub(in crate::decide) fn build_marker(seen: &Observed, settings: &Settings, back
         era: seen.record.era,
         instance: seen.heal.instances.own.clone(),
         voters: voters.filter(|_| has_cloud(seen, settings)).collect(),
-        chosen: (seen.opened().is_some() || seen.record.restores_deliberately()).then(|| backup.to_owned()),
+        chosen: is_by_person.then(|| backup.to_owned()),
+        presumes_lost: if is_confirmed { None } else { silent },
     }
 }
 

@@ -43,6 +43,7 @@ pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
     let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
         behind,
+        is_paused: seen.is_paused(),
         recovery,
         rewind: restored.map(|backup| Rewind { backup, since }),
         servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },

@@ -33,6 +33,7 @@ fn backup(revision: u64) -> BackupInfo {
         ca: certificate(2).ca_hash.clone(),
         version: DataVersion { era: 1, recovery: 0, revision },
         taken_unix: 0,
+        sequence: 0,
     }
 }
 
@@ -277,8 +278,11 @@ fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
     };
 
     let BackupInfo { id, cluster, version, .. } = backup(6);
-    let held =
-        BackupClaim { newest: id, data: Some(BackupData { cluster, version }.into()), ..Default::default() };
+    let held = BackupClaim {
+        newest: id,
+        data: Some(BackupData { cluster, version, sequence: Some(0) }.into()),
+        ..Default::default()
+    };
     hears(&mut seen, Claim { era: 2, backup: Some(held), ..claim(3, &ours) }, &ours);
     changes_to(&mut seen, "b6");
 

@@ -131,6 +131,7 @@ fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Opt
         cluster_id: None,
         by: server.owner.clone(),
         reason: reason.clone(),
+        restore: None,
     });
     next.open_next_era(annulment);
     next.era = theirs.era;

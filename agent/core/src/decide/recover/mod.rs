@@ -123,6 +123,10 @@ fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recover
 /// for it.
 fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = request(seen).filter(|_| is_member(seen, certificate) && seen.k3s.votes())?;
+    // An order to go back to a backup overrules the other decision by itself.
+    if request.restores.is_some() {
+        return None;
+    }
     let against = heard::against(seen, certificate)?;
     if let Some(refusal) = names_another(seen, request) {
         return Some(refusal);

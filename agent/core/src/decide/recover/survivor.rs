@@ -62,7 +62,7 @@ fn survive(
             other.address,
             if other.why.is_empty() { "nothing" } else { &*other.why }
         );
-        let next = "continues when it has, or when it is switched off";
+        let next = advise_on_fence(seen, certificate);
         return waits(Phase::Degraded, Why::new(Rule::RecoveryWaitsForFence, detail, next), WAITING_TICK);
     }
     if step == RecoveryStep::Fencing
@@ -148,6 +148,24 @@ fn starts(
     let mut plan = acts(Phase::Degraded, why.clone(), steps, FAST_TICK);
     plan.why.extend(seen.k3s.reasons());
     plan
+}
+
+/// The others may have replaced this server before they heard of its restore. They then never follow it, but they
+/// follow one of their own.
+fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
+    let backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
+    let servers = seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
+    // This server follows only a machine that it has known as a voter.
+    let server = servers.max_by_key(|claim| seen.record.voters.contains_key(&claim.name));
+
+    match backup.zip(server) {
+        Some((backup, server)) => format!(
+            "continues when it has. If that takes minutes, keep all machines running, and repeat the restore on \
+             {}: muster recover --from {backup}",
+            server.name
+        ),
+        None => "continues when it has, or when it is switched off".to_owned(),
+    }
 }
 
 /// A live machine that may still run a server from before the recovery.

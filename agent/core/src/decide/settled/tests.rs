@@ -20,7 +20,8 @@ fn an_annulment_has_data_discarded_where_there_are_any() {
     ] {
         let mut seen = seen.clone();
         record(&mut seen).data = data.clone();
-        let annulment = Annulment { era: 1, cluster_id: None, by: id(2), reason: "burnt".into() };
+        let annulment =
+            Annulment { era: 1, cluster_id: None, by: id(2), reason: "burnt".into(), restore: None };
         hears(&mut seen, Claim { annulment: Some(annulment), era: 2, ..claim(2, &ours) }, &ours);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), "era-annulled");

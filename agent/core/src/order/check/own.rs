@@ -132,14 +132,14 @@ pub enum RecoverySource<'a> {
     OwnData,
     /// A backup, in a cluster that still has this server.
     Backup(&'a str),
-    /// A backup in the store, after the loss of all servers.
-    Store(&'a str),
+    /// A backup, after the loss of all servers.
+    AllLost(&'a str),
 }
 
 impl<'a> RecoverySource<'a> {
     pub fn of(record: &Record, status: &Status, backup: Option<&'a str>) -> Result<Self, String> {
         if record.certificate.is_none() {
-            return Ok(Self::Store(backup.ok_or(
+            return Ok(Self::AllLost(backup.ok_or(
                 "no certificate is known here: there is no cluster to recover; see muster why. To restore a \
                  cluster from its backups: muster recover --from latest",
             )?));
@@ -152,8 +152,10 @@ impl<'a> RecoverySource<'a> {
             (Data::Member { role: Role::Server, .. }, _) => {
                 return Ok(backup.map_or(Self::OwnData, Self::Backup));
             }
-            // New machines that learned of the lost cluster from its agents have none of its data.
-            (Data::None | Data::Joining { .. }, Some(backup)) if !serves => return Ok(Self::Store(backup)),
+            // Neither the lost cluster's agents nor the new machines that know it have any of its data.
+            (Data::None | Data::Joining { .. } | Data::Member { .. }, Some(backup)) if !serves => {
+                return Ok(Self::AllLost(backup));
+            }
             _ if names.is_empty() => {
                 "No server is known here. With a backup: muster recover --from latest. Without one: muster \
                  founding annul"
@@ -238,8 +240,11 @@ mod tests {
             Ok(RecoverySource::Backup("b"))
         );
         status.peers.iter_mut().for_each(|peer| peer.live = false);
-        assert_eq!(RecoverySource::of(&empty, &status, Some("b")), Ok(RecoverySource::Store("b")));
+        assert_eq!(RecoverySource::of(&empty, &status, Some("b")), Ok(RecoverySource::AllLost("b")));
         assert!(RecoverySource::of(&empty, &status, None).is_err());
-        assert!(RecoverySource::of(&member(Role::Agent), &status, Some("b")).is_err());
+        assert_eq!(
+            RecoverySource::of(&member(Role::Agent), &status, Some("b")),
+            Ok(RecoverySource::AllLost("b"))
+        );
     }
 }

@@ -35,6 +35,8 @@ fn well() -> Status {
         on,
         stored: false,
         drilled_unix: None,
+        verified_unix: None,
+        sequence: None,
     });
     status
 }
@@ -51,6 +53,8 @@ fn a_store_that_refuses_writes_is_in_the_headline_until_it_has_the_newest_backup
         on: Vec::new(),
         stored: true,
         drilled_unix: None,
+        verified_unix: None,
+        sequence: None,
     };
     status.backup = Some(backup);
     assert!(!crate::status::headline::headline(&status).contains("store"));

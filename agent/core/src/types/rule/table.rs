@@ -1410,7 +1410,7 @@ rules! {
         BackupOnOneMachine "backup-on-one-machine" Either:
             "only one machine has the newest backup"
             | "tries again every 5 minutes"
-            | "open TCP 7846 between the machines, or set `backup.bucket`";
+            | "open TCP 7846 between the machines, set `backup.bucket`, or [save a file](backups.md#keep-a-backup-elsewhere)";
         BackupUntried "backup-untried" Either:
             "no backup has been [tested](backups.md#drills) for 15 days"
             | "tests one every week"

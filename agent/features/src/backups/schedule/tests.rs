@@ -89,7 +89,8 @@ fn a_backup_is_due_at_once_after_the_cluster_has_gone_back() {
 
     for (recovery, wanted) in [(0, Some(RoutineStep::Make)), (1, None)] {
         let version = DataVersion { era: 1, recovery, revision: 9 };
-        here(&mut seen).own.data = Some(BackupData { cluster: cluster.clone(), version }.into());
+        here(&mut seen).own.data =
+            Some(BackupData { cluster: cluster.clone(), version, sequence: None }.into());
         assert_eq!(step(&seen), wanted);
     }
 }

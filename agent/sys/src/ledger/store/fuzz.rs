@@ -47,6 +47,7 @@ pub fn ledger(data: &[u8]) {
         cluster_id: None,
         by: muster_core::types::NodeId::from_digest(&[1; 32]),
         reason: String::new(),
+        restore: None,
     });
     assert!(record.certificate.is_none() && record.proposal.is_none());
 }

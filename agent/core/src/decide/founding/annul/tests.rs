@@ -18,7 +18,7 @@ fn asks(seen: &mut Observed, destroyed: &[&str]) {
 }
 
 fn says(era: u64) -> Option<Annulment> {
-    Some(Annulment { era, cluster_id: None, by: id(4), reason: "burnt".into() })
+    Some(Annulment { era, cluster_id: None, by: id(4), reason: "burnt".into(), restore: None })
 }
 
 fn silence(seen: &mut Observed, n: u8) {

@@ -27,6 +27,7 @@ fn request(era: u64) -> Option<OpenRequest> {
         restores: None,
         replaces: None,
         is_copy: false,
+        is_alone: false,
     })
 }
 
@@ -130,6 +131,7 @@ fn store_of_era(era: u64, silence: Option<Duration>) -> Known<std::sync::Arc<Sto
         ca: certificate(1).ca_hash.clone(),
         version: DataVersion { era, ..DataVersion::default() },
         taken_unix: 0,
+        sequence: 0,
     };
     let heartbeat = silence.map(|age| Heartbeat { age, written_unix: 0, roster: None });
     Known::Yes(StoreContents::new(vec![backup], heartbeat, None).into())
@@ -158,6 +160,10 @@ fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the
         authority: None,
         restores: true,
     });
+    seen.permission.store = found(Some(Duration::from_secs(3_600)));
+    seen.watch.store_read_since = Some(seen.now);
+    assert!(decide(&seen, &alone).why[0].next.contains("has watched its silence"), "it has just booted");
+    seen.now += alone.healing.grace;
     let silent = |seconds| Some(Duration::from_secs(seconds));
     // Without a heartbeat in the store the cluster may still run: an operator must confirm that it is lost.
     for (silent, goes_on, way_on) in [

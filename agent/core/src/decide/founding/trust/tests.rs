@@ -135,7 +135,9 @@ fn a_new_machine_listens_first_and_joins_neither_of_two() {
 #[test]
 fn an_era_ends_by_the_word_of_a_machine_that_was_there() {
     let ours = settings(&[]);
-    let said = |by: u8| Some(Annulment { era: 1, cluster_id: None, by: id(by), reason: "a whim".into() });
+    let said = |by: u8| {
+        Some(Annulment { era: 1, cluster_id: None, by: id(by), reason: "a whim".into(), restore: None })
+    };
     let says = |n: u8, by: u8| Claim { annulment: said(by), era: 2, ..claim(n, &ours) };
     let follows = |seen: &Observed| decide(seen, &ours).commit.is_some_and(|next| next.era == 2);
     let unproven =

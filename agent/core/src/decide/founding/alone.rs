@@ -1,0 +1,74 @@
+//! A person's order that one machine restores the cluster from a backup that it has. It needs no votes, because
+//! no other machine may be left.
+//!
+//! The invariant: no other machine can continue this founding. The restorer publishes neither its ballot nor the end
+//! of the old era until it has a certificate. So it may also give the restore up at any time before that.
+
+use std::time::Duration;
+
+use crate::decide::observed::Observed;
+use crate::decide::view::claims_data;
+use crate::founding::{PermissionClaim, Register};
+use crate::gossip::{Claim, Role};
+use crate::ledger::{Data, Record};
+use crate::types::{Rule, Why};
+
+/// How long a restorer listens for servers and rivals after each start of Muster.
+const LISTEN_PERIOD: Duration = Duration::from_secs(10);
+
+/// Whether this machine obeys the order: neither it nor a live machine has a server's data.
+pub(super) fn may_begin(seen: &Observed) -> bool {
+    let has_data = match seen.record.data {
+        Data::Member { role, .. } => role != Role::Agent,
+        Data::Recovering { .. } => true,
+        Data::Joining { .. } => seen.heal.own.votes_by_log || seen.k3s.votes(),
+        Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
+    };
+    let is_survivor =
+        |claim: &Claim| claim.is_recovering() || claim.role == Role::Server && claims_data(claim);
+    !has_data && !seen.live().any(is_survivor)
+}
+
+/// Why this machine leaves the founding to another one. Of two restorers, the later era and then the higher identity
+/// wins.
+pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
+    let is_ahead = |claim: &Claim| (claim.era, &claim.owner) > (seen.record.era, &seen.node.id);
+    let other =
+        seen.live().find(|claim| claim.door.alone && (!seen.record.restores_alone() || is_ahead(claim)))?;
+
+    let name = &other.name;
+    let detail = format!("{name} restores the cluster from a backup");
+    let next = format!("this machine then joins it. If that takes long, run muster why on {name}");
+    Some(Why::new(Rule::RestoredElsewhere, detail, next))
+}
+
+/// A Muster that has just started knows no peer, and would finish its restore at once.
+pub(super) fn listen_first(seen: &Observed) -> Option<Why> {
+    let is_early = seen.record.restores_alone() && seen.age(seen.watch.started) < LISTEN_PERIOD;
+    is_early
+        .then(|| Why::new(Rule::ViewSettling, "listening for other machines first", "continues by itself"))
+}
+
+/// Forgets the restore, because a server of the old cluster has returned.
+pub(super) fn give_up(record: &mut Record) {
+    record.register = Register::default();
+    record.proposal = None;
+    record.restored = None;
+    record.restores = None;
+    record.lone_restore = None;
+    if record.data != Data::None {
+        record.data = Data::Discarding { reason: "the cluster has returned during its restore".to_owned() };
+    }
+}
+
+/// Takes the founding out of a restorer's claim.
+pub(crate) fn hide_founding(claim: &mut Claim) {
+    claim.register = Some(Register::default());
+    claim.proposal = None;
+    claim.annulment = None;
+    claim.restores = None;
+    claim.door = PermissionClaim { closed: true, alone: true, ..PermissionClaim::default() };
+}
+
+#[cfg(test)]
+mod tests;

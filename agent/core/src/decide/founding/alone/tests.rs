@@ -1,0 +1,79 @@
+use super::*;
+use crate::config::{FoundingMode, Settings};
+use crate::decide::tests::{alone, claim, hears, record, server, settings};
+use crate::decide::{Act, Plan, decide};
+use crate::engine::{OwnFacts, build_claim};
+use crate::founding::OpenRequest;
+use crate::founding::testing::certificate;
+
+/// A new machine of a cluster of three servers, with the order.
+fn ordered() -> (Observed, Settings) {
+    let ours = Settings { founding: FoundingMode::Never, ..settings(&[]) };
+    let mut seen = alone(&ours);
+    seen.now += 10 * LISTEN_PERIOD;
+    seen.permission.opened = Some(OpenRequest {
+        era: 2,
+        until_ms: u64::MAX,
+        reason: String::new(),
+        restores: Some("saved".into()),
+        replaces: None,
+        is_copy: true,
+        is_alone: true,
+    });
+    (seen, ours)
+}
+
+/// Makes every write of the ledger, and returns the plan after them.
+fn settle(seen: &mut Observed, settings: &Settings) -> Plan {
+    for _ in 0..20 {
+        let plan = decide(seen, settings);
+        let Some(next) = plan.commit else { return plan };
+        *record(seen) = *next;
+    }
+    panic!("the ledger changes without end");
+}
+
+fn restores(plan: &Plan) -> bool {
+    plan.acts.iter().any(|act| matches!(act, Act::Restore { backup, .. } if backup == "saved"))
+}
+
+#[test]
+fn one_machine_restores_without_a_store_also_after_a_reboot_and_publishes_no_founding() {
+    let (mut seen, ours) = ordered();
+    assert!(restores(&settle(&mut seen, &ours)));
+
+    seen.permission.opened = None;
+    let plan = settle(&mut seen, &ours);
+    assert!(restores(&plan));
+
+    let claim = build_claim(&seen, &ours, &plan, &seen.record, OwnFacts::default());
+    assert!(
+        claim.door.alone && claim.annulment.is_none() && claim.proposal.is_none() && claim.restores.is_none()
+    );
+}
+
+#[test]
+fn a_live_server_prevents_the_restore_or_ends_it() {
+    for has_begun in [false, true] {
+        let (mut seen, ours) = ordered();
+        if has_begun {
+            settle(&mut seen, &ours);
+        }
+        hears(&mut seen, server(2, &certificate(2), &ours), &ours);
+
+        assert!(!restores(&settle(&mut seen, &ours)));
+        assert_eq!(seen.record.certificate, Some(certificate(2)));
+    }
+}
+
+#[test]
+fn of_two_restorers_one_waits() {
+    for (era, waits) in [(1, false), (3, true)] {
+        let (mut seen, ours) = ordered();
+        let mut rival = Claim { era, ..claim(2, &ours) };
+        hide_founding(&mut rival);
+        hears(&mut seen, rival, &ours);
+
+        assert_eq!(restores(&settle(&mut seen, &ours)), !waits);
+    }
+}

@@ -1,0 +1,151 @@
+//! Finds the backup that a person names: in a file, on this machine, on another one, or in the store.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::runtime;
+use muster_core::backup::made_at;
+use muster_core::config::Settings;
+use muster_core::identity::BackupKey;
+use muster_core::status::StatusBackup;
+use muster_k3s::backup::{About, BackupDir, Manifest, PackError, pack};
+use muster_sys::edge::fs;
+
+use super::{WORKS_ONLY, finder, read_contents, store};
+
+/// Whether a person means a file, and not a backup that Muster keeps.
+pub(in crate::cli) fn names_file(typed: &str) -> bool {
+    typed != "latest" && made_at(typed).is_none()
+}
+
+/// Reads the description of a file that a person has named.
+pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<About> {
+    let name = file.display();
+    let found = fs::known_metadata(file).into_result()?;
+    let found =
+        found.with_context(|| format!("{name} is neither a file nor a name from muster backup list"))?;
+    ensure!(found.is_file(), "{name} is not a file. Name the one file that muster backup save has written");
+    pack::about(file).with_context(|| format!("{name} cannot be used"))
+}
+
+/// Decrypts a backup, and unpacks it if a directory is given.
+pub(in crate::cli) fn open_file(
+    file: &Path,
+    key: &BackupKey,
+    into: Option<&Path>,
+) -> anyhow::Result<(About, Manifest)> {
+    match pack::open(file, key, into) {
+        Err(PackError::Sealed) => bail!(pack::about(file)?.explain_seal(key)),
+        result => Ok(result?),
+    }
+}
+
+/// A backup that is on this machine, at least for now.
+pub(in crate::cli) struct LocalBackup {
+    pub(in crate::cli) backup_dir: BackupDir,
+    pub(in crate::cli) path: PathBuf,
+    id: String,
+    key: BackupKey,
+    /// Holds a backup that was fetched only for this command.
+    _scratch: Option<tempfile::TempDir>,
+}
+
+impl LocalBackup {
+    pub(in crate::cli) fn get(ctx: &Invocation, settings: &Settings, typed: &str) -> anyhow::Result<Self> {
+        let backup_dir = BackupDir::new(&settings.state_dir);
+        if names_file(typed) {
+            let about = read_description(Path::new(typed))?;
+            let key =
+                Settings { cluster: about.cluster, ..settings.clone() }.backup_key().context(WORKS_ONLY)?;
+            return Ok(Self { backup_dir, path: typed.into(), id: about.id, key, _scratch: None });
+        }
+
+        let finder = finder(settings)?;
+        let (id, peers) = place(ctx, settings, typed)?;
+        let scratch = backup_dir.scratch_dir()?;
+        let path = runtime()?.block_on(finder.find(&id, &peers, scratch.path())).map_err(|cause| {
+            anyhow!("backup {id} is not on this machine, and could not be fetched: {cause:#}; see muster backup list")
+        })?;
+        Ok(Self { backup_dir, path, id, key: finder.key, _scratch: Some(scratch) })
+    }
+
+    /// See [`open_file`].
+    pub(in crate::cli) fn open(&self, into: Option<&Path>) -> anyhow::Result<(About, Manifest)> {
+        let (about, manifest) = open_file(&self.path, &self.key, into)?;
+        ensure!(about.id == self.id, "the file of backup {} holds {}", self.id, about.id);
+        Ok((about, manifest))
+    }
+}
+
+/// The whole name of a backup, and the machines that may have it.
+pub(super) fn place(
+    ctx: &Invocation,
+    settings: &Settings,
+    typed: &str,
+) -> anyhow::Result<(String, Vec<SocketAddr>)> {
+    let status = ctx.status().ok();
+    let newest = status.as_ref().and_then(|status| status.backup.as_ref());
+    let id = if typed == "latest" { find_latest(settings, newest)? } else { typed.to_owned() };
+
+    // The machines with the newest backup usually have the older ones, too.
+    let holders = newest.map_or(&[][..], |newest| &newest.on);
+    let peers = status.iter().flat_map(|status| &status.peers);
+    let peers = peers.filter(|peer| peer.live && holders.contains(&peer.name));
+    Ok((id, peers.map(|peer| SocketAddr::new(peer.address, settings.gossip_port)).collect()))
+}
+
+fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow::Result<String> {
+    let here = BackupDir::new(&settings.state_dir).list().into_result();
+    let here = here.map_err(|unread| anyhow!("the latest backup is unknown: {unread}. Name one instead"))?;
+    let here: Vec<About> = here.into_iter().flatten().map(|(about, _)| about).collect();
+    if let Some(id) = choose_latest(in_status, &here) {
+        return Ok(id.to_owned());
+    }
+
+    let store = store(settings)?.context(
+        "there is no backup yet on a machine that answers, and backup.bucket names no store. If you have saved a \
+         file, name that. To make a backup on a server: muster backup now",
+    )?;
+    let contents = read_contents(&store, None)?;
+    Ok(contents.find_latest()?.context("there is no backup yet, and none in the store")?.id.clone())
+}
+
+/// The status learns of a backup some seconds after `muster backup now` has made it. `here` has its latest last.
+fn choose_latest<'a>(in_status: Option<&'a StatusBackup>, here: &'a [About]) -> Option<&'a str> {
+    let elsewhere = in_status.filter(|newest| here.iter().all(|about| about.id != newest.id));
+    let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));
+    let on_disk = here.last().map(|about| (about.rank().sequence, &*about.id));
+    elsewhere.max(on_disk).map(|(_, id)| id)
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_k3s::backup::pack::testing::{about, backup, key};
+
+    use super::*;
+
+    #[test]
+    fn the_latest_backup_may_be_one_that_the_status_does_not_have_yet() {
+        let in_status: StatusBackup =
+            serde_json::from_str(r#"{"id": "b", "taken_unix": 1, "sequence": 5}"#).unwrap();
+
+        assert_eq!(choose_latest(Some(&in_status), &[about("a", 6)]), Some("a"));
+        assert_eq!(choose_latest(Some(&in_status), &[about("c", 4)]), Some("b"));
+        assert_eq!(choose_latest(None, &[about("c", 4)]), Some("c"));
+    }
+
+    #[test]
+    fn a_wrong_token_is_told_from_a_damaged_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("saved");
+        backup(&file, &About { key_mark: Some(key("right").mark()), ..about("a", 0) }, "right", 100);
+        let refusal = |token| open_file(&file, &key(token), None).unwrap_err().to_string();
+        assert!(refusal("wrong").contains("not that of its cluster"));
+
+        let whole = fs::read(&file).unwrap().unwrap();
+        fs::write_atomic(&file, &whole[..whole.len() - 1], 0o600).unwrap();
+        assert!(refusal("right").contains("damaged or cut off"));
+    }
+}

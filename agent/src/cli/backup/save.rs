@@ -1,0 +1,43 @@
+//! `muster backup save`: one encrypted file, to keep outside the cluster.
+
+use std::path::Path;
+
+use anyhow::Context;
+use muster_client::cli::context::Invocation;
+use muster_client::cli::{DONE, print_json, saved_backup};
+use muster_core::config::Settings;
+use muster_k3s::backup::Reason;
+
+use super::local::LocalBackup;
+use super::{describe, make_backup};
+
+pub(super) fn save(
+    ctx: &Invocation,
+    settings: &Settings,
+    id: Option<String>,
+    to: &Path,
+) -> anyhow::Result<u8> {
+    let id = match id {
+        Some(id) => id,
+        // Manual backups stay for two weeks, so a cron job would fill the disk with them.
+        None => {
+            make_backup(ctx, settings, Reason::Schedule)
+                .map_err(|cause| {
+                    anyhow::anyhow!("{cause:#}. To save an existing one: muster backup save latest --to FILE")
+                })?
+                .id
+        }
+    };
+    let found = LocalBackup::get(ctx, settings, &id)?;
+    let (about, manifest) = found.open(None).with_context(|| format!("backup {id} was not saved"))?;
+    let file = saved_backup::put(&found.path, to)?;
+
+    if ctx.json {
+        print_json(&about)?;
+        return Ok(DONE);
+    }
+    describe(&about, &manifest);
+    println!("It is saved in {}.", file.display());
+    println!("Keep it on another computer. It opens only with the cluster token.");
+    Ok(DONE)
+}

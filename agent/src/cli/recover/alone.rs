@@ -1,0 +1,247 @@
+//! Restores a lost cluster on this machine alone, from the file of a backup. The machine may have nothing but the
+//! program, the file and the token.
+//!
+//! ```text
+//! open and check the file --> look for the cluster's servers --> show the plan
+//!     --> move another cluster aside --> install the settings, start Muster --> look again --> order the restore
+//! ```
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::{Invocation, require_root, unconfirmed};
+use muster_client::cli::runtime;
+use muster_config::Flags;
+use muster_core::backup::HEARTBEAT_SILENCE;
+use muster_core::config::Settings;
+use muster_core::decide::is_server;
+use muster_core::gossip::Role;
+use muster_core::identity::BackupKey;
+use muster_core::ledger::{Data, Record};
+use muster_core::order::OrderKind;
+use muster_core::types::{CaHash, Phase, server_url};
+use muster_k3s::backup::pack::SNAPSHOT;
+use muster_k3s::backup::verify::verify_database;
+use muster_k3s::backup::{About, BackupDir, snapshot};
+use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif;
+use muster_sys::edge::{clock, fs};
+use muster_sys::ledger;
+
+use super::copy::is_copy;
+use super::setup::{Setup, Unpacked, read_token};
+use super::{RecoverArgs, other_cluster};
+use crate::cli::backup::local::{open_file, read_description};
+use crate::cli::backup::{describe, read_contents, store};
+use crate::cli::local_k3s::LocalK3s;
+use crate::cli::remove::reset::give_up_cluster;
+use crate::cli::up::arrival::follow_founding;
+use crate::engine::permission::{LONE_REQUEST_LIFETIME, OrderedRestore, request_opening};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a Muster that has just started gets to hear of the cluster.
+const LISTEN_PERIOD: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) fn unchanged(cause: anyhow::Error) -> anyhow::Error {
+    anyhow!("{cause:#}. Nothing was changed")
+}
+
+fn knows_cluster_of(record: &Record, about: &About) -> bool {
+    record.certificate.as_ref().is_some_and(|known| known.ca_hash == about.ca)
+}
+
+/// Whether this machine is a server of the backup's cluster, which then only goes back to the backup.
+pub(super) fn is_server_of(ctx: &Invocation, about: &About) -> anyhow::Result<bool> {
+    let record = ledger::peek(&ctx.state_dir())?;
+    Ok(record
+        .is_some_and(|record| knows_cluster_of(&record, about) && record.is_member() && is_server(&record)))
+}
+
+/// What the restore changes on this machine first.
+struct Preparation {
+    about: About,
+    /// Whether the machine has another cluster, which is moved aside.
+    replaces_cluster: bool,
+    /// `None` on an agent of the cluster, which has its settings.
+    setup: Option<Setup>,
+}
+
+pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyhow::Result<u8> {
+    require_root("a restore changes this machine")?;
+    // The flag names the backup's token, which the machine's present configuration may not have.
+    let here = &ctx.local(Flags { token_file: None, ..ctx.flags.clone() }, ctx.json);
+    let preparation = check(ctx, here, args, file).map_err(unchanged)?;
+    show(&preparation);
+    if !args.yes {
+        return Ok(unconfirmed());
+    }
+
+    if preparation.replaces_cluster {
+        runtime()?.block_on(give_up_cluster(here, &here.local_k3s().0))?;
+    }
+    if let Some(setup) = &preparation.setup {
+        setup.install(here)?;
+        println!("Muster runs, and looks for machines of the cluster.");
+        let runs = wait_until(START_TIMEOUT, || here.status().is_ok() && here.record().is_ok())?;
+        ensure!(runs, "Muster has not started, so nothing was restored. See: muster why");
+        wait_until(LISTEN_PERIOD, || here.record().is_ok_and(|record| record.certificate.is_some()))?;
+        refuse_live_server(here)?;
+    }
+    let era = order(here, &preparation.about, file)?;
+    println!("This machine restores the cluster. To follow it: muster why");
+    follow_founding(here, OrderKind::Recover, era, args.wait)
+}
+
+fn check(
+    ctx: &Invocation,
+    here: &Invocation,
+    args: &RecoverArgs,
+    file: &Path,
+) -> anyhow::Result<Preparation> {
+    let cluster = read_description(file)?.cluster;
+    let token = read_token(ctx)?;
+    let room = make_room(&here.state_dir())?;
+    let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(room.path()));
+    let (about, manifest) = opened.context("the backup cannot be used")?;
+    ensure!(
+        manifest.has_cluster(),
+        "this backup has only settings, because its cluster is in an external database"
+    );
+    verify_database(room.path(), &about, &manifest)?;
+    describe(&about, &manifest);
+
+    let mut machines = snapshot::list_node_addresses(&room.path().join(SNAPSHOT))?;
+    machines.retain(|address| netif::lacks(*address));
+    if let Some(address) = runtime()?.block_on(find_server(&machines, &about.ca)) {
+        bail!(
+            "a server of this cluster still runs at {address}. To go back to the backup, run this command there"
+        );
+    }
+
+    let record = ledger::peek(&here.state_dir())?;
+    let is_own = record.as_ref().is_some_and(|record| knows_cluster_of(record, &about));
+    let other = record
+        .as_ref()
+        .filter(|record| !is_own && (record.certificate.is_some() || record.cluster != cluster));
+    match other {
+        Some(record) if record.data != Data::None => {
+            other_cluster::check(here, record, args.give_up_cluster)?
+        }
+        _ => refuse_live_server(here)?,
+    }
+
+    let backup = Unpacked { about: &about, manifest: &manifest, root: &room.path().join("files"), machines };
+    let setup = Setup::plan(here, &backup, token)?;
+    let is_set_up = is_own && record.as_ref().is_some_and(Record::is_member);
+    Ok(Preparation { replaces_cluster: other.is_some(), setup: (!is_set_up).then_some(setup), about })
+}
+
+/// A private directory on the disk of the state directory, which a preview must not create.
+fn make_room(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
+    let place = state_dir.ancestors().find(|place| !fs::known_directory(place).is_absent());
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let room = tempfile::Builder::new()
+        .prefix("muster-restore-")
+        .permissions(private)
+        .tempdir_in(place.unwrap_or(state_dir));
+    room.context("cannot make a directory to unpack the backup")
+}
+
+/// Finds a server even if its Muster does not run.
+async fn find_server(machines: &BTreeSet<IpAddr>, ca: &CaHash) -> Option<IpAddr> {
+    let http = Arc::new(Http::new());
+    let mut probes = tokio::task::JoinSet::new();
+    for &address in machines {
+        let http = Arc::clone(&http);
+        let ca = ca.clone();
+        probes.spawn(async move {
+            let shown = SupervisorApi::new(&http).cacerts(&server_url(address)).await;
+            shown.yes().is_some_and(|bundle| *bundle.hash() == ca).then_some(address)
+        });
+    }
+    probes.join_all().await.into_iter().flatten().min()
+}
+
+fn refuse_live_server(ctx: &Invocation) -> anyhow::Result<()> {
+    let mut peers = ctx.status().into_iter().flat_map(|status| status.peers);
+    match peers.find(|peer| peer.live && peer.role == Role::Server && peer.phase != Phase::Joining) {
+        Some(server) => bail!(
+            "the server {} still answers, so nothing is restored here. Run this command there",
+            server.name
+        ),
+        None => Ok(()),
+    }
+}
+
+fn show(preparation: &Preparation) {
+    println!("\nWhat is lost: everything that was written after it.");
+    if preparation.replaces_cluster {
+        println!("This machine has another cluster. Its data is moved aside, not deleted.");
+    }
+    match &preparation.setup {
+        Some(setup) => setup.show(),
+        None => println!("The pods on this machine restart."),
+    }
+    println!("This machine becomes the first server. Agents that have survived continue with their pods.");
+    paragraph!(
+        "Continue only if all old servers are destroyed, and only on one machine. If the old servers return, there \
+         are two clusters.\n"
+    );
+}
+
+/// Hands the backup to Muster. Returns the era of the restored cluster.
+fn order(ctx: &Invocation, about: &About, file: &Path) -> anyhow::Result<u64> {
+    let settings = ctx.settings()?;
+    let (restore, next_era) = consult_store(&settings, about)?;
+    let era = ctx.record()?.era.max(about.era).saturating_add(1).max(next_era);
+
+    let backup_dir = BackupDir::new(&settings.state_dir);
+    let scratch = backup_dir.scratch_dir()?;
+    let copy = scratch.path().join("backup");
+    fs::copy_atomic(file, &copy, 0o600)?;
+    backup_dir.put(&about.id, &copy)?;
+
+    request_opening(&settings.run_dir, era, &format!("back to backup {}", about.id), Some(restore))?;
+    let has_begun = wait_until(LONE_REQUEST_LIFETIME, || ctx.record().is_ok_and(|record| record.era >= era))?;
+    ensure!(has_begun, "Muster has not begun the restore. See muster why, then run this command again");
+    Ok(era)
+}
+
+/// The order, and the first era that the store knows to be unused. If the store has this cluster, its marker rules
+/// out a second restorer.
+fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedRestore, u64)> {
+    let mut restore =
+        OrderedRestore { backup: about.id.clone(), replaces: None, is_copy: true, is_alone: true };
+    let Some(store) = store(settings)? else { return Ok((restore, 0)) };
+    let contents = match read_contents(&store, Some(&about.id)) {
+        Ok(contents) => contents,
+        Err(cause) => {
+            paragraph!("The restore continues without the store, which cannot be read: {cause:#}.");
+            return Ok((restore, 0));
+        }
+    };
+
+    if contents.ca() == Some(&about.ca) {
+        restore.is_copy =
+            is_copy(&store, contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE))?;
+        restore.replaces = contents.restorer.as_ref().map(|before| before.node.clone());
+    }
+    Ok((restore, contents.next_era()))
+}
+
+/// Returns whether it has happened in time.
+fn wait_until(limit: Duration, is_so: impl Fn() -> bool) -> anyhow::Result<bool> {
+    let deadline = clock::since_boot() + limit;
+    runtime()?.block_on(async {
+        while !is_so() && clock::since_boot() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    });
+    Ok(is_so())
+}

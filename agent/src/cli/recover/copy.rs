@@ -1,0 +1,46 @@
+//! Tells whether a restore makes a copy of a cluster that keeps its store.
+
+use std::time::Duration;
+
+use muster_client::cli::runtime;
+use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat};
+use muster_k3s::backup::store::Store;
+use muster_sys::edge::clock;
+
+/// Whether the restored cluster must leave the store alone. `fresh` is a heartbeat that may be of a living cluster.
+pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Result<bool> {
+    let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
+        "The cluster still runs"
+    } else if runtime()?.block_on(store.check()).denies_marker() {
+        "These credentials may not change the store"
+    } else {
+        return Ok(false);
+    };
+
+    paragraph!(
+        "\n{cause}, so Muster restores a copy. The copy stores no backups. To give it the folder later, see: \
+         muster why"
+    );
+    Ok(true)
+}
+
+/// Waits until a server writes the next heartbeat, or until that is overdue.
+fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
+    const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+    let left = HEARTBEAT_SILENCE.saturating_sub(last.age);
+    paragraph!("\nMuster waits for up to {} s to see whether that cluster still runs.", left.as_secs());
+
+    let deadline = clock::since_boot() + left;
+    runtime()?.block_on(async {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if store.read_heartbeat().await?.is_some_and(|now| now.written_unix > last.written_unix) {
+                return Ok(true);
+            }
+            if clock::since_boot() >= deadline {
+                return Ok(false);
+            }
+        }
+    })
+}

@@ -1,0 +1,63 @@
+//! Whether a restore may take the place of the cluster that this machine has, such as one created by mistake.
+
+use std::net::SocketAddr;
+
+use anyhow::{bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::runtime;
+use muster_core::gossip::Role;
+use muster_core::k3s::K3sRole;
+use muster_core::ledger::Record;
+use muster_core::types::SUPERVISOR_PORT;
+use muster_kube::KubeApi;
+use muster_sys::edge::http::Http;
+
+use crate::cli::local_k3s::LocalK3s;
+
+/// How many objects a new cluster has in the places where people put theirs.
+const IN_NEW_CLUSTER: [(&str, &str, usize); 6] = [
+    ("namespaces", "/api/v1/namespaces", 4),
+    ("volumes", "/api/v1/persistentvolumes", 0),
+    ("pods", "/api/v1/namespaces/default/pods", 0),
+    ("Deployments", "/apis/apps/v1/namespaces/default/deployments", 0),
+    ("Secrets", "/api/v1/namespaces/default/secrets", 0),
+    ("ConfigMaps", "/api/v1/namespaces/default/configmaps", 1),
+];
+
+pub(super) fn check(ctx: &Invocation, record: &Record, is_given_up: bool) -> anyhow::Result<()> {
+    let peers = ctx.status().into_iter().flat_map(|status| status.peers);
+    let servers: Vec<String> =
+        peers.filter(|peer| peer.live && peer.role == Role::Server).map(|peer| peer.name).collect();
+    ensure!(
+        servers.is_empty(),
+        "the backup is of another cluster, and this machine's cluster also runs on {}. Only if nobody needs it, \
+         run muster uninstall --give-up-cluster there, and then this command with --give-up-cluster",
+        servers.join(", ")
+    );
+
+    if record.served
+        && !is_given_up
+        && let Err(cause) = runtime()?.block_on(check_emptiness(ctx))
+    {
+        bail!(
+            "the backup is of another cluster, and this machine's cluster may be in use: {cause:#}. Only if nobody \
+             needs it, add --give-up-cluster"
+        );
+    }
+    Ok(())
+}
+
+async fn check_emptiness(ctx: &Invocation) -> anyhow::Result<()> {
+    let (paths, loopback) = ctx.local_k3s();
+    let http = Http::new();
+    let api = KubeApi::local(&http, K3sRole::Server, &paths, SocketAddr::new(loopback, SUPERVISOR_PORT));
+    let api = api.required("this machine is not its server")?;
+
+    for (kind, path, usual) in IN_NEW_CLUSTER {
+        ensure!(
+            api.count(path).await.required("its API does not answer")? <= usual,
+            "somebody has added {kind}"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,248 @@
+//! Gives a new machine the name, the token, the settings and the files of a backup's cluster.
+//!
+//! Settings and files that the machine has stay as they are. Those of `muster config` follow with the restore.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::screen::Detail;
+use muster_client::cli::user_data::new_machine::TOKEN_FILE;
+use muster_config::files::file_kinds::path_of;
+use muster_config::sources::revision;
+use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::config::k3s_flags::{describes_one_machine, is_kept_for_life};
+use muster_core::gossip::WantedRole;
+use muster_core::identity::token;
+use muster_core::types::Secret;
+use muster_k3s::Paths;
+use muster_k3s::backup::{About, Manifest};
+use muster_k3s::config::config_file::deciding;
+use muster_k3s::config::own::operators_files;
+use muster_k3s::config::permanent::Permanent;
+use muster_k3s::settings::{explicit_settings, load_without_token};
+use muster_sys::edge::fs::{self, text};
+use serde_json::{Value as Json, json};
+
+use crate::cli::backup::WORKS_ONLY;
+use crate::cli::invite::without_own_flags;
+use crate::cli::up::install_and_start;
+
+const DROP_IN: &str = "/etc/muster/conf.d/40-restored.toml";
+/// These keys only concern the creation of the lost cluster, or become flags of `muster up`.
+const NOT_COPIED: [&str; 5] = ["founders", "machines", "founding-until", "cluster", "seeds"];
+/// Machines that are not among the seeds hear of the restore from those that are.
+const MAX_SEEDS: usize = 32;
+
+pub(super) struct Unpacked<'a> {
+    pub(super) about: &'a About,
+    pub(super) manifest: &'a Manifest,
+    /// The directory with the files of the machine that made it.
+    pub(super) root: &'a Path,
+    /// The cluster's other machines.
+    pub(super) machines: BTreeSet<IpAddr>,
+}
+
+pub(super) struct Setup {
+    flags: Flags,
+    token: Secret,
+    /// By their full names.
+    values: BTreeMap<String, Json>,
+    files: BTreeMap<PathBuf, Vec<u8>>,
+    /// What the machine does not get, and why.
+    warnings: Vec<String>,
+}
+
+/// The file of `--token-file` may be anywhere, because the machine gets a copy.
+pub(super) fn read_token(ctx: &Invocation) -> anyhow::Result<Secret> {
+    let Some(file) = &ctx.flags.token_file else {
+        load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
+        let settings =
+            ctx.settings().map_err(|_| anyhow!("the backup needs its token: add --token-file FILE"))?;
+        return settings.token.cluster().cloned().context(WORKS_ONLY);
+    };
+    let text = text::read(Path::new(file), text::MOST).with_context(|| format!("cannot read {file}"))?;
+    let text = Secret::new(text.with_context(|| format!("--token-file: there is no file {file}"))?);
+    token::parse(text.expose()).map_err(|cause| anyhow!("the token in {file} cannot be used: {cause}"))
+}
+
+impl Setup {
+    pub(super) fn plan(ctx: &Invocation, backup: &Unpacked<'_>, token: Secret) -> anyhow::Result<Self> {
+        let env = Env::of_command().without_cluster();
+        let present = load_without_token(Path::new("/"), &env, &ctx.flags)?;
+        ensure!(
+            present.role != WantedRole::Agent,
+            "the role of this machine allows no server. Use another machine"
+        );
+        let cluster = &backup.about.cluster;
+        ensure!(
+            ctx.flags.cluster.as_ref().is_none_or(|name| name == cluster),
+            "the cluster keeps its name, {cluster}. Leave out --cluster"
+        );
+
+        let own = explicit_settings(Path::new("/"), &env, &ctx.flags);
+        let theirs = explicit_settings(backup.root, &Env::default().without_cluster(), &Flags::default());
+        let flags = Flags {
+            cluster: Some(cluster.clone()),
+            // Without it, Muster would create an empty cluster before it has the order.
+            founding: Some("never".to_owned()),
+            seeds: list_seeds(own.iter().chain(&theirs), &backup.machines),
+            ..ctx.flags.clone()
+        };
+        let mut setup =
+            Self { flags, token, values: BTreeMap::new(), files: BTreeMap::new(), warnings: Vec::new() };
+        setup.add_files(backup)?;
+
+        let is_set = |key: &str| own.iter().any(|setting| setting.key == key);
+        for setting in theirs {
+            if !setting.is_of_one_machine() && !NOT_COPIED.contains(&setting.key) && !is_set(setting.key) {
+                setup.add_setting(setting)?;
+            }
+        }
+
+        // k3s's own file has the networks, wherever they were set.
+        let mut permanent = Permanent::read(backup.root, &backup.about.ca);
+        permanent.keep(&Paths::under(backup.root), &[]);
+        let mut needed = present.k3s.clone();
+        permanent.hold(&mut needed);
+        for ((flag, needs), (_, has)) in needed.shared_flags().into_iter().zip(present.k3s.shared_flags()) {
+            let key = format!("k3s.{flag}");
+            if needs != has && is_kept_for_life(flag) {
+                ensure!(!is_set(&key), "{key} is {has:?} here, and {needs:?} in the backup. Remove it here");
+                setup.values.insert(key, needs.into());
+            }
+        }
+        Ok(setup)
+    }
+
+    fn add_setting(&mut self, mut setting: ExplicitSetting) -> anyhow::Result<()> {
+        let key = setting.key;
+        if let Some(file) = setting.file()
+            && !self.files.contains_key(file)
+            && fs::known_there(file).is_absent()
+        {
+            let lack = format!("{key} names {}, which is not in the backup", file.display());
+            if matches!(key, "k3s.token-file" | "k3s.agent-token-file" | "backup.ca-file") {
+                bail!("{lack}. Put that file on this machine first");
+            }
+            self.warnings.push(format!("{lack}. Put that file on this machine."));
+        }
+        without_own_flags(&mut setting.value);
+        self.values.insert(key.to_owned(), setting.value);
+        Ok(())
+    }
+
+    fn add_files(&mut self, backup: &Unpacked<'_>) -> anyhow::Result<()> {
+        let paths = Paths::under(backup.root);
+        let revisions = revision::FILE.read(backup.root).into_result()?;
+        let of_cluster = revisions.iter().flat_map(|all| all.in_force().files.keys());
+        let of_cluster: Vec<PathBuf> = of_cluster.filter_map(|name| path_of(&paths, name).ok()).collect();
+        let k3s_files = operators_files(&paths);
+
+        for name in backup.manifest.files.keys().filter_map(|name| name.strip_prefix("files/")) {
+            let from = backup.root.join(name);
+            let to = Path::new("/").join(name);
+            let follows_later = of_cluster.contains(&from) && from.starts_with(paths.config_dir());
+            if !is_persons_file(name) || follows_later || !fs::known_there(&to).is_absent() {
+                continue;
+            }
+
+            let mut keys = k3s_files.iter().filter(|file| file.path == from).flat_map(|file| &file.keys);
+            if let Some((key, _)) = keys.find(|(key, value)| is_of_old_machine(key, value)) {
+                self.warnings.push(format!(
+                    "/{name} is left out, because its {key} is for the old machine. To read it: muster backup get"
+                ));
+            } else {
+                self.files.insert(to, fs::read(&from)?.context("a file of the backup is missing")?);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn show(&self) {
+        println!("Muster runs here as a service, with the name and the token of that cluster.");
+        if !self.values.is_empty() {
+            paragraph!(
+                "Settings from the backup: {}.",
+                Vec::from_iter(self.values.keys().cloned()).join(", ")
+            );
+        }
+        for file in self.files.keys() {
+            println!("From the backup: {}", file.display());
+        }
+        for warning in &self.warnings {
+            paragraph!("{warning}");
+        }
+    }
+
+    /// Writes everything, and starts Muster with it.
+    pub(super) fn install(&self, ctx: &Invocation) -> anyhow::Result<()> {
+        let mut flags = self.flags.clone();
+        let has_token = ctx.settings().is_ok_and(|present| present.token.cluster() == Some(&self.token));
+        if !has_token {
+            flags.token_file = Some(self.save_token()?);
+        }
+        for (file, content) in &self.files {
+            write_private(file, content)?;
+        }
+
+        // An earlier run of this command may have written some settings.
+        let earlier = fs::read_text(Path::new(DROP_IN))?.unwrap_or_default();
+        let mut document: Json = toml::from_str(&earlier).map_err(|_| anyhow!("{DROP_IN} is not TOML"))?;
+        for (key, value) in &self.values {
+            *key.split('.').fold(&mut document, |table, name| &mut table[name]) = value.clone();
+        }
+        if document != json!({}) {
+            // The error could quote a secret.
+            let text =
+                toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
+            write_private(Path::new(DROP_IN), format!("# Written by muster recover.\n{text}").as_bytes())?;
+        }
+        install_and_start(&ctx.local(flags, ctx.json), Detail::default()).map(drop)
+    }
+
+    /// Returns the file. Another token stays, because backups may need it.
+    fn save_token(&self) -> anyhow::Result<String> {
+        let mut file = TOKEN_FILE.to_owned();
+        while fs::read(Path::new(&file))?
+            .is_some_and(|other| other.trim_ascii() != self.token.expose().as_bytes())
+        {
+            file.push_str("-restored");
+        }
+        let line = Secret::new(format!("{}\n", self.token.expose()));
+        write_private(Path::new(&file), line.expose().as_bytes())?;
+        Ok(file)
+    }
+}
+
+fn write_private(file: &Path, content: &[u8]) -> anyhow::Result<()> {
+    fs::create_directory(fs::directory_of(file), 0o755)?;
+    Ok(fs::write_atomic(file, content, 0o600)?)
+}
+
+/// Surviving agents know only the lost servers, so this machine must find them.
+fn list_seeds<'a>(
+    settings: impl Iterator<Item = &'a ExplicitSetting>,
+    machines: &BTreeSet<IpAddr>,
+) -> Option<Vec<String>> {
+    let lists =
+        settings.filter(|setting| setting.key == "seeds").filter_map(|setting| setting.value.as_array());
+    let mut seeds: BTreeSet<String> = lists.flatten().filter_map(Json::as_str).map(str::to_owned).collect();
+    seeds.extend(machines.iter().take(MAX_SEEDS).map(IpAddr::to_string));
+    (!seeds.is_empty()).then(|| seeds.into_iter().collect())
+}
+
+/// Whether a person wrote this file, and it is not one of Muster's settings.
+fn is_persons_file(name: &str) -> bool {
+    if let Some(name) = name.strip_prefix("etc/rancher/k3s/") {
+        return !matches!(name, "config.yaml" | "config.edited.yaml" | "k3s.yaml")
+            && !name.starts_with("muster-");
+    }
+    name.starts_with("etc/muster/") && !name.ends_with(".toml")
+}
+
+fn is_of_old_machine(flag: &str, value: &Json) -> bool {
+    describes_one_machine(flag) || matches!(flag, "node-name" | "node-ip") || deciding(flag, value).is_some()
+}
