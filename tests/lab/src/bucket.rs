@@ -565,6 +565,8 @@ mod tests {
             token: None,
             settings: None,
             reserves_memory: false,
+            sequence: None,
+            key_mark: None,
         }
     }
 

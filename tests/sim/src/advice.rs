@@ -209,7 +209,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::RecoveryAgainstQuorum, Runs),
     (Rule::RecoveryDisputed, Runs),
     (Rule::ClusterKept, Runs),
-    (Rule::RecoveryWaitsForFence, Looks),
+    (Rule::RecoveryWaitsForFence, Runs),
     (Rule::RecoveryResetFailed, Looks),
     (Rule::RecoveryNotAlone, Looks),
     (Rule::Recovered, Looks),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_core::backup::{
     BackupInfo, DataVersion, FolderSeen, Heartbeat, RestoreTerms, Roster, Standing, StoreContents, made_at,
+    next_sequence,
 };
 use muster_core::config::StoreSettings;
 use muster_core::decide::{Observed, Readings, loss, tasks};
@@ -36,8 +37,8 @@ pub struct Bucket {
     pub ahead: Duration,
     /// By folder. All machines' files name the one without a name.
     heartbeats: BTreeMap<String, Written>,
-    /// A person's `muster recover --from`, and the machine on which it was given.
-    pub order: Option<(u8, OpenRequest)>,
+    /// A person's `muster recover --from`, by the machine on which it was given.
+    pub orders: BTreeMap<u8, OpenRequest>,
     /// The machines of a rehearsal.
     pub rehearsing: BTreeSet<u8>,
     /// The backup that each machine has restored.
@@ -111,12 +112,22 @@ impl World {
         self.check_writer(number);
 
         let recovery = recovery_number(record.recovery.as_ref());
+        let revision = self.log_end(number)?.index;
+        let now_unix = to_unix(self.now + lead);
+        let sequence = match self.control {
+            Control::RevisionRanks => revision as i64,
+            _ => {
+                let known = self.bucket().backups.iter().filter(|one| one.is_stored || one.copy_on.is_some());
+                next_sequence(now_unix, known.map(|one| one.info.sequence))
+            }
+        };
         let info = BackupInfo {
             id: name_backup(self.now + lead, self.bucket().backups.len()),
             cluster: record.certificate.as_ref()?.cluster_id.clone(),
             ca: self.etcds[cluster].ca.clone(),
-            version: DataVersion { era: record.era, recovery, revision: self.log_end(number)?.index },
-            taken_unix: to_unix(self.now + lead),
+            version: DataVersion { era: record.era, recovery, revision },
+            taken_unix: now_unix,
+            sequence,
         };
         self.say(number, || format!("makes backup {}: {:?}", info.id, info.version));
 
@@ -138,6 +149,9 @@ impl World {
         let tasks = bucket.tasks.get(&number).filter(|own| own.generation == readings.record.generation);
         let read = tasks.and_then(|own| own.read.clone());
         readings.permission.store = read.unwrap_or_else(|| Known::unknown("the store", "it is being asked"));
+        if self.store_of(number).is_none() {
+            readings.permission.store = Known::Absent;
+        }
 
         // The history decides when backups are made, so the agent is always busy.
         let mut backups = BackupsSeen { busy: true, now_unix: to_unix(self.now), ..BackupsSeen::default() };
@@ -145,8 +159,9 @@ impl World {
         if let Some(copy) = copy
             && self.control != Control::CopiesOverlooked
         {
-            let BackupInfo { id, cluster, version, .. } = copy.info.clone();
-            (backups.own.newest, backups.own.data) = (id, Some(BackupData { cluster, version }.into()));
+            let BackupInfo { id, cluster, version, sequence, .. } = copy.info.clone();
+            (backups.own.newest, backups.own.data) =
+                (id, Some(BackupData { cluster, version, sequence: Some(sequence) }.into()));
         }
         readings.features.get_mut::<Backups>().here = Some(backups);
     }
@@ -216,8 +231,9 @@ impl World {
         if folder.find_standing(own) == Standing::Owner {
             let mut roster = folder.complete_roster(roster, own);
             roster.rewind.take_if(|_| self.control == Control::RewindUnrecorded);
+            roster.is_paused &= self.control != Control::PauseUnrecorded;
             self.put_heartbeat(number, &store.folder, roster);
-        } else if !self.rehearses(number) {
+        } else if !self.rehearses(number) && !self.has_presumed_loss() {
             self.broken(|| format!("node{number} takes its cluster for a second one"));
         }
     }
@@ -282,6 +298,12 @@ impl World {
         })
     }
 
+    /// By the true order, whatever the backups say of themselves.
+    fn is_made_after(&self, one: &str, other: &str) -> bool {
+        let place = |id| self.cloud.as_ref()?.bucket.backups.iter().position(|backup| backup.info.id == id);
+        place(one) > place(other)
+    }
+
     /// Prepares a backup for k3s. Returns whether that has worked.
     pub fn lay_out(&mut self, number: u8, id: &str, terms: &RestoreTerms) -> bool {
         let Some(mut backup) = self.bucket().backups.iter().find(|one| one.info.id == id).cloned() else {
@@ -298,7 +320,10 @@ impl World {
         });
         let runs = |node: &crate::kube::Node| {
             let machine = &self.machines[usize::from(node.number) - 1];
-            !machine.gone && machine.record.is_member() && !self.rehearses(number)
+            !machine.gone
+                && machine.record.is_member()
+                && !self.rehearses(number)
+                && !self.has_presumed_loss()
         };
         if let Some((name, _)) =
             before.iter().find(|(name, node)| runs(node) && !backup.kube.nodes.contains_key(*name))
@@ -311,7 +336,7 @@ impl World {
             self.broken(|| "another cluster's backup is restored".to_owned());
         } else if backup.is_given_up {
             self.broken(|| format!("backup {id} is restored, although a person has gone back from it"));
-        } else if let Some(newest) = newest.filter(|newest| newest.version > backup.info.version) {
+        } else if let Some(newest) = newest.filter(|newest| self.is_made_after(&newest.id, id)) {
             self.broken(|| format!("an older backup is restored, although {} is within reach", newest.id));
         }
         self.bucket().restored.insert(number, backup);

@@ -104,6 +104,12 @@ impl World {
         let me = self.identities[usize::from(machine.disk.identity)].clone();
         let identity = usize::from(machine.disk.identity);
         self.vote_counts(voter, identity, &record, &me);
+        if let Some(certificate) = &record.certificate
+            && certificate.founder == me
+            && record.lone_restore.is_some()
+        {
+            self.choose(certificate);
+        }
         self.certificate_counts(&record);
         self.annulment_counts(number, &record, &me);
         self.withdraw_lie(number);
@@ -140,7 +146,9 @@ impl World {
         }
         votes[at].3.push(identity);
         let certificate = &accepted.certificate;
-        if votes[at].3.len() >= self.settings[0].founders {
+        // Nobody hears the vote of a lone restorer, so only its stored certificate counts.
+        let is_alone = record.lone_restore.is_some();
+        if !is_alone && votes[at].3.len() >= self.settings[0].founders {
             self.choose(certificate);
         }
         let shown = self.truth.shown.iter().any(|(who, ca)| *who == voter && *ca == certificate.ca_hash);

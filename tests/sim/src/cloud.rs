@@ -18,6 +18,9 @@ const YOUTH: Duration = Duration::from_secs(240);
 
 #[derive(Default)]
 pub struct Cloud {
+    /// Whether the machines have no cloud to ask, and only the bucket is left of it.
+    pub is_absent: bool,
+    pub has_presumed_loss: bool,
     pub bucket: Bucket,
     pub outages: Outages,
     /// The machines in another region.
@@ -50,7 +53,7 @@ impl World {
         let Some(cloud) = &self.cloud else { return };
         let lookups = cloud.lookups.get(&number).filter(|own| own.generation == readings.record.generation);
         readings.heal.instances = lookups.map(|own| own.seen.clone()).unwrap_or_default();
-        if !self.suffers(number, Outage::MetadataFails) {
+        if !cloud.is_absent && !self.suffers(number, Outage::MetadataFails) {
             readings.heal.instances.own = Some(self.instance(number));
         }
         self.read_bucket(number, readings);
@@ -80,7 +83,7 @@ impl World {
         let running = cloud.lookups.remove(&number).filter(|own| own.generation == generation);
         let mut own = running.unwrap_or_else(|| Lookups { generation, ..Lookups::default() });
 
-        if self.now >= own.next {
+        if self.now >= own.next && !cloud.is_absent {
             own.next = self.now + LOOKUP_INTERVAL;
             self.look_up(number, &instances_to_look_up(seen), &mut own.seen);
         }
@@ -125,12 +128,12 @@ impl World {
         }
     }
 
-    /// Apart from a rehearsal, there are no two clusters even for a moment.
+    /// Apart from a rehearsal and a presumed loss, there are no two clusters even for a moment.
     fn check_one_cluster_serves(&mut self) {
         let members = self.machines.iter().filter(|machine| machine.up && machine.record.is_member());
         let members = members.filter(|machine| !self.rehearses(machine.number));
         let serving: BTreeSet<usize> = members.filter_map(|machine| self.api(machine.number)).collect();
-        if serving.len() > 1 {
+        if serving.len() > 1 + usize::from(self.has_presumed_loss()) {
             self.broken(|| "two clusters serve".to_owned());
         }
     }

@@ -114,6 +114,11 @@ impl Recovers {
         self.logs.insert(member, writes);
     }
 
+    /// All members go back to an early state together.
+    pub fn rewind_logs(&mut self) {
+        self.logs.values_mut().for_each(|writes| *writes = 1);
+    }
+
     /// Clusters that have a quorum.
     pub fn serving(&self) -> impl Iterator<Item = usize> {
         self.serves.keys().copied()
@@ -294,7 +299,7 @@ impl World {
         let lasting = recovers.serves.values().all(|since| now.saturating_sub(*since) > REPORT_DEADLINE);
         let said = |number: &u8| {
             let why = &self.machines[usize::from(*number) - 1].why;
-            why.iter().any(|why| DISPUTES.contains(&&*why.rule))
+            why.iter().any(|why| DISPUTES.contains(&&*why.rule) || why.rule == "two-clusters")
         };
         (heard && lasting && !all.iter().any(said))
             .then(|| "two clusters serve, and nobody says so".to_owned())

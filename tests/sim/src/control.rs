@@ -79,6 +79,16 @@ pub enum Control {
     MoveUnrecorded,
     /// Losses: the last server stops k3s although its group keeps it.
     KeptServerStops,
+    /// Losses: without a store, no backup can be restored.
+    RestoreNeedsStore,
+    /// Losses: the age of the heartbeat counts, although no machine has watched it.
+    SilenceUnwatched,
+    /// Losses: the heartbeat does not say that the cluster is paused.
+    PauseUnrecorded,
+    /// Losses: the marker does not say that the loss is only presumed.
+    CopyKeepsFolder,
+    /// Losses: the backup with the highest revision counts as the latest.
+    RevisionRanks,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
@@ -134,6 +144,11 @@ impl Control {
         Control::CopyTakesFolder,
         Control::MoveUnrecorded,
         Control::KeptServerStops,
+        Control::RestoreNeedsStore,
+        Control::SilenceUnwatched,
+        Control::PauseUnrecorded,
+        Control::CopyKeepsFolder,
+        Control::RevisionRanks,
     ];
 
     /// The kind of history that exposes this control.

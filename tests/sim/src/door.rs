@@ -42,6 +42,7 @@ impl World {
             restores: None,
             replaces: None,
             is_copy: false,
+            is_alone: false,
         });
         PermissionSeen { today, opened, ..PermissionSeen::default() }
     }

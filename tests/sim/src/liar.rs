@@ -80,7 +80,13 @@ impl World {
             _ => None,
         };
         let by = self.identities[usize::from(liar.identity)].clone();
-        let over = Annulment { era: like.era, cluster_id: None, by: by.clone(), reason: "a lie".to_owned() };
+        let over = Annulment {
+            era: like.era,
+            cluster_id: None,
+            by: by.clone(),
+            reason: "a lie".to_owned(),
+            restore: None,
+        };
         liar.counter += 1;
         self.coverage.fault(if certificate.is_some() { "lied: chosen" } else { "lied: annulled" });
         self.say(0, || match &certificate {

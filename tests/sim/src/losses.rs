@@ -1,5 +1,6 @@
 //! One history of a loss in a cloud, with `backup.restore = "latest"` and no operator, unless `restore_orders.rs`
-//! brings one. One cluster must serve in the end, without the Nodes of terminated machines.
+//! brings one. `site.rs` has the losses without a cloud.
+//! One cluster must serve in the end, without the Nodes of terminated machines.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +19,7 @@ use crate::machine::Crash;
 use crate::outage::Outage;
 use crate::restore_orders::Deed;
 use crate::scene::Heals;
+use crate::site::SiteLoss;
 use crate::world::World;
 
 const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -63,6 +65,7 @@ enum Loss {
     PoweredOff,
     /// Everything is lost after a person has acted.
     After(Deed),
+    AtSite(SiteLoss),
 }
 
 const LOSSES: &[Loss] = &[
@@ -100,15 +103,26 @@ impl Loss {
             Control::CopyTakesFolder => Loss::After(Deed::Rehearses),
             Control::MoveUnrecorded => Loss::After(Deed::MovesStore),
             Control::KeptServerStops => Loss::After(Deed::KeepsMachines),
+            Control::RestoreNeedsStore => Loss::AtSite(SiteLoss::WithoutStore),
+            Control::SilenceUnwatched => Loss::AtSite(SiteLoss::PowerCut),
+            Control::PauseUnrecorded => Loss::AtSite(SiteLoss::PausedAndOff),
+            Control::CopyKeepsFolder => Loss::AtSite(SiteLoss::OriginalReturns),
+            Control::RevisionRanks => Loss::AtSite(SiteLoss::Rewound),
             // No seed that once failed has this remainder.
             Control::None if script.seed % 5 == 2 => {
                 Loss::After(Deed::ALL[script.seed as usize / 5 % Deed::ALL.len()])
+            }
+            Control::None if script.seed % 7 == 3 => {
+                Loss::AtSite(SiteLoss::ALL[script.seed as usize / 35 % SiteLoss::ALL.len()])
             }
             _ => LOSSES[script.seed as usize % LOSSES.len()],
         }
     }
 
     fn ends_all_servers(self) -> bool {
+        if let Loss::AtSite(loss) = self {
+            return loss.allows_restore();
+        }
         matches!(
             self,
             Loss::Servers
@@ -189,10 +203,12 @@ impl World {
         self.open_store();
         self.store.iter_mut().for_each(|store| store.ca = certificate.ca_hash.clone());
         self.cloud = Some(Cloud::default());
-        let may_found = dice.chance(500) || loss == Loss::SecondStack;
+        let is_at_site = matches!(loss, Loss::AtSite(_));
+        self.cloud.get_or_insert_default().is_absent = is_at_site;
+        let may_found = dice.chance(500) || loss == Loss::SecondStack || is_at_site;
         for settings in self.settings.iter_mut().map(Arc::make_mut) {
             settings.founding = if may_found { FoundingMode::Auto } else { FoundingMode::Never };
-            settings.discovery.clouds = vec![testing::cloud()];
+            settings.discovery.clouds = if is_at_site { Vec::new() } else { vec![testing::cloud()] };
             settings.healing.forget_agents = (loss == Loss::AgentStopped).then_some(LONG / 4);
         }
 
@@ -216,7 +232,7 @@ impl World {
             1 => last.is_damaged = true,
             2 if loss != Loss::RestorersEnd => (last.is_stored, last.copy_on) = (false, agent),
             // After `RestorersEnd`, there would be no restorer to end.
-            3 if loss != Loss::RestorersEnd => {
+            3 if !matches!(loss, Loss::RestorersEnd | Loss::AtSite(_)) => {
                 let other = dice.bytes();
                 (last.info.ca, last.info.cluster) =
                     (CaHash::from_digest(&other), ClusterId::from_digest(&other));
@@ -275,7 +291,7 @@ impl World {
 
         // A roster that misses a change of the servers is a known limit, and a final backup needs the store.
         // So does the record of a person's deed.
-        if !matches!(loss, Loss::Outdated | Loss::ScaledToZero | Loss::After(_)) {
+        if !matches!(loss, Loss::Outdated | Loss::ScaledToZero | Loss::After(_) | Loss::AtSite(_)) {
             self.scatter_outages(dice);
         }
         match loss {
@@ -387,6 +403,7 @@ impl World {
                 self.play_deed(deed, dice);
                 self.scatter_outages(dice);
             }
+            Loss::AtSite(loss) => self.play_site_loss(loss, dice),
             Loss::PoweredOff => {
                 if dice.chance(500) {
                     self.pause(majority[0]);
@@ -447,9 +464,13 @@ impl World {
             return false;
         };
         let mut nodes = self.etcds[cluster].kube.nodes.values();
+        // Without a cloud, only a person can say that an agent is gone.
+        let is_unproven = |node: &crate::kube::Node| {
+            node.member.is_none() && self.cloud.as_ref().is_some_and(|cloud| cloud.is_absent)
+        };
 
         self.is_whole()
             && machines.all(|machine| machine.phase == Some(Phase::Serving))
-            && nodes.all(|node| !self.machines[usize::from(node.number) - 1].gone)
+            && nodes.all(|node| !self.machines[usize::from(node.number) - 1].gone || is_unproven(node))
     }
 }

@@ -56,6 +56,7 @@ mod self_upgrade;
 mod settings;
 mod share;
 mod shutdown;
+mod site;
 mod store;
 mod suite;
 mod survey;
@@ -136,7 +137,7 @@ struct Cli {
     /// Histories of recoveries instead: a cluster that lost its quorum, or seems to have, and persons who say `muster recover`.
     #[arg(long, conflicts_with = "healing")]
     recovery: bool,
-    /// Histories of losses instead: a cloud terminates servers, and the others recover or restore. In some, a person acts first.
+    /// Histories of losses instead: servers are lost, with or without a cloud, and the others recover or restore. In some, a person acts first.
     #[arg(long, conflicts_with_all = ["healing", "recovery"])]
     losses: bool,
     /// Histories of upgrades instead: another release of k3s, reboots or a new key for Secrets in a cluster that serves, while machines fail.

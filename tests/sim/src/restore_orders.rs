@@ -51,18 +51,18 @@ impl World {
         self.replace_all();
     }
 
-    fn list_running(&self) -> Vec<u8> {
+    pub fn list_running(&self) -> Vec<u8> {
         self.machines.iter().filter(|machine| !machine.gone).map(|machine| machine.number).collect()
     }
 
-    fn replace_all(&mut self) -> Vec<u8> {
+    pub fn replace_all(&mut self) -> Vec<u8> {
         self.terminate(&self.list_running());
         // A copy has used the era that the next restore begins.
         self.truth.forget_clusters();
         self.launch(3)
     }
 
-    fn await_state(&mut self, what: &str, is_so: impl Fn(&World) -> bool) {
+    pub fn await_state(&mut self, what: &str, is_so: impl Fn(&World) -> bool) {
         if until(self, STEP_TIMEOUT, World::come_back, is_so).is_none() {
             self.broken(|| format!("a person waits in vain until {what}"));
         }
@@ -101,37 +101,61 @@ impl World {
         let Some((backup, server)) = self.back_up_twice().zip(self.shuffled_voters(dice).pop()) else {
             return;
         };
-        self.say(server, || format!("a person says: muster recover --from {backup}"));
-
-        let now = self.now;
-        let machine = self.machine(server);
-        let request = RecoverRequest {
-            after: 0,
-            survivor: machine.name.clone(),
-            reason: "back to a backup".to_owned(),
-            destroyed: Default::default(),
-            may_return: true,
-            restores: Some(backup.clone()),
-            asked_unix: 0,
-        };
-        machine.words.recover(now, request);
+        self.order_going_back(server, &backup);
+        if dice.chance(300) {
+            self.lose_power_unheard(server);
+        }
 
         let has_recovered = |machine: &Machine| machine.record.recovery.is_some();
         let has_gone_back = |world: &World| world.is_whole() && world.machines.iter().any(has_recovered);
         if until(self, STEP_TIMEOUT, World::come_back, has_gone_back).is_none() {
-            self.switch_off_as_advised(server);
+            self.repeat_as_advised(server, &backup);
             self.await_state("the cluster has gone back", has_gone_back);
         }
         self.give_up_backups_after(&backup);
     }
 
-    /// A server that loses power right after the command may be replaced before the others hear of it. They then
-    /// keep their data, and it waits until they are switched off.
-    fn switch_off_as_advised(&mut self, server: u8) {
-        if self.machine(server).why.iter().any(|why| why.next.ends_with("when it is switched off")) {
-            let mut others = self.list_running();
-            others.retain(|number| *number != server);
-            self.terminate(&others);
+    fn order_going_back(&mut self, server: u8, backup: &str) {
+        self.say(server, || format!("a person says: muster recover --from {backup}"));
+        let now = self.now;
+        let machine = self.machine(server);
+        let request = RecoverRequest {
+            after: muster_core::types::recovery::number(machine.record.recovery.as_ref()),
+            survivor: machine.name.clone(),
+            reason: "back to a backup".to_owned(),
+            destroyed: Default::default(),
+            may_return: true,
+            restores: Some(backup.to_owned()),
+            asked_unix: 0,
+        };
+        machine.words.recover(now, request);
+    }
+
+    /// The server writes its decision, and is off for long before any other machine has heard of it.
+    fn lose_power_unheard(&mut self, server: u8) {
+        self.cut_off(&[server]);
+        let end = self.now + Duration::from_secs(5);
+        while self.machine(server).record.recovery.is_none() && self.now < end && self.violation.is_none() {
+            self.pass(Duration::from_millis(10));
+        }
+        if self.machine(server).record.recovery.is_some() {
+            self.stop(server, Crash::Power);
+            self.machine(server).back = self.now + STEP_TIMEOUT / 6;
+        }
+        self.cut.fill(0);
+    }
+
+    /// A server that loses power right after the command may be replaced before the others hear of it. It then names
+    /// another server for the command. A careful person switches no healthy machine off.
+    fn repeat_as_advised(&mut self, server: u8, backup: &str) {
+        let reasons = self.machine(server).why.clone();
+        let is_named = |machine: &&Machine| {
+            let advice = format!("on {}: muster recover --from {backup}", machine.name);
+            reasons.iter().any(|why| why.next.ends_with(&advice))
+        };
+        if let Some(other) = self.machines.iter().find(is_named).map(|machine| machine.number) {
+            self.coverage.fault("obeyed: recover --from");
+            self.order_going_back(other, backup);
         }
     }
 
@@ -178,15 +202,16 @@ impl World {
             restores: named.or(latest),
             replaces: None,
             is_copy: is_living && self.control != Control::CopyTakesFolder,
+            is_alone: false,
         };
         self.say(number, || format!("a person says: muster recover --from: {request:?}"));
-        self.bucket().order = Some((number, request));
+        self.bucket().orders.insert(number, request);
 
         let serves = |world: &World, number: &u8| {
             world.machines[usize::from(*number) - 1].phase == Some(Phase::Serving)
         };
         self.await_state("the backup is restored", |world| machines.iter().all(|one| serves(world, one)));
-        self.bucket().order = None;
+        self.bucket().orders.clear();
     }
 
     fn move_store(&mut self) {

@@ -58,6 +58,7 @@ impl World {
             ca: ca.clone(),
             version: DataVersion::default(),
             taken_unix: 0,
+            sequence: 0,
         };
         let heartbeat = Heartbeat { age: Duration::from_secs(3_600), written_unix: 0, roster: None };
         let fixed = StoreContents::new(vec![backup], Some(heartbeat), None);
@@ -80,12 +81,13 @@ impl World {
                 restores: Some("backup".to_owned()),
                 replaces: Some(replaces.clone()),
                 is_copy: false,
+                is_alone: false,
             });
         }
 
         let at = ReadAt { since_boot: self.clock(number), unix: 0, written_unix: None };
-        let order = self.cloud.as_ref().and_then(|cloud| cloud.bucket.order.as_ref());
-        if let Some((_, request)) = order.filter(|(on, _)| *on == number)
+        let order = self.cloud.as_ref().and_then(|cloud| cloud.bucket.orders.get(&number));
+        if let Some(request) = order
             && request.counts(&self.machines[usize::from(number) - 1].record, at)
         {
             seen.opened = Some(request.clone());
@@ -160,6 +162,9 @@ impl World {
             None => true,
             Some(Some(mark)) if mark.node == me.as_str() => {
                 mark.sealed = true;
+                if self.control == Control::CopyKeepsFolder {
+                    mark.presumes_lost = None;
+                }
                 true
             }
             _ => careless,

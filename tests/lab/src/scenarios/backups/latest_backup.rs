@@ -37,27 +37,27 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .with_released(RELEASED),
 ];
 
-fn label(host: &Host, word: &str) -> Result<()> {
+pub(super) fn label(host: &Host, word: &str) -> Result<()> {
     host.shell(&format!("kubectl label namespace default told={word} --overwrite")).map(drop)
 }
 
-fn await_label(ctx: &Context, host: &Host, word: &str) -> Result<()> {
+pub(super) fn await_label(ctx: &Context, host: &Host, word: &str) -> Result<()> {
     wait_for(ctx, host, &format!("kubectl get namespace default -o json | grep '\"{word}\"'"), 120)
 }
 
-fn await_note(ctx: &Context, host: &Host, rule: &str) -> Result<()> {
+pub(super) fn await_note(ctx: &Context, host: &Host, rule: &str) -> Result<()> {
     wait_for(ctx, host, &format!("muster why | grep {rule}"), 60)
 }
 
 /// The checker would take a restored cluster for a second one.
-fn prepare(ctx: &mut Context) -> Result<(Lab, Bucket, Host)> {
+pub(super) fn prepare(ctx: &mut Context) -> Result<(Lab, Bucket, Host)> {
     let lab = ctx.cluster().unwatched().off()?;
     let (bucket, host) = (Bucket::open(&lab.net())?, lab.hosts[0].clone());
     tells(ctx, &host, &bucket, "latest")?;
     Ok((lab, bucket, host))
 }
 
-fn form(ctx: &Context, lab: &Lab) -> Result<()> {
+pub(super) fn form(ctx: &Context, lab: &Lab) -> Result<()> {
     lab.start(&lab.hosts)?;
     ctx.formed(lab, &lab.hosts, 1, 90).map(drop)
 }

@@ -4,8 +4,16 @@ mod hardened_restore;
 mod latest_backup;
 pub(super) mod snapshots;
 mod stores;
+mod switched_off;
+mod without_store;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] =
-    &[snapshots::SCENARIOS, stores::SCENARIOS, hardened_restore::SCENARIOS, latest_backup::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] = &[
+    snapshots::SCENARIOS,
+    stores::SCENARIOS,
+    hardened_restore::SCENARIOS,
+    latest_backup::SCENARIOS,
+    without_store::SCENARIOS,
+    switched_off::SCENARIOS,
+];

@@ -51,6 +51,12 @@ fn through_ssh(ctx: &mut Context) -> Result<()> {
     ensure!(said.contains("It is in copy."), "it names another place: {said}");
     server.shell("muster backup get latest --to /root/direct && diff -r /root/direct /root/desk/copy")?;
 
+    for to in ["saved", "saved", "."] {
+        run(&format!("backup save --to {to}"))?;
+    }
+    server.shell("muster backup verify /root/desk/*.muster-backup")?;
+    run("recover --from=saved --token-file token | grep 'What is lost'")?;
+
     let said = run("support --no-journals --to report.tar.gz --output json")?;
     ensure!(said.trim() == r#"{"archive":"report.tar.gz"}"#, "it names another place: {said}");
     server.shell("gzip --test /root/desk/report.tar.gz")?;

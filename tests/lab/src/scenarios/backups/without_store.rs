@@ -1,0 +1,220 @@
+//! A cluster without a store returns from a saved file, or from the copy on a spare.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::latest_backup::{await_label, label};
+use crate::conf;
+use crate::host::Host;
+use crate::scenarios::Scenario;
+use crate::scenarios::commands::invite::{join, run};
+use crate::scenarios::context::Context;
+use crate::scenarios::settings::revisions::wait_for;
+use crate::scenarios::upgrades::mixed;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "restore-file",
+        "the only server is destroyed; a bare machine restores a saved file, and the agent continues",
+        from_file,
+    )
+    .long(),
+    Scenario::new(
+        "restore-over-empty",
+        "a saved file replaces an empty cluster that was created by mistake, but not one in use",
+        over_empty_cluster,
+    )
+    .long(),
+    Scenario::new(
+        "restore-spare",
+        "three servers are destroyed; the spare restores its copy, and new machines join",
+        from_spare,
+    )
+    .long(),
+    Scenario::new(
+        "restore-released",
+        "a bare machine restores the backup of each release",
+        from_each_release,
+    )
+    .long()
+    .with_released("ff47d47"),
+];
+
+/// The releases that make backups.
+const RELEASES: [&str; 7] = ["659c1a1", "3784cd8", "372f1c9", "ed035f2", "b2f0af2", "19546a3", "ff47d47"];
+const RESTORE: &str = "cd /root; muster recover --from cluster.backup --token-file token --yes --wait";
+
+/// What the owner keeps outside the cluster.
+struct Saved {
+    backup: Vec<u8>,
+    token: String,
+}
+
+impl Saved {
+    fn from(server: &Host) -> Result<Self> {
+        // As from cron: the second file replaces the first.
+        for word in ["early", "saved"] {
+            label(server, word)?;
+            run(server, "env -i /usr/local/bin/muster backup save --to /root/cluster.backup")?;
+        }
+        Ok(Self {
+            backup: server.read("/root/cluster.backup").context("no file")?,
+            token: run(server, "muster token show")?,
+        })
+    }
+
+    fn put_on(&self, host: &Host) -> Result<()> {
+        host.write("/root/cluster.backup", &self.backup)?;
+        host.write("/root/token", &self.token)
+    }
+}
+
+/// Boots a host that has only the program, and the settings that the lab itself needs.
+fn boot_bare(ctx: &Context, host: &Host) -> Result<()> {
+    fs::remove_dir_all(host.path("/etc/muster"))?;
+    fs::remove_file(host.path("/etc/systemd/system/muster.service"))?;
+    let (_, sources) = crate::scenarios::upgrades::upgrade::sources(ctx);
+    host.write("/usr/lib/muster/conf.d/10-sources.toml", sources)?;
+    host.write("/usr/lib/muster/conf.d/10-lab.toml", ctx.conf().surroundings().unwrap_or_default())?;
+    host.start()?;
+    host.booted(ctx.limit(60)).map(drop)
+}
+
+fn expect_refusal(host: &Host, words: &str) -> Result<()> {
+    let said = run(host, &format!("{RESTORE} 2>&1; echo exit $?"))?;
+    let said = Vec::from_iter(said.split_whitespace()).join(" ");
+    ensure!(said.contains(words) && said.ends_with("Nothing was changed exit 1"), "{words}: {said}");
+    Ok(())
+}
+
+fn from_file(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [first, agent, new] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    first.write(conf::CONFIG_FILE, "cluster = \"shop\"\nk3s.service-cidr = \"10.53.0.0/16\"\n")?;
+    first.write("/etc/rancher/k3s/registries.yaml", "mirrors: {}\n")?;
+    run(first, "muster up --servers 1")?;
+    run(first, "muster config set backup.every-min 77 --yes")?;
+    join(ctx, first, "", agent)?;
+    let saved = Saved::from(first)?;
+
+    saved.put_on(new)?;
+    expect_refusal(new, "still runs at")?;
+    first.power_cut()?;
+    for (file, content, words) in [
+        ("cluster.backup", &saved.backup[..saved.backup.len() - 100], "damaged"),
+        ("cluster.backup", &b"PK\x03\x04"[..], "no backup of Muster"),
+        ("token", run(new, "muster token new")?.as_bytes(), "not that of its cluster"),
+    ] {
+        new.write(&format!("/root/{file}"), content)?;
+        expect_refusal(new, words)?;
+        saved.put_on(new)?;
+    }
+    run(new, "test ! -e /etc/muster && ! ls -d /var/lib/muster*")?;
+
+    ctx.fact("output", run(new, RESTORE)?);
+    await_label(ctx, new, "saved")?;
+    run(new, "grep 10.53.0.0 /etc/rancher/k3s/config.yaml && test -s /etc/rancher/k3s/registries.yaml")?;
+    wait_for(ctx, new, "muster config get backup.every-min | grep 77", 60)?;
+    ctx.formed(&lab, &lab.hosts[1..], 1, 240)?;
+    run(agent, "muster discarded | grep 'No data'")?;
+    ctx.fact("status", run(new, "muster status; muster why; true")?);
+    Ok(())
+}
+
+fn over_empty_cluster(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(1).without_muster().unwatched().off()?;
+    let [first, new] = &lab.hosts[..] else { anyhow::bail!("two hosts") };
+    boot_bare(ctx, first)?;
+    run(first, "muster up --servers 1")?;
+    run(first, "muster backup now | grep 'only copy'")?;
+    let saved = Saved::from(first)?;
+    first.power_cut()?;
+
+    boot_bare(ctx, new)?;
+    saved.put_on(new)?;
+    run(new, "muster up --servers 1")?;
+    new.refuses("muster backup save --to /root/cluster.backup")?;
+    new.write(
+        "/root/work.json",
+        r#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"work","namespace":"default"}}"#,
+    )?;
+    run(new, "k3s kubectl create -f /root/work.json")?;
+    expect_refusal(new, "may be in use")?;
+
+    run(new, "k3s kubectl delete secret work")?;
+    ctx.fact("output", run(new, RESTORE)?);
+    await_label(ctx, new, "saved")?;
+
+    // The same command takes the living cluster back to the file.
+    label(new, "later")?;
+    run(new, RESTORE)?;
+    await_label(ctx, new, "saved")?;
+    run(new, "muster discarded | grep etcd-old").map(drop)
+}
+
+fn from_spare(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().servers(3).agents(1).unwatched().up()?;
+    let is_server = |host: &Host| host.path("/var/lib/rancher/k3s/server/db/etcd").exists();
+    let (servers, spares): (Vec<Host>, Vec<Host>) = lab.hosts.iter().cloned().partition(is_server);
+    let spare = spares.first().context("no spare")?;
+    label(&servers[0], "copied")?;
+    run(&servers[0], "muster backup now")?;
+    wait_for(ctx, spare, "ls /var/lib/muster/backups/*.muster-backup", 60)?;
+    spare.refuses("muster recover --from latest --yes")?;
+
+    servers.iter().try_for_each(Host::power_cut)?;
+    wait_for(ctx, spare, "muster recover --from latest | grep 'add --yes'", 120)?;
+    ctx.fact("advice", run(spare, "muster why; true")?);
+    ctx.fact("output", run(spare, "muster recover --from latest --yes --wait")?);
+    await_label(ctx, spare, "copied")?;
+
+    let mut all = vec![spare.clone()];
+    for index in [5, 6] {
+        let new = ctx.add_host(&mut lab, index, &format!("node{index}"))?;
+        boot_bare(ctx, &new)?;
+        join(ctx, spare, "", &new)?;
+        all.push(new);
+    }
+    ctx.formed(&lab, &all, 3, 180)?;
+    await_label(ctx, &all[2], "copied")
+}
+
+/// Each release makes its own backup here, so that this also runs on a real k3s.
+fn from_each_release(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(1).without_muster().unwatched().off()?;
+    let [first, new] = &lab.hosts[..] else { anyhow::bail!("two hosts") };
+    ctx.runs_released = true;
+
+    let mut all = Vec::new();
+    boot_bare(ctx, first)?;
+    for release in RELEASES {
+        all.push(save_with(first, &mixed::find_released(release)?, release)?);
+    }
+    first.power_cut()?;
+
+    for (release, saved) in RELEASES.iter().zip(all) {
+        new.wipe()?;
+        boot_bare(ctx, new)?;
+        saved.put_on(new)?;
+        run(new, RESTORE).with_context(|| format!("the backup of {release}"))?;
+        await_label(ctx, new, release)?;
+    }
+    Ok(())
+}
+
+fn save_with(server: &Host, program: &Path, word: &str) -> Result<Saved> {
+    server.write_mode("/root/muster", fs::read(program)?, 0o755)?;
+    run(server, "/root/muster up --servers 1")?;
+    label(server, word)?;
+    run(
+        server,
+        "muster backup now && cp $(ls /var/lib/muster/backups/*.muster-backup | tail -1) /root/last",
+    )?;
+    Ok(Saved {
+        backup: server.read("/root/last").context("no backup")?,
+        token: run(server, "cat /var/lib/muster/token")?,
+    })
+}
