@@ -8,6 +8,7 @@ use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::{K3sSettings, Settings};
 use muster_core::gossip::WantedRole;
 use muster_k3s::Paths;
+use muster_k3s::config::kubelet::{KubeletConfig, KubeletFlags, Layers};
 use muster_k3s::config::own;
 use muster_sys::edge::fs;
 use serde_json::Value;
@@ -28,13 +29,7 @@ impl K3sOptions {
     /// The options of `k3s`, with k3s's drop-in files on top. Drop-ins that cannot be read are reported
     /// elsewhere.
     pub(super) fn read(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Self {
-        let tables = if settings.role == WantedRole::Agent {
-            vec![&k3s.agent_config]
-        } else if settings.founders == 1 && !settings.looks_for_peers() {
-            vec![&k3s.server_config]
-        } else {
-            vec![&k3s.server_config, &k3s.agent_config]
-        };
+        let tables = list_tables(settings, k3s);
         let drop_ins: Vec<Options> = own::drop_ins(paths).into_iter().map(|file| file.keys).collect();
         Self(tables.into_iter().map(|table| merge(std::iter::once(table).chain(&drop_ins))).collect())
     }
@@ -80,6 +75,28 @@ impl K3sOptions {
     }
 }
 
+/// The settings of each role that the machine may take.
+fn list_tables<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Options> {
+    if settings.role == WantedRole::Agent {
+        vec![&k3s.agent_config]
+    } else if settings.founders == 1 && !settings.looks_for_peers() {
+        vec![&k3s.server_config]
+    } else {
+        vec![&k3s.server_config, &k3s.agent_config]
+    }
+}
+
+/// The owner's configuration of the kubelet, for each of those roles.
+pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Vec<KubeletConfig> {
+    let mut kubelets = Vec::new();
+    for table in list_tables(settings, k3s) {
+        let flags = KubeletFlags::with_drop_ins(merge(std::iter::once(table)).get("kubelet-arg"), paths);
+        let whole = KubeletConfig::compute(paths, flags.clone(), Layers::Owners);
+        kubelets.push(whole.unwrap_or_else(|_| KubeletConfig::of_flags(flags)));
+    }
+    kubelets
+}
+
 /// Whether k3s makes this file on a new server, or Muster may put it there.
 fn comes_with_a_server(file: &Path, data_dir: &Path) -> bool {
     ["agent", "server/cred", "server/etc", "server/tls", "server/audit.yaml"]
@@ -111,8 +128,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         put(root.path(), "/etc/rancher/k3s/config.yaml.d/10-own.yaml", drop_in);
         settings.k3s.server_config.insert("kubelet-arg".into(), vec!["fail-cgroupv1=false"].into());
-        let options = K3sOptions::read(&settings, &settings.k3s, &Paths::under(root.path()));
-        options.has_argument("kubelet-arg", "fail-cgroupv1=false").collect()
+        let kubelets = read_kubelets(&settings, &settings.k3s, &Paths::under(root.path()));
+        kubelets.iter().map(|kubelet| kubelet.fields["failCgroupV1"] == false).collect()
     }
 
     #[test]

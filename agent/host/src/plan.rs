@@ -31,6 +31,7 @@ mod swap;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use muster_config::nearest_row;
 use muster_core::config::{Engine, Limits, Settings};
@@ -39,7 +40,10 @@ use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, 
 use muster_core::types::{Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
+use muster_k3s::config::memory_reserve::MissingReserve;
 use muster_k3s::config::own::{users_config, with_users_keys};
+use muster_k3s::config::render::GRACE;
+use muster_k3s::config::shutdown;
 use muster_sys::ledger;
 use serde::Serialize;
 
@@ -48,6 +52,7 @@ pub use self::measured::narrow;
 use self::networks::ClusterNetworks;
 pub use self::step::{HostAct, HostStep};
 use crate::facts::Scope;
+use crate::k3s_options::read_kubelets;
 use crate::{HostFacts, K3sOptions, OpenPorts};
 
 /// The wanted state of the host, and facts that the caller knows.
@@ -72,10 +77,12 @@ pub struct HostWanted {
     pub no_address: Option<(String, &'static str)>,
     /// The machine that wrongly has the floating address; for the doctor.
     pub foreign: Option<(String, &'static str)>,
-    /// Whether this member of an older cluster reserves no memory; for the doctor.
-    pub lacks_memory_reserve: bool,
     /// Whether the cluster is older than fast failover, and nobody has chosen.
     pub lacks_fast_failover: bool,
+    /// Why this member reserves no memory; for the doctor.
+    pub missing_reserve: Option<MissingReserve>,
+    /// How long the kubelet delays a shutdown.
+    pub shutdown_period: Duration,
     /// Data that was moved aside, if it is large; for the doctor.
     pub aside: Option<String>,
     /// Where k3s keeps its data; none for the usual place.
@@ -134,14 +141,15 @@ impl HostWanted {
         let k3s = with_users_keys(&settings.k3s, &paths).0;
         let mut skip = settings.host.skip.clone();
         let options = K3sOptions::read(settings, &k3s, &paths);
-        // If the operator set the kubelet's flag for every role, the row is met.
-        for (row, argument) in
-            [("cgroup.version", "fail-cgroupv1=false"), ("kmsg", "KubeletInUserNamespace=true")]
-        {
-            if options.has_argument("kubelet-arg", argument).all(|set| set) {
-                skip.insert(row.to_owned());
-            }
+        let kubelets = read_kubelets(settings, &k3s, &paths);
+        // These rows are met if the kubelet of every role does without them.
+        if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
+            skip.insert("cgroup.version".to_owned());
         }
+        if kubelets.iter().all(|kubelet| kubelet.feature_gate("KubeletInUserNamespace") == Some(true)) {
+            skip.insert("kmsg".to_owned());
+        }
+        let shutdown_periods = kubelets.iter().map(|kubelet| shutdown::total_period(kubelet, GRACE));
         // The servers' flag switches it on for workers, too.
         let has_registry = options.is_set("embedded-registry")
             || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
@@ -180,6 +188,7 @@ impl HostWanted {
             flannel_backend: settings.k3s.flannel_backend.clone(),
             lacking_files: options.lacking_files(&paths),
             options,
+            shutdown_period: shutdown_periods.max().unwrap_or(GRACE),
             limits: settings.host.limits,
             interface: settings.interface.clone(),
             modules,
@@ -396,7 +405,7 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
         RowKind::Sysctl(key, wish) => kernel::sysctl(key, wish, facts, wanted),
         RowKind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
         RowKind::NetworkManager => kernel::network_manager(facts),
-        RowKind::Logind => machine::logind(facts),
+        RowKind::Logind => machine::logind(facts, wanted.shutdown_period),
         RowKind::Package(package) => Some(machine::package(package, facts)),
         RowKind::Firewall => firewall::judge(facts, wanted),
         RowKind::Check(check) => checks::judge(check, facts, wanted),

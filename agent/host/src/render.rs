@@ -42,8 +42,8 @@ pub fn network_manager_file() -> String {
 }
 
 /// A logind.conf(5) file that allows the longest delay that the kubelet may request.
-pub fn logind_file() -> String {
-    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", muster_k3s::config::render::GRACE.as_secs())
+pub fn logind_file(period: std::time::Duration) -> String {
+    format!("{HEAD}[Login]\nInhibitDelayMaxSec={}\n", muster_k3s::config::render::GRACE.max(period).as_secs())
 }
 
 /// firewalld policies (firewalld.policy(5), since 0.9): one opens ports towards the host and trusts the

@@ -1,25 +1,23 @@
 //! Gives the kubelet the cloud's ID of this machine.
 //!
 //! The kubelet uses the ID only when it creates its Node, so an existing Node keeps its own. A drop-in needs
-//! no restart of k3s, and an operator's flag or later drop-in overrides it.
+//! no restart of k3s. An ID of the owner's wins.
 
 use std::path::PathBuf;
 
-use muster_core::types::Secret;
-use muster_sys::edge::fs::FsError;
+use muster_sys::edge::fs::{self, FsError};
 
 use super::Paths;
-use super::config::place;
-use super::config::render::WantedFile;
+use super::config::kubelet::{self, KubeletConfig, Layers, PROVIDER_ID_FILE};
 
 pub fn path(paths: &Paths) -> PathBuf {
-    paths.data_dir.join("agent/etc/kubelet.conf.d/00-muster-provider-id.conf")
+    kubelet::directory(paths).join(PROVIDER_ID_FILE)
 }
 
 pub fn write(paths: &Paths, id: &str) -> Result<(), FsError> {
-    let quoted = serde_json::Value::from(id);
-    let text = format!(
-        "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nproviderID: {quoted}\n"
-    );
-    place::put(&[WantedFile { path: path(paths), content: Secret::new(text), mode: 0o600 }]).map(drop)
+    if KubeletConfig::read(paths, Layers::Owners).is_ok_and(|owners| owners.fields["providerID"].is_string())
+    {
+        return fs::remove(&path(paths));
+    }
+    kubelet::put(paths, PROVIDER_ID_FILE, &format!("providerID: {}\n", serde_json::Value::from(id)))
 }

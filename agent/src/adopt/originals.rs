@@ -10,7 +10,7 @@ use muster_core::k3s::facts::ForeignKind;
 use muster_core::types::Known;
 use muster_k3s::Paths;
 use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
-use muster_k3s::config::{own, render};
+use muster_k3s::config::{kubelet, own, shutdown};
 use muster_k3s::facts::variables_of;
 use muster_k3s::service::foreign_service;
 use muster_sys::edge::fs;
@@ -95,7 +95,9 @@ impl Originals {
             own::kept_file(paths),
             paths.token_file(K3sRole::Server),
             paths.token_file(K3sRole::Agent),
-            render::shutdown_path(paths),
+            shutdown::path(paths),
+            kubelet::directory(paths).join(kubelet::MEMORY_FILE),
+            kubelet::directory(paths).join(kubelet::CONFIG_COPY),
             muster_k3s::provider_id::path(paths),
             foreign_service::copy_path(paths),
             gate_drop_in(paths, role, false).path,

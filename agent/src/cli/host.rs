@@ -148,9 +148,10 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
             let mut wanted = wanted_here(ctx, &settings);
-            wanted.lacks_memory_reserve = wanted.k3s_runs
-                && settings.host.reserves_memory.is_none()
-                && memory_reserve::is_on(&Paths::of(&settings)).yes() == Some(&false);
+            if wanted.k3s_runs {
+                wanted.missing_reserve =
+                    memory_reserve::find_missing(&Paths::of(&settings), settings.host.reserves_memory);
+            }
             wanted.counts = Some((settings.servers, settings.founders));
             wanted.lacks_fast_failover = settings.healing.fast_failover.is_none()
                 && ctx.status().is_ok_and(|status| status.fast_failover == Some(false));

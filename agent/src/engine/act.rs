@@ -193,7 +193,14 @@ impl Real {
             anyhow::ensure!(is_member, error);
         }
         let outcome = self.k3s.configure(&spec).await?;
-        // k3s must start without the reserve, too.
+        // k3s must start without these, too.
+        match self.k3s.order_shutdown() {
+            Ok(period) => self.host.follow_shutdown_period(period),
+            Err(error) => tracing::debug!("the kubelet's graceful shutdown was not configured: {error:#}"),
+        }
+        if let Err(error) = muster_k3s::config::shared_directories::reopen(&self.k3s.paths) {
+            tracing::warn!("a shared directory stays private: {error:#}");
+        }
         if let Err(error) = self.reserve_memory(wanted, spec.role) {
             tracing::warn!("the kubelet's reserve of memory was not written: {error:#}");
         }

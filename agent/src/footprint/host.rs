@@ -57,7 +57,19 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
         ),
         row(
             format!("Files `*muster*` in {}", quote([paths.data_dir.join("agent/etc")])),
-            ["They configure the kubelet and containerd", "Your own flags win", UNINSTALL],
+            ["They configure the kubelet and containerd", "Your own flags and files win", UNINSTALL],
+        ),
+        row(
+            "k3s's copies `10-cli-config.conf` and `20-cli-config-dir` in `kubelet.conf.d`",
+            [
+                "They are moved aside, so that [an undone setting](configuration.md#undo-a-change) ends",
+                "",
+                "k3s copies what `kubelet-arg` names",
+            ],
+        ),
+        row(
+            format!("The mode of {}, from 0700 to 0755", quote(paths.config_dir().ancestors().take(2))),
+            ["A group must reach the kubeconfig", "Off without `write-kubeconfig-group`", "`chmod`"],
         ),
         row(
             format!("Archives in {}", quote([paths.data_dir.join("agent/images")])),

@@ -327,7 +327,7 @@ impl Check {
         match self {
             Check::OtherK3s => "`/proc/*/comm`, while the ledger knows of no data of k3s".into(),
             Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),
-            Check::MemoryReserve => "doctor: `00-muster-memory.conf` in the kubelet's `kubelet.conf.d`".into(),
+            Check::MemoryReserve => "doctor: the kubelet's flags and files".into(),
             Check::FloatingAddress => "doctor: the network is asked who has it; a k3s may".into(),
             Check::Executable => "`/proc/self/mountinfo`: no `noexec` over `k3s.data-dir`".into(),
             Check::Snapshotter => "`k3s.data-dir` is not on NFS or an overlay, or another snapshotter or runtime is set".into(),

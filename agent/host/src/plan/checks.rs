@@ -43,13 +43,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::OtherK3s => other_k3s(live?, wanted),
         Check::NodeAddress => live.and(wanted.no_address.as_ref()).map(reported),
         Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(reported),
-        Check::MemoryReserve => live.filter(|_| wanted.lacks_memory_reserve).map(|_| {
-            RowResult::missing(
-                "the kubelet keeps no memory for k3s, so a pod that leaks memory can stop it",
-                "this gives pods less memory, and restarts k3s on one machine at a time: muster config set \
-                 host.memory-reserve on",
-            )
-        }),
+        Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::memory_reserve),
         Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
             RowResult::missing(
                 format!("data that was moved aside takes {aside}"),

@@ -1,8 +1,11 @@
 //! The machine's identifiers, its interface, and the limits of its first process.
 
+use std::time::Duration;
+
 use muster_core::identity::hashes::tells_nothing;
 use muster_core::profile::{LOGIND_FILE, Package};
 use muster_core::types::{Known, try_yes};
+use muster_k3s::config::memory_reserve::MissingReserve;
 
 use super::managed_file::managed_file;
 use super::{HostWanted, RowResult};
@@ -39,7 +42,7 @@ pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
 
 /// logind delays a shutdown until the pods have ended. No row without logind. A limit that a person set
 /// counts.
-pub(super) fn logind(facts: &HostFacts) -> Option<RowResult> {
+pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     let files = &facts.files;
     try_fact!(files.logind)?;
     let own = try_fact!(files.logind_own);
@@ -49,10 +52,24 @@ pub(super) fn logind(facts: &HostFacts) -> Option<RowResult> {
     Some(managed_file(
         LOGIND_FILE,
         &files.logind_file,
-        own.is_none().then(render::logind_file),
+        own.is_none().then(|| render::logind_file(period)),
         facts.owner,
         None,
     ))
+}
+
+pub(super) fn memory_reserve(cause: MissingReserve) -> RowResult {
+    let next = match cause {
+        MissingReserve::Off => {
+            "this gives pods less memory, and restarts k3s on one machine at a time: muster config set \
+             host.memory-reserve on"
+        }
+        MissingReserve::NoFreeField => {
+            "your kube-reserved and system-reserved leave no place for Muster's reserve. Add memory=SIZE to one \
+             of them: docs/host.md#memory"
+        }
+    };
+    RowResult::missing("the kubelet keeps no memory for k3s, so a pod that leaks memory can stop it", next)
 }
 
 pub(super) fn product_uuid(live: &LiveFacts) -> Option<RowResult> {

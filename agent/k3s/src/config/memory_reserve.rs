@@ -1,4 +1,5 @@
-//! Makes the kubelet keep memory for k3s and the system, and evict pods before it runs out.
+//! Makes the kubelet keep memory for k3s and the system. The kernel ends a pod when all pods together exceed
+//! the rest. There is no threshold for eviction, because the kubelet counts the page cache that a pod reads as used.
 //!
 //! The file is also this machine's record of its cluster's choice. A new cluster has it, a machine that joins follows
 //! the servers, and a backup carries the choice to a restored cluster. So a cluster of an older Muster keeps its
@@ -8,33 +9,25 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use muster_core::k3s::K3sRole;
-use muster_core::types::{Known, Secret};
+use muster_core::types::Known;
 use muster_sys::edge::fs;
 
-use super::place;
-use super::render::WantedFile;
+use super::kubelet::{self, KubeletConfig, Layers, MEMORY_FILE};
 use crate::Paths;
 
-const HEAD: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
 const SET_ON: &str = "# host.memory-reserve = \"on\"\n";
 const SET_OFF: &str = "# host.memory-reserve = \"off\"\n";
-/// With one of these flags or fields, an operator divides the memory. Muster's share would be added to theirs.
-const OWN_SHARES: [&str; 6] = [
-    "kube-reserved",
-    "system-reserved",
-    "reserved-memory",
-    "kubeReserved",
-    "systemReserved",
-    "reservedMemory",
-];
-const EVICTION_MIB: u64 = 100;
+/// The choice that comes back when the setting is removed.
+const WAS_ON: &str = "# Before that setting: on\n";
+const WAS_OFF: &str = "# Before that setting: off\n";
+/// The fields that reserve memory, with their flags. The kubelet adds them up.
+const RESERVES: [(&str, &str); 2] =
+    [("kubeReserved", "kube-reserved"), ("systemReserved", "system-reserved")];
 
 /// From this much memory on, so much is reserved, both in MiB. The steps lie between the usual sizes of machines.
 const SERVER_STEPS: [(u64, u64); 5] =
     [(850, 450), (1_400, 800), (3_000, 1_000), (6_000, 1_400), (12_000, 2_000)];
 const AGENT_STEPS: [(u64, u64); 5] = [(700, 250), (1_400, 350), (3_000, 500), (6_000, 750), (12_000, 1_000)];
-/// A smaller machine has little memory available even when it is well, so the kubelet would evict pods that fit.
-const MIN_MIB_FOR_EVICTION: u64 = 1_400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
@@ -45,7 +38,7 @@ pub enum Choice {
 }
 
 fn path(paths: &Paths) -> PathBuf {
-    paths.data_dir.join("agent/etc/kubelet.conf.d/00-muster-memory.conf")
+    kubelet::directory(paths).join(MEMORY_FILE)
 }
 
 pub fn is_on(paths: &Paths) -> Known<bool> {
@@ -55,39 +48,106 @@ pub fn is_on(paths: &Paths) -> Known<bool> {
     }
 }
 
+/// Whether this machine has the reserve once the setting is removed.
+pub fn is_on_without_setting(paths: &Paths) -> Result<bool, fs::FsError> {
+    let Some(text) = fs::read_text(&path(paths))? else { return Ok(false) };
+    Ok(text.contains(WAS_ON) || !text.contains(WAS_OFF) && !text.contains(SET_OFF))
+}
+
+fn is_set(text: &str) -> bool {
+    text.contains(SET_ON) || text.contains(SET_OFF)
+}
+
 /// The file's text if the setting has chosen it. k3s restarts only for that, so that a Muster that does not know
 /// the file finds no changed setting after a rollback.
 pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> {
-    Ok(fs::read_text(&path(paths))?.filter(|text| text.contains(SET_ON) || text.contains(SET_OFF)))
+    Ok(fs::read_text(&path(paths))?.filter(|text| is_set(text)))
 }
 
 /// Writes the file. Call it after k3s's configuration is written.
 pub fn put(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
-    let (note, is_on) = match choice {
+    let note = match choice {
         Choice::Inherited(false) => return Ok(fs::remove(&path(paths))?),
-        Choice::Inherited(true) => ("", true),
-        Choice::Set(is_on) => (if is_on { SET_ON } else { SET_OFF }, is_on),
+        Choice::Inherited(true) => String::new(),
+        Choice::Set(true) => format!("{SET_ON}{}", note_earlier_choice(paths)?),
+        Choice::Set(false) => format!("{SET_OFF}{}", note_earlier_choice(paths)?),
     };
-    let fields =
-        if is_on && !has_own_share(paths)? { render(role, read_memory_mib(paths)?) } else { String::new() };
+    let fields = if choice == Choice::Set(false) { Ok(String::new()) } else { render(paths, role) };
 
-    let content = Secret::new(format!("{HEAD}{note}{fields}"));
-    place::put(&[WantedFile { path: path(paths), content, mode: 0o600 }])?;
-    Ok(())
+    // A new machine must record the choice even while a file of the owner's cannot be read.
+    if fields.is_err() && fs::known_there(&path(paths)).is_absent() {
+        kubelet::put(paths, MEMORY_FILE, &note)?;
+    }
+    Ok(kubelet::put(paths, MEMORY_FILE, &format!("{note}{}", fields?))?)
 }
 
-fn render(role: K3sRole, memory_mib: u64) -> String {
-    let steps: &[(u64, u64)] = if role == K3sRole::Server { &SERVER_STEPS } else { &AGENT_STEPS };
-    let Some((_, reserved)) = steps.iter().rfind(|(least, _)| memory_mib >= *least) else {
-        return String::new();
-    };
+/// Empty on a machine that has never run without the setting.
+fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
+    let has_run = fs::known_there(&paths.data_dir.join("agent/client-kubelet.crt")).into_result()?.is_some();
 
-    let mut fields = format!("kubeReserved:\n  memory: {reserved}Mi\n");
-    if memory_mib >= MIN_MIB_FOR_EVICTION {
-        // The kubelet merges this with k3s's thresholds for disks.
-        fields += &format!("evictionHard:\n  memory.available: {EVICTION_MIB}Mi\n");
+    Ok(match fs::read_text(&path(paths))? {
+        Some(text) if text.contains(WAS_ON) || !is_set(&text) => WAS_ON,
+        Some(text) if text.contains(WAS_OFF) => WAS_OFF,
+        None if has_run => WAS_OFF,
+        _ => "",
+    })
+}
+
+fn render(paths: &Paths, role: K3sRole) -> anyhow::Result<String> {
+    let owners = KubeletConfig::read(paths, Layers::Owners)?;
+    if reserves_memory(&owners) {
+        return Ok(String::new());
     }
-    fields
+
+    Ok(match (find_free_field(&owners), size_mib(role, read_memory_mib(paths)?)) {
+        (Some(field), Some(reserved)) => format!("{field}:\n  memory: {reserved}Mi\n"),
+        _ => String::new(),
+    })
+}
+
+fn size_mib(role: K3sRole, memory_mib: u64) -> Option<u64> {
+    let steps: &[(u64, u64)] = if role == K3sRole::Server { &SERVER_STEPS } else { &AGENT_STEPS };
+    steps.iter().rfind(|(least, _)| memory_mib >= *least).map(|(_, reserved)| *reserved)
+}
+
+fn reserves_memory(config: &KubeletConfig) -> bool {
+    RESERVES.iter().any(|(field, _)| !config.fields[field]["memory"].is_null())
+        || !config.list("reservedMemory").is_empty()
+        || config.flags.last_value("reserved-memory").is_some()
+}
+
+/// A flag replaces its whole field. An enforced reserve would become a limit for k3s or the system.
+fn find_free_field(owners: &KubeletConfig) -> Option<&'static str> {
+    for (field, flag) in RESERVES {
+        let is_enforced = owners.list("enforceNodeAllocatable").contains(&flag.into());
+        if !is_enforced && owners.flags.last_value(flag).is_none() {
+            return Some(field);
+        }
+    }
+    None
+}
+
+/// Why the kubelet reserves no memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissingReserve {
+    /// The cluster has never had one.
+    Off,
+    /// The owner's settings take both fields, and name no memory.
+    NoFreeField,
+}
+
+pub fn find_missing(paths: &Paths, setting: Option<bool>) -> Option<MissingReserve> {
+    let owners = KubeletConfig::read(paths, Layers::Owners).ok()?;
+
+    if setting == Some(false) || reserves_memory(&owners) {
+        None
+    } else if find_free_field(&owners).is_none() {
+        Some(MissingReserve::NoFreeField)
+    } else if setting.is_none() && is_on(paths) == Known::Yes(false) {
+        Some(MissingReserve::Off)
+    } else {
+        None
+    }
 }
 
 /// Reads what the kubelet will see. In a container, Muster's sandbox shows the memory of the machine outside, and a
@@ -101,60 +161,29 @@ fn read_memory_mib(paths: &Paths) -> anyhow::Result<u64> {
     Ok(kib.context("/proc/meminfo has no MemTotal")? / 1_024)
 }
 
-fn has_own_share(paths: &Paths) -> anyhow::Result<bool> {
-    let own = path(paths);
-    let mut files = vec![paths.config()];
-    for directory in [paths.config_dir().join("config.yaml.d").as_path(), fs::directory_of(&own)] {
-        let names = fs::known_names(directory).into_result()?.unwrap_or_default();
-        let is_read = |name: &&String| [".yaml", ".yml", ".conf"].iter().any(|ending| name.ends_with(ending));
-        files.extend(names.iter().filter(is_read).map(|name| directory.join(name)));
-    }
-
-    for file in files.iter().filter(|file| **file != own) {
-        let text = fs::read_text(file)?.unwrap_or_default();
-        let mut lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-        if lines.any(|line| OWN_SHARES.iter().any(|name| line.contains(name))) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn write(path: &std::path::Path, text: &str) {
-        fs::create_directory(fs::directory_of(path), 0o755).unwrap();
-        fs::write_atomic(path, text.as_bytes(), 0o644).unwrap();
-    }
-
-    fn machine() -> (tempfile::TempDir, Paths) {
-        let root = tempfile::tempdir().unwrap();
-        let paths = Paths::under(root.path());
-        write(&paths.root.join("proc/1/root/proc/meminfo"), "MemTotal:        2013184 kB\n");
-        (root, paths)
-    }
+    use crate::config::kubelet::tests::{effective, machine};
 
     fn text(paths: &Paths) -> String {
         fs::read_text(&path(paths)).unwrap().unwrap_or_default()
     }
 
     #[test]
-    fn pods_keep_room_on_every_machine_and_a_small_one_evicts_none() {
+    fn pods_keep_room_on_every_machine() {
         for (steps, role) in [(&SERVER_STEPS[..], K3sRole::Server), (&AGENT_STEPS[..], K3sRole::Agent)] {
             for (least, reserved) in steps {
                 assert!(least - reserved >= 400, "{role}: {least} MiB");
-                assert!(render(role, *least).contains(&format!("memory: {reserved}Mi\n")));
+                assert_eq!(size_mib(role, *least), Some(*reserved));
             }
-            assert!(!render(role, 960).contains("eviction") && render(role, 1_900).contains("eviction"));
-            assert_eq!(render(role, 450), "");
+            assert_eq!(size_mib(role, 450), None);
         }
     }
 
     #[test]
     fn the_file_records_the_choice_and_only_the_setting_asks_for_a_restart() {
-        let (_root, paths) = machine();
+        let (_root, paths) = machine(&[], &[]);
         for (choice, reserves, restarts) in [
             (Choice::Inherited(true), true, false),
             (Choice::Set(false), false, true),
@@ -169,18 +198,47 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_added_to_an_operators_own_share() {
-        for (file, content, reserves) in [
-            ("etc/rancher/k3s/config.yaml", "kubelet-arg:\n  - \"system-reserved=memory=1Gi\"\n", false),
-            ("etc/rancher/k3s/config.yaml.d/a.yaml", "kubelet-arg+: [kube-reserved=memory=1Gi]\n", false),
-            ("etc/rancher/k3s/config.yaml", "# kube-reserved\nkubelet-arg: [max-pods=200]\n", true),
+    fn the_reserve_yields_only_to_a_share_of_memory() {
+        let files =
+            [("/own/a.conf", "systemReserved: {memory: 1Gi}"), ("/cpu.yaml", "kubeReserved: {cpu: 1m}")];
+        for (flags, expected) in [
+            (&[][..], ["350Mi", ""]),
+            (&["system-reserved=cpu=1,memory=1Gi"], ["", "1Gi"]),
+            (&["config=/own/a.conf"], ["", "1Gi"]),
+            (&["config-dir=/own"], ["", "1Gi"]),
+            (&["config=/cpu.yaml"], ["350Mi", ""]),
+            (&["system-reserved=cpu=500m"], ["350Mi", ""]),
+            (&["kube-reserved=cpu=500m"], ["", "350Mi"]),
+            (&["enforce-node-allocatable=pods,kube-reserved"], ["", "350Mi"]),
+            (&["kube-reserved=cpu=1", "system-reserved=cpu=1"], ["", ""]),
         ] {
-            let (_root, paths) = machine();
-            write(&paths.root.join(file), content);
+            let (_root, paths) = machine(flags, &files);
             put(&paths, K3sRole::Agent, Choice::Inherited(true)).unwrap();
 
-            assert_eq!(text(&paths).contains("kubeReserved"), reserves, "{content}");
+            let fields = effective(&paths);
+            let reserved = RESERVES.map(|(field, _)| fields[field]["memory"].as_str().unwrap_or_default());
+            assert_eq!(reserved, expected, "{flags:?}");
+            assert!(fields["evictionHard"].is_null());
+            assert_eq!(find_missing(&paths, None).is_some(), expected == ["", ""], "{flags:?}");
             assert_eq!(is_on(&paths), Known::Yes(true), "machines that join still follow the cluster");
         }
+    }
+
+    #[test]
+    fn without_the_setting_a_machine_has_what_it_had_before() {
+        for before in [true, false] {
+            let (_root, paths) = machine(&[], &[("/var/lib/rancher/k3s/agent/client-kubelet.crt", "")]);
+            for choice in [Choice::Inherited(before), Choice::Set(before), Choice::Set(!before)] {
+                put(&paths, K3sRole::Agent, choice).unwrap();
+                assert_eq!(is_on_without_setting(&paths).unwrap(), before, "{choice:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_broken_file_of_the_owners_does_not_lose_the_choice() {
+        let (_root, paths) = machine(&[], &[("50-own.conf", "maxPods: [")]);
+        assert!(put(&paths, K3sRole::Agent, Choice::Inherited(true)).is_err());
+        assert_eq!(is_on(&paths), Known::Yes(true));
     }
 }

@@ -28,7 +28,9 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
         let directory = fs::directory_of(&file.path);
         let mut changed = !stands(file);
         if changed {
-            fs::create_directory(directory, 0o755)?;
+            // k3s's configuration shares its directory with the kubeconfig, which a group may read.
+            let is_shared = file.mode & 0o004 != 0 || directory.ends_with("etc/rancher/k3s");
+            fs::create_directory(directory, if is_shared { 0o755 } else { 0o700 })?;
             if file.path.ends_with("k3s/config.yaml") {
                 own::keep(&file.path)?;
             }

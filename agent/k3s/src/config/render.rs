@@ -66,28 +66,10 @@ fn fixed_flags(spec: &K3sSpec) -> String {
 
 /// The total time that pods have to end when the machine is shut down.
 pub const GRACE: Duration = Duration::from_secs(90);
-/// The part of that time that is reserved for Kubernetes' own pods, which end last.
-const GRACE_OF_SYSTEM: Duration = Duration::from_secs(20);
 
 /// The time that the kubelet may delay a shutdown on a machine in these clouds.
 pub fn shutdown_grace(clouds: &[CloudSettings]) -> Duration {
     if clouds.iter().any(|cloud| cloud.kind == CloudKind::Gcp) { GCP_KUBELET_GRACE } else { GRACE }
-}
-
-pub fn shutdown_path(paths: &Paths) -> PathBuf {
-    paths.data_dir.join("agent/etc/kubelet.conf.d/05-muster.conf")
-}
-
-/// The kubelet's shutdown settings. k3s 1.32 and newer reads them after its own defaults and before an
-/// operator's settings.
-pub fn shutdown_file(paths: &Paths, grace: Duration) -> WantedFile {
-    let text = format!(
-        "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nshutdownGracePeriod: {}s\n\
-         shutdownGracePeriodCriticalPods: {}s\n",
-        grace.as_secs(),
-        GRACE_OF_SYSTEM.min(grace / 3).as_secs()
-    );
-    WantedFile { path: shutdown_path(paths), content: Secret::new(text), mode: 0o600 }
 }
 
 pub fn config_text(spec: &K3sSpec) -> String {

@@ -9,8 +9,8 @@ use muster_core::decide::gate::{may_start, may_start_watched};
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateLedger;
 use muster_core::types::{Known, chain};
-use muster_k3s::config::containerd;
 use muster_k3s::config::started::Started;
+use muster_k3s::config::{containerd, kubelet};
 use muster_k3s::service::logtext::GATE_OPENED;
 use muster_k3s::service::proxy;
 use muster_k3s::{Paths, probe};
@@ -52,6 +52,9 @@ pub(crate) fn gate(
                 if !watched && let Err(error) = containerd::write_drop_in(&paths) {
                     eprintln!("muster: images may not survive a power cut: {}", chain(&error));
                 }
+                if !watched {
+                    remove_stale_copies(&paths);
+                }
                 eprintln!("{GATE_OPENED}");
                 if let Some(line) = proxy::line(&paths).filter(|_| role == K3sRole::Server) {
                     eprintln!("{line}");
@@ -63,5 +66,16 @@ pub(crate) fn gate(
             eprintln!("muster gate: {}: {}; {}", why.rule, why.detail, why.next);
             Ok(FAILED)
         }
+    }
+}
+
+fn remove_stale_copies(paths: &Paths) {
+    match kubelet::remove_stale_copies(paths) {
+        Ok(unused) => {
+            for path in unused {
+                eprintln!("muster: settings that no kubelet-arg names were moved to {}", path.display());
+            }
+        }
+        Err(error) => eprintln!("muster: the kubelet may still read settings that were removed: {error:#}"),
     }
 }

@@ -16,6 +16,7 @@ use muster_core::gossip::PeerView;
 use muster_core::profile::{Blocks, row};
 use muster_core::types::{Known, Rule, Why, chain};
 use muster_host::{Examined, HostPlan, HostWanted, LocalMachine, Machine};
+use muster_k3s::config::render::GRACE;
 use muster_sys::edge::clock;
 use tokio::sync::{Notify, watch};
 
@@ -33,6 +34,10 @@ pub(super) struct Host {
     last: Pass,
     examined: Option<Examined>,
     limits: Limits,
+    /// The delay of a shutdown that logind must allow.
+    shutdown_period: Duration,
+    /// Whether that has changed since the last pass began.
+    is_outdated: bool,
     ports: Probe<PortSensor>,
     hazards: Probe<HazardSensor>,
     clock: Probe<ClockSensor>,
@@ -70,6 +75,8 @@ impl Host {
             last: Pass::default(),
             examined: None,
             limits: Limits::default(),
+            shutdown_period: GRACE,
+            is_outdated: false,
             ports: Probe::new(wake),
             hazards: Probe::new(wake),
             clock: Probe::new(wake),
@@ -165,14 +172,20 @@ impl Host {
         warnings
     }
 
-    /// Whether a pass is due: something is wrong, or k3s starts with another release next.
+    pub(super) fn follow_shutdown_period(&mut self, period: Duration) {
+        let needed = period.max(GRACE);
+        self.is_outdated |= needed != self.shutdown_period;
+        self.shutdown_period = needed;
+    }
+
+    /// Whether a pass is due: something is wrong or outdated, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
         let Pass { seen, tolerated, ended, .. } = &self.last;
         let blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
         let pause = if blocked { HOST_INTERVAL } else { HOST_SLOW_INTERVAL };
         let faulty = blocked || !tolerated.is_empty();
         let due = faulty && now.saturating_sub(*ended) >= pause || !self.last.is_for(release);
-        seen.prepared && due && !self.job.runs()
+        seen.prepared && (due || self.is_outdated) && !self.job.runs()
     }
 
     /// Starts a pass, unless one runs.
@@ -181,6 +194,7 @@ impl Host {
         let k3s_version = release.clone().unwrap_or_default();
         let wanted = HostWanted { k3s_version, ..HostWanted::of(settings, k3s_runs, true) };
         self.limits = settings.host.limits;
+        self.is_outdated &= self.job.runs();
         let (limits, unmeasured) = (self.limits, self.measured_class().is_none());
         let (state_dir, data_dir) = (settings.state_dir.clone(), settings.k3s.data_dir.clone());
         self.job.begin(&self.wake, async move {

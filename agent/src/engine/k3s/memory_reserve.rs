@@ -13,7 +13,7 @@ impl Real {
         let choice = match self.settings.host.reserves_memory {
             Some(is_on) => Choice::Set(is_on),
             None => {
-                let has_it = memory_reserve::is_on(&self.k3s.paths).into_result()? == Some(true);
+                let has_it = memory_reserve::is_on_without_setting(&self.k3s.paths)?;
                 let (record, view) = (lock(&self.ledger).record().clone(), self.peers.view.borrow().clone());
                 let is_settled = record.is_member() || record.adopting().is_some();
                 let founds = matches!(wanted, K3sWanted::Provisional);

@@ -4,16 +4,15 @@ use std::time::Duration;
 
 use muster_core::engine::Outcome;
 use muster_core::k3s::K3sRole;
-use muster_core::profile::LOGIND_FILE;
 use muster_core::types::{Known, chain};
 use muster_k3s::config::spec::K3sSpec;
-use muster_k3s::config::{own, place, render};
+use muster_k3s::config::{own, place, render, shutdown};
 use muster_k3s::data::damage;
 use muster_k3s::release::fetch::{AskVersion, RunBinary};
 use muster_k3s::service::foreign_service;
 use muster_k3s::upgrade::kept;
+use muster_sys::edge::clock;
 use muster_sys::edge::systemd::InitError;
-use muster_sys::edge::{clock, fs};
 
 use super::K3s;
 
@@ -26,7 +25,6 @@ const START_RETRY_DELAY: Duration = Duration::from_secs(2);
 impl K3s {
     /// Writes k3s's configuration and unit.
     pub(crate) async fn configure(&mut self, spec: &K3sSpec) -> anyhow::Result<Outcome> {
-        self.order_shutdown();
         let runs = self.facts().is_some_and(|facts| facts.running() == Known::Yes(spec.role));
         let spec = &match self.last_good.choose(spec) {
             Ok(spec) => spec,
@@ -55,19 +53,9 @@ impl K3s {
         Ok(Outcome::Done)
     }
 
-    /// Makes the kubelet stop pods gracefully at shutdown, but only if the host's part is in place. Otherwise
-    /// the kubelet would override an operator's logind limit. k3s starts without this, too.
-    fn order_shutdown(&self) {
-        let file = render::shutdown_file(&self.paths, self.shutdown_grace);
-        let waits = fs::known_there(&self.paths.root.join(LOGIND_FILE.trim_start_matches('/')));
-        let done = match waits {
-            Known::Yes(()) => place::put(std::slice::from_ref(&file)).map(drop),
-            Known::Absent => fs::remove(&file.path),
-            Known::Unknown(_) => Ok(()),
-        };
-        if let Err(error) = done {
-            tracing::debug!(error = %chain(&error), "the kubelet's graceful shutdown could not be configured");
-        }
+    /// Makes the kubelet stop pods gracefully at shutdown. Returns how long that may take.
+    pub(in crate::engine) fn order_shutdown(&self) -> anyhow::Result<Duration> {
+        shutdown::put(&self.paths, self.shutdown_grace)
     }
 
     /// Makes k3s start at boot.

@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 
 use super::super::spec::{NodeNames, Passwords, SpecError};
 use super::*;
+use crate::config::kubelet::tests::machine;
+use crate::config::shutdown;
 
 fn node() -> NodeNames {
     NodeNames {
@@ -280,7 +282,9 @@ fn names_and_passwords_that_k3s_would_change_are_refused() {
 fn on_google_the_kubelet_leaves_most_of_a_shutdown_for_leaving() {
     let text_on = |kind| {
         let grace = shutdown_grace(&[CloudSettings { kind, ..muster_core::config::testing::cloud() }]);
-        shutdown_file(&Paths::under(Path::new("/")), grace).content.expose().to_owned()
+        let (_root, paths) = machine(&[], &[(muster_core::profile::LOGIND_FILE, "")]);
+        shutdown::put(&paths, grace).unwrap();
+        std::fs::read_to_string(shutdown::path(&paths)).unwrap()
     };
 
     assert!(

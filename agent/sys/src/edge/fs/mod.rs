@@ -320,8 +320,8 @@ pub fn remove_tree(path: &Path) -> Result<(), FsError> {
     if_found(std::fs::remove_dir_all(path)).map(drop).map_err(FsError::changing(path, "delete"))
 }
 
-/// Makes a directory and its missing parents with this mode, and syncs their names. Existing ones keep their
-/// mode.
+/// Makes a directory and its missing parents with this mode, whatever the umask, and syncs their names. Existing
+/// ones keep their mode.
 pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     let fail = FsError::changing(path, "make the directory");
     let missing = path.ancestors().take_while(|at| known_there(at).is_absent()).count();
@@ -330,8 +330,19 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     }
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
     // The last parent of a relative path is empty.
+    for made in path.ancestors().take(missing).filter(|at| !at.as_os_str().is_empty()) {
+        // No umask narrows a private directory, and only Unix has one.
+        if cfg!(unix) && mode != 0o700 {
+            set_mode(made, mode)?;
+        }
+    }
     let mut parents = path.ancestors().skip(1).take(missing).filter(|at| !at.as_os_str().is_empty());
     parents.try_for_each(sync_directory).map_err(fail)
+}
+
+pub fn set_mode(path: &Path, mode: u32) -> Result<(), FsError> {
+    let changed = File::open(path).and_then(|file| os::set_mode(&file, mode));
+    changed.map_err(FsError::changing(path, "set the mode of"))
 }
 
 /// Removes a file. It is no error if there is none.

@@ -24,12 +24,12 @@ const RELEASE_WITHOUT_RESERVE: &str = "19546a3";
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "memory-reserve",
-        "a new cluster reserves memory on every machine; an older one only after the command that the doctor names",
+        "an older cluster reserves memory after the command that the doctor names, and only until that is undone",
         follows_cluster,
     )
     .long()
     .with_released(RELEASE_WITHOUT_RESERVE),
-    Scenario::new("memory-leak", "a server of 2 GB runs the add-ons and a site; a pod that leaks there is ended, and no write fails", ends_leak)
+    Scenario::new("memory-leak", "a server of 2 GB runs the add-ons and a site; a pod that rereads a large file runs on, one that leaks is ended, and no write fails", ends_leak)
         .real_only("it needs a kubelet"),
     Scenario::new("memory-use", "what a server and an agent use outside their pods: when empty, and with 30 pods and 40 MB of objects", measure_use)
         .nightly()
@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const DROP_IN: &str = "/var/lib/rancher/k3s/agent/etc/kubelet.conf.d/00-muster-memory.conf";
 const COMMAND: &str = "muster config set host.memory-reserve on";
 
-fn has_reserve(host: &Host) -> bool {
+pub(super) fn has_reserve(host: &Host) -> bool {
     host.read(DROP_IN).is_some_and(|text| String::from_utf8_lossy(&text).contains("kubeReserved"))
 }
 
@@ -77,15 +77,13 @@ fn follows_cluster(ctx: &mut Context) -> Result<()> {
     })?;
     ensure!(!server.shell("muster doctor; true")?.contains(COMMAND), "the doctor still advises it");
 
-    // A machine without the setting follows the servers, as it does in a new cluster.
     ctx.until("the setting is removed", 120, || {
         Ok(server.shell("muster config unset host.memory-reserve --yes --no-wait").ok())
     })?;
-    let later = ctx.add_host(&mut lab, 3, "node3")?;
-    later.start()?;
-    ctx.formed(&lab, &lab.hosts, 1, 90)?;
-    ensure!(lab.hosts.iter().all(has_reserve), "a machine lacks the reserve");
-    Ok(())
+    ctx.until("the cluster has its capacity back", 180, || {
+        Ok((!lab.hosts.iter().any(has_reserve)).then_some(()))
+    })?;
+    ctx.formed(&lab, &lab.hosts, 1, 90).map(drop)
 }
 
 /// Makes `/proc/meminfo` show this much memory from the next boot on. The caller limits the host's cgroup.
@@ -124,7 +122,7 @@ fn read(server: &Host, object: &str, field: &str) -> Result<String> {
     server.shell(&format!("k3s kubectl get {object} -o 'jsonpath={{{field}}}'"))
 }
 
-fn ask_kubelet(server: &Host, host: &Host, page: &str) -> Result<Value> {
+pub(super) fn ask_kubelet(server: &Host, host: &Host, page: &str) -> Result<Value> {
     let text = server.shell(&format!("k3s kubectl get --raw /api/v1/nodes/{}/proxy/{page}", host.name))?;
     Ok(serde_json::from_str(&text)?)
 }
@@ -228,8 +226,8 @@ pub(crate) fn survive_leak(ctx: &Context, lab: &Lab, server: &Host) -> Result<St
 fn ends_leak(ctx: &mut Context) -> Result<()> {
     let (lab, server) = start_small_server(ctx, SMALL_SERVER_MIB)?;
     let thresholds = &ask_kubelet(&server, &server, "configz")?["kubeletconfig"]["evictionHard"];
-    let has_both = thresholds["memory.available"] == "100Mi" && thresholds["nodefs.available"] == "5%";
-    ensure!(has_both, "the kubelet's thresholds are {thresholds}");
+    let are_of_k3s = thresholds["memory.available"].is_null() && thresholds["nodefs.available"] == "5%";
+    ensure!(are_of_k3s, "the kubelet's thresholds are {thresholds}");
 
     if ctx.binaries.can_serve_site() {
         ctx.until("the site is created", 60, || Ok(pods::apply(&server, &site::build_objects()).ok()))?;
@@ -241,12 +239,37 @@ fn ends_leak(ctx: &mut Context) -> Result<()> {
     ensure!(flaw.is_none(), "the pods do not fit: {flaw:?}");
     record_use(ctx, &server, &server, "server")?;
 
+    reread_large_file(ctx, &server)?;
     let outcome = survive_leak(ctx, &lab, &server)?;
     ctx.fact("leak", outcome);
     Ok(())
 }
 
-/// This server has no threshold for eviction, so the kernel ends the pod.
+/// The file fills the pods' share with page cache, which the kubelet counts as used.
+fn reread_large_file(ctx: &Context, server: &Host) -> Result<()> {
+    const SCRIPT: &str = "dd if=/dev/zero of=/data/table bs=1M count=1130 conv=fsync; \
+                          while dd if=/data/table of=/dev/null bs=1M; do echo reread; sleep 5; done";
+    /// These span several of the kubelet's checks.
+    const READS: usize = 10;
+
+    let mut spec = pods::web_pod("reader", "")["spec"].take();
+    spec["restartPolicy"] = "Never".into();
+    spec["volumes"] = json!([{ "name": "data", "emptyDir": {} }]);
+    spec["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
+    spec["containers"][0]["command"] = json!(["sh", "-c", SCRIPT]);
+    spec["containers"][0]["readinessProbe"] = Value::Null;
+    let pod = [json!({ "apiVersion": "v1", "kind": "Pod", "metadata": { "name": "reader" }, "spec": spec })];
+    ctx.until("the pod is created", 60, || Ok(pods::apply(server, &pod).ok()))?;
+
+    ctx.until_every(POLL_INTERVAL, "the pod has reread its file", 60, || {
+        let state = read(server, "pod reader", ".status.phase} {.status.message")?;
+        ensure!(!state.starts_with("Failed"), "the pod that only reads has ended: {state}");
+        let log = server.shell("k3s kubectl logs reader").unwrap_or_default();
+        Ok((log.matches("reread").count() >= READS).then_some(()))
+    })?;
+    server.shell("k3s kubectl delete pod reader --grace-period 1").map(drop)
+}
+
 fn tells_of_kill(ctx: &mut Context) -> Result<()> {
     let (_, server) = start_small_server(ctx, TINY_SERVER_MIB)?;
     let is_told = || -> Result<bool> {

@@ -4,7 +4,9 @@ mod bad_host;
 mod bad_input;
 pub(super) mod firewall;
 mod host;
+mod kubelet;
 pub(super) mod memory;
+mod modes;
 mod provider_id;
 
 use super::Scenario;
@@ -12,6 +14,8 @@ use super::Scenario;
 pub(super) const FILES: &[&[Scenario]] = &[
     host::SCENARIOS,
     firewall::SCENARIOS,
+    kubelet::SCENARIOS,
+    modes::SCENARIOS,
     memory::SCENARIOS,
     provider_id::SCENARIOS,
     bad_host::SCENARIOS,

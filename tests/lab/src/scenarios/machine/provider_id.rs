@@ -44,7 +44,9 @@ fn keep_provider_ids(ctx: &mut Context) -> Result<()> {
 
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
-    ensure!(agent.path(DROP_IN).exists(), "Muster has not offered the cloud's ID");
+    ctx.until("Muster offers the cloud's ID, except next to the owner's", 10, || {
+        Ok((server.path(DROP_IN).exists() && !agent.path(DROP_IN).exists()).then_some(()))
+    })?;
 
     let ids = [read_provider_id(server, server)?, read_provider_id(server, agent)?];
     ensure!(ids == ["k3s://node1", "own://7"], "the provider IDs are {ids:?}");

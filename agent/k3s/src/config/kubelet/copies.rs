@@ -1,0 +1,68 @@
+//! k3s's copies of the file and the directory that the kubelet's flags name.
+//!
+//! k3s copies them at every start, and never deletes anything. So a copy would stay in force after its flag or its
+//! source has gone.
+
+use std::path::PathBuf;
+
+use muster_config::files::file_kinds::FileKind;
+use muster_sys::edge::fs;
+
+use super::{KubeletFlags, directory};
+use crate::Paths;
+use crate::config::cluster_files::REPLACED;
+
+pub const CONFIG_COPY: &str = "10-cli-config.conf";
+const DIRECTORY_COPY: &str = "20-cli-config-dir";
+
+pub(super) struct K3sCopy {
+    pub(super) name: &'static str,
+    /// `None` if k3s copies nothing there at its next start.
+    pub(super) source: Option<PathBuf>,
+}
+
+/// A file that a flag names or a revision has placed is no copy, even under such a name.
+pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<Vec<K3sCopy>> {
+    let directory = directory(paths);
+    let placed = REPLACED.read(&paths.state_dir).into_result()?.unwrap_or_default();
+
+    let mut copies = Vec::new();
+    for (flag, name) in [("config", CONFIG_COPY), ("config-dir", DIRECTORY_COPY)] {
+        // Without a value k3s does not start.
+        let named = flags.last_value(flag).filter(|path| !path.is_empty());
+        match named.map(|path| paths.root.join(path.trim_start_matches('/'))) {
+            Some(source) if source.starts_with(directory.join(name)) => {}
+            Some(source) if !source.starts_with(&directory) => {
+                copies.push(K3sCopy { name, source: Some(source) })
+            }
+            _ if placed.contains_key(&format!("{}{name}", FileKind::Kubelet.prefix())) => {}
+            _ => copies.push(K3sCopy { name, source: None }),
+        }
+    }
+    Ok(copies)
+}
+
+/// Call it just before k3s starts. The copies are moved aside, because a person may have edited them. Returns the
+/// new places of those that k3s will not make again.
+pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
+    let directory = directory(paths);
+
+    let mut unused = Vec::new();
+    for K3sCopy { name, source } in list_copies(paths, &KubeletFlags::read(paths)?)? {
+        let copy = directory.join(name);
+        let is_overwritten = name == CONFIG_COPY && source.is_some();
+        if is_overwritten || fs::known_there(&copy).into_result()?.is_none() {
+            continue;
+        }
+
+        let aside = directory.with_file_name(format!("muster-unused-{name}"));
+        if fs::known_directory(&aside).into_result()?.is_some() {
+            fs::remove_tree(&aside)?;
+        }
+        fs::rename(&copy, &aside)?;
+        if source.is_none() {
+            unused.push(aside);
+        }
+    }
+    Ok(unused)
+}

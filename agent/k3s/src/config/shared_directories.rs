@@ -1,0 +1,68 @@
+//! Opens the shared directories that Muster 0.6.0 and older made private, under their service's umask.
+//!
+//! An owner may have closed a directory, too. So it is opened only if it hides nothing, or a setting needs that.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use muster_core::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
+use muster_sys::edge::fs;
+
+use super::config_file::musters_keys;
+use crate::Paths;
+
+pub fn reopen(paths: &Paths) -> anyhow::Result<()> {
+    for file in [LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE] {
+        let file = paths.root.join(file.trim_start_matches('/'));
+        let directory = fs::directory_of(&file);
+        if is_private(directory)? && is_alone(&file)? {
+            fs::set_mode(directory, 0o755)?;
+        }
+    }
+
+    for directory in paths.config_dir().ancestors().take(2) {
+        if is_private(directory)? && shares_kubeconfig(paths) {
+            fs::set_mode(directory, 0o755)?;
+        }
+    }
+    Ok(())
+}
+
+fn is_private(directory: &Path) -> anyhow::Result<bool> {
+    Ok(fs::known_entry(directory).into_result()?.is_some_and(|entry| entry.mode() & 0o7777 == 0o700))
+}
+
+fn is_alone(file: &Path) -> anyhow::Result<bool> {
+    let names = fs::known_names(fs::directory_of(file)).into_result()?.unwrap_or_default();
+    Ok(matches!(&names[..], [name] if file.ends_with(name)))
+}
+
+fn shares_kubeconfig(paths: &Paths) -> bool {
+    musters_keys(paths).is_some_and(|keys| keys.contains_key("write-kubeconfig-group"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::config_file::MARK;
+    use crate::config::kubelet::tests::machine;
+
+    #[test]
+    fn a_directory_with_the_owners_files_opens_only_for_the_kubeconfigs_group() {
+        for (key, stays_private) in [("debug", true), ("write-kubeconfig-group", false)] {
+            let config = format!("{MARK}\n{key}: 1\n");
+            let files = [
+                ("/etc/rancher/k3s/config.yaml", &*config),
+                (LOGIND_FILE, ""),
+                (SYSCTL_FILE, ""),
+                ("/etc/sysctl.d/own.conf", ""),
+            ];
+            let (root, paths) = machine(&[], &files);
+            reopen(&paths).unwrap();
+
+            let names = ["etc/rancher", "etc/rancher/k3s", "etc/systemd/logind.conf.d", "etc/sysctl.d"];
+            let private = names.map(|name| is_private(&root.path().join(name)).unwrap());
+            assert_eq!(private, [stays_private, stays_private, false, true]);
+        }
+    }
+}

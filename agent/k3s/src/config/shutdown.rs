@@ -1,0 +1,126 @@
+//! The time that pods get when the machine shuts down.
+//!
+//! The kubelet exits if its settings for this contradict each other. So Muster's follow those of the owner.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use muster_core::profile::LOGIND_FILE;
+use muster_sys::edge::fs;
+
+use super::kubelet::{self, KubeletConfig, Layers, SHUTDOWN_FILE};
+use crate::Paths;
+
+const TOTAL: &str = "shutdownGracePeriod";
+const CRITICAL: &str = "shutdownGracePeriodCriticalPods";
+const BY_PRIORITY: &str = "shutdownGracePeriodByPodPriority";
+/// The part of the time that is reserved for Kubernetes's own pods, which end last.
+const LONGEST_CRITICAL: Duration = Duration::from_secs(20);
+
+pub fn path(paths: &Paths) -> PathBuf {
+    kubelet::directory(paths).join(SHUTDOWN_FILE)
+}
+
+/// Writes or removes Muster's file. Returns the [`total_period`].
+pub fn put(paths: &Paths, default: Duration) -> anyhow::Result<Duration> {
+    let owners = KubeletConfig::read(paths, Layers::Owners)?;
+    let logind_file = fs::known_there(&paths.root.join(LOGIND_FILE.trim_start_matches('/'))).into_result()?;
+
+    let fields = render(&owners, default);
+    // Without that file, logind's limit is the owner's, and the kubelet would override it.
+    if fields.is_empty() || logind_file.is_none() {
+        fs::remove(&path(paths))?;
+    } else {
+        kubelet::put(paths, SHUTDOWN_FILE, &fields)?;
+    }
+    Ok(total_period(&owners, default))
+}
+
+/// How long the kubelet delays a shutdown. If logind allows less, the kubelet delays none.
+pub fn total_period(owners: &KubeletConfig, default: Duration) -> Duration {
+    let steps = owners.list(BY_PRIORITY);
+    if !steps.is_empty() {
+        let seconds = steps.iter().filter_map(|step| step["shutdownGracePeriodSeconds"].as_u64());
+        return Duration::from_secs(seconds.fold(0, u64::saturating_add));
+    }
+
+    let read = |field: &str| parse_go_duration(owners.fields[field].as_str()?);
+    match (read(TOTAL), read(CRITICAL)) {
+        (Some(total), _) => total,
+        (None, Some(critical)) if critical >= default => critical.saturating_add(default),
+        (None, _) => default,
+    }
+}
+
+/// The fields that the owner has left open.
+fn render(owners: &KubeletConfig, default: Duration) -> String {
+    let mut fields = String::new();
+    if !owners.list(BY_PRIORITY).is_empty() || owners.feature_gate("GracefulNodeShutdown") == Some(false) {
+        return fields;
+    }
+
+    let total = total_period(owners, default);
+    for (field, period) in [(TOTAL, total), (CRITICAL, LONGEST_CRITICAL.min(total / 3))] {
+        if owners.fields[field].is_null() {
+            fields += &format!("{field}: {}s\n", period.as_secs());
+        }
+    }
+    fields
+}
+
+/// Reads a text such as `1m30s` or `1.5m`, and rounds it up to seconds.
+fn parse_go_duration(text: &str) -> Option<Duration> {
+    let numbers = text.split(char::is_alphabetic).filter(|part| !part.is_empty());
+    let units = text.split(|letter: char| !letter.is_alphabetic()).filter(|part| !part.is_empty());
+
+    let mut seconds = 0.0;
+    for (number, unit) in numbers.zip(units) {
+        let factor = match unit {
+            "h" => 3_600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 1e-3,
+            "us" | "µs" => 1e-6,
+            "ns" => 1e-9,
+            _ => return None,
+        };
+        seconds += number.parse::<f64>().ok()? * factor;
+    }
+    Duration::try_from_secs_f64(f64::ceil(seconds)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::kubelet::tests::{effective, machine};
+    use crate::config::render::GRACE;
+
+    #[test]
+    fn both_periods_and_loginds_limit_follow_the_owner() {
+        let steps = "shutdownGracePeriodByPodPriority:\n- shutdownGracePeriodSeconds: 100\n- shutdownGracePeriodSeconds: 20";
+        for (own, periods, limit) in [
+            ("", ["90s", "20s"], 90),
+            ("shutdownGracePeriod: 15s", ["15s", "5s"], 15),
+            ("shutdownGracePeriod: 0s", ["0s", "0s"], 0),
+            ("shutdownGracePeriod: 2m30s", ["2m30s", "20s"], 150),
+            ("shutdownGracePeriodCriticalPods: 30s", ["90s", "30s"], 90),
+            ("shutdownGracePeriodCriticalPods: 2.5m", ["240s", "2.5m"], 240),
+            ("featureGates: {GracefulNodeShutdown: false}", ["", ""], 90),
+            (steps, ["", ""], 120),
+        ] {
+            let before = (SHUTDOWN_FILE, "shutdownGracePeriod: 90s");
+            let (_root, paths) = machine(&[], &[(LOGIND_FILE, ""), before, ("01-own.conf", own)]);
+
+            assert_eq!(put(&paths, GRACE).unwrap().as_secs(), limit, "{own}");
+            let fields = effective(&paths);
+            assert_eq!([TOTAL, CRITICAL].map(|field| fields[field].as_str().unwrap_or_default()), periods);
+        }
+    }
+
+    #[test]
+    fn the_file_goes_with_musters_limit_for_logind() {
+        let (_root, paths) = machine(&[], &[(SHUTDOWN_FILE, "shutdownGracePeriod: 90s")]);
+        put(&paths, GRACE).unwrap();
+        assert!(!path(&paths).exists());
+    }
+}
