@@ -7,11 +7,20 @@ use std::time::Duration;
 use anyhow::Context;
 use muster_core::types::Known;
 use muster_sys::edge::clock::{Discipline, discipline};
-use muster_sys::edge::{exec, fs};
+use muster_sys::edge::fs;
+use muster_sys::edge::systemd::transient;
 
 /// Starting one small process through systemd takes a tenth of a second, but a machine that boots may be
 /// slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The transient unit logs nothing, and can only write its answer.
+const CONFINED: [&str; 5] = [
+    "LogLevelMax=notice",
+    "CapabilityBoundingSet=",
+    "NoNewPrivileges=yes",
+    "ProtectSystem=strict",
+    "ReadWritePaths=/run/muster",
+];
 
 /// Queries the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
 /// transient unit of this program makes it, without any capability.
@@ -28,27 +37,10 @@ pub async fn clock() -> Known<Discipline> {
         Ok(program) => program.display().to_string(),
         Err(error) => return unknown(format!("{refused}; this program's path: {error}")),
     };
-    match exec::run("systemd-run", &outside(&program), QUERY_TIMEOUT).await {
-        Ok(output) => parse(&output.stdout).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
+    match transient::run(&CONFINED, &[&program, "clock"], QUERY_TIMEOUT).await {
+        Ok(output) => parse(&output).map_or_else(|error| unknown(format!("{error:#}")), Known::Yes),
         Err(error) => unknown(format!("{refused}; outside the sandbox: {error}")),
     }
-}
-
-/// The command line of the transient unit, which logs nothing and can do nothing else.
-fn outside(program: &str) -> Vec<&str> {
-    vec![
-        "--quiet",
-        "--collect",
-        "--wait",
-        "--pipe",
-        "--property=LogLevelMax=notice",
-        "--property=CapabilityBoundingSet=",
-        "--property=NoNewPrivileges=yes",
-        "--property=ProtectSystem=strict",
-        "--",
-        program,
-        "clock",
-    ]
 }
 
 /// Parses the output of `muster clock`.
@@ -72,8 +64,6 @@ mod tests {
 
     #[test]
     fn the_unit_outside_holds_no_capability_and_says_nothing() {
-        let line = outside("/usr/local/bin/muster").join(" ");
-        assert!(line.contains("CapabilityBoundingSet= ") && line.contains("LogLevelMax=notice"), "{line}");
-        assert!(line.ends_with(" -- /usr/local/bin/muster clock"), "{line}");
+        assert!(CONFINED.contains(&"CapabilityBoundingSet=") && CONFINED.contains(&"LogLevelMax=notice"));
     }
 }

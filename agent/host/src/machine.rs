@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use muster_core::profile::Manager;
 use muster_core::types::Known;
+use muster_sys::edge::systemd::transient;
 use muster_sys::edge::{exec, fs};
 
 use crate::facts::sysctl::key_path;
@@ -100,10 +101,9 @@ impl LocalMachine {
     /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
     /// write to `/usr`.
     async fn outside(&self, line: &[String], deadline: Duration) -> Result<(), exec::ExecError> {
-        let mut words: Vec<&str> = line.iter().map(String::as_str).collect();
+        let words: Vec<&str> = line.iter().map(String::as_str).collect();
         if self.tree.there("/run/systemd/system").yes().is_some() {
-            let service = ["systemd-run", "--quiet", "--collect", "--wait", "--pipe", "--"];
-            words.splice(0..0, service);
+            return transient::run(&[], &words, deadline).await.map(drop);
         }
         let (program, arguments) = words.split_first().unwrap_or((&"true", &[]));
         exec::run(program, arguments, deadline).await.map(drop)

@@ -116,7 +116,7 @@ impl AskVersion for RunBinary {
             return;
         }
         if let Err(error) = exec::run("restorecon", &[&path.display().to_string()], VERSION).await {
-            tracing::warn!(error = %chain(&error), "SELinux's label of k3s could not be set: run restorecon {}", path.display());
+            tracing::warn!(error = %chain(&error), "SELinux's label could not be set: run restorecon {}", path.display());
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use muster_sys::edge::exec;
-use muster_sys::edge::systemd::InitKind;
+use muster_sys::edge::systemd::{InitKind, transient};
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
@@ -114,24 +114,17 @@ pub async fn send_from_pod(
     namespace: &str,
     probes: &[NetworkProbe],
 ) -> anyhow::Result<Vec<Option<String>>> {
-    const TRANSIENT_UNIT: [&str; 9] = [
-        "systemd-run",
-        "--quiet",
-        "--collect",
-        "--wait",
-        "--pipe",
-        "--property=LogLevelMax=notice",
-        "--property=CapabilityBoundingSet=CAP_SYS_ADMIN",
-        "--property=NoNewPrivileges=yes",
-        "--",
-    ];
+    const CONFINED: [&str; 3] =
+        ["LogLevelMax=notice", "CapabilityBoundingSet=CAP_SYS_ADMIN", "NoNewPrivileges=yes"];
     let program = muster.to_string_lossy();
     let probes = serde_json::to_string(probes)?;
 
-    let mut line = if init == InitKind::Systemd { TRANSIENT_UNIT.to_vec() } else { Vec::new() };
-    line.extend([&*program, "probe-network", "--namespace", namespace, "--probes", probes.as_str()]);
-    let output = exec::run(line[0], &line[1..], PROCESS_TIMEOUT).await?;
-    serde_json::from_str(&output.stdout).context("the results of the probes cannot be read")
+    let line = [&*program, "probe-network", "--namespace", namespace, "--probes", probes.as_str()];
+    let output = match init {
+        InitKind::Systemd => transient::run(&CONFINED, &line, PROCESS_TIMEOUT).await?,
+        InitKind::OpenRc => exec::run(line[0], &line[1..], PROCESS_TIMEOUT).await?.stdout,
+    };
+    serde_json::from_str(&output).context("the results of the probes cannot be read")
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ pub(super) mod arrival;
 pub(super) mod kept;
 mod reasons;
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use muster_client::cli::terminal::screen::Detail;
 use muster_client::cli::{DONE, runtime, user_data};
 use muster_config::Env;
 use muster_core::status::Status;
+use muster_k3s::release::fetch::{AskVersion, RunBinary};
 use muster_k3s::settings::load_making_token;
 use muster_k3s::{PACKAGED, program};
 use muster_sys::edge::clock;
@@ -115,7 +117,7 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
     }
     let target = program("muster");
     if fs::read(&target)?.as_deref() == Some(bytes.as_slice()) {
-        return Ok(());
+        return make_runnable(&target);
     }
     if let Some(directory) = target.parent() {
         fs::create_directory(directory, 0o755)?;
@@ -124,6 +126,16 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
     if verbose {
         println!("installed {}", target.display());
     }
+    make_runnable(&target)
+}
+
+/// A program that was moved into place keeps its old mode and SELinux label. `muster-checks` does not run as root.
+fn make_runnable(program: &Path) -> anyhow::Result<()> {
+    let mode = fs::known_metadata(program).required("the program is gone")?.mode();
+    if mode & 0o777 != 0o755 && !muster_k3s::is_read_only(program) {
+        fs::set_mode(program, 0o755)?;
+    }
+    runtime()?.block_on(RunBinary.relabel(program));
     Ok(())
 }
 

@@ -104,12 +104,16 @@ pub async fn run_with_path(
     if out.code == Some(0) {
         return Ok(out);
     }
-    let tail: Vec<&str> = out.stderr.lines().rev().take(3).collect();
     Err(ExecError::Status {
         command: [&[program], args].concat().join(" "),
         status: out.code.map_or_else(|| "a signal".to_owned(), |code| format!("exit status {code}")),
-        stderr: tail.into_iter().rev().collect::<Vec<_>>().join(" / "),
+        stderr: last_lines(&out.stderr),
     })
+}
+
+pub(super) fn last_lines(stderr: &str) -> String {
+    let lines: Vec<&str> = stderr.lines().collect();
+    lines[lines.len().saturating_sub(3)..].join(" / ")
 }
 
 /// Limits for a program that does not belong to Muster.

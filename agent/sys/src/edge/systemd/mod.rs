@@ -4,6 +4,7 @@
 mod bus;
 pub mod inhibitor;
 pub(super) mod openrc;
+pub mod transient;
 
 use std::path::Path;
 use std::sync::Arc;
