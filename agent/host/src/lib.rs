@@ -73,7 +73,7 @@ pub use machine::{LocalMachine, Machine};
 pub use measure::{Measured, class, measure};
 pub use plan::{HostAct, HostFinding, HostPlan, HostStep, HostVerdict, HostWanted, RowState, narrow, plan};
 pub use ports::{OpenPorts, PEER_PORTS, PORTS, Port, document_ports};
-pub use probe::{container, k3s_process, name_owners, probe_as, probe_with};
+pub use probe::{container, k3s_process, name_owners, probe_as, probe_with, upstream_name_servers};
 pub use release::release_to_install;
 pub use revert::revert;
 pub use space::measure_space;

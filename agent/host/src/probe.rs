@@ -11,6 +11,7 @@ use std::path::Path;
 use muster_core::profile::{LOGIND_FILE, MODULES_FILE, Manager, NETWORK_MANAGER_FILE, Package, SYSCTL_FILE};
 use muster_core::types::{Known, try_known};
 
+pub use self::live::upstream_name_servers;
 pub use self::live::{container, k3s_process};
 pub(super) use self::live::{
     default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes, sysctl_value,

@@ -31,6 +31,7 @@ use super::facts::{
     since_start, variables_of,
 };
 use super::release::fetch::{AskVersion, sum_of_file};
+use super::service::exits::Exits;
 use super::service::logtext::{self, JournalFinding};
 use super::service::{foreign_service, permit};
 use super::supervisor::{DEADLINE, SupervisorApi};
@@ -77,6 +78,7 @@ pub struct Probe {
     http: Arc<Http>,
     binary: Mutex<Option<(FileIdentity, InstalledBinary)>>,
     journal: Mutex<Option<JournalCache>>,
+    exits: Mutex<Exits>,
 }
 
 /// The cached findings of the journal, with the unit, its state and the time.
@@ -107,7 +109,18 @@ impl Probe {
     ) -> Self {
         let ports = Ports::default();
         let (binary, journal) = (Mutex::default(), Mutex::default());
-        Self { paths, ports, node_name, server_password, init, version, http, binary, journal }
+        Self {
+            paths,
+            ports,
+            node_name,
+            server_password,
+            init,
+            version,
+            http,
+            binary,
+            journal,
+            exits: Mutex::default(),
+        }
     }
 
     /// Uses another node name from now on.
@@ -326,6 +339,7 @@ impl Probe {
         let role = try_yes!(journal_of(&facts.server_unit, &facts.agent_unit, ready));
         let of = (role, facts.unit(role).yes().cloned().unwrap_or_default());
         let now = clock::since_boot();
+        let keeps_exiting = lock(&self.exits).observe(now, of.1.restarts);
         if let Some(last) = &*lock(&self.journal)
             && last.of == of
             && now.saturating_sub(last.at) < JOURNAL_CACHE_LIFETIME
@@ -333,7 +347,10 @@ impl Probe {
             return last.findings.clone();
         }
         let findings = self.init.tail(role.service(), TAIL_LINES).await.and_then(|tail| {
-            let findings = logtext::read_runs(&tail, of.1.restarts > 0);
+            let mut findings = logtext::read_runs(&tail, of.1.restarts > 0);
+            if keeps_exiting {
+                logtext::add_exits(&tail, &mut findings);
+            }
             if findings.is_empty() { Known::Absent } else { Known::Yes(findings) }
         });
         let journal = JournalCache { at: now, of, findings: findings.clone() };

@@ -29,6 +29,8 @@ pub enum Target {
     /// A pod on this other machine.
     Machine(String),
     Dns,
+    /// The name servers behind the cluster's DNS. They are probed only while they answer the machine itself.
+    OutsideNames,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,8 +60,12 @@ impl Round {
     /// The failures that no network policy can explain.
     pub fn list_failures(&self) -> impl Iterator<Item = &ProbeResult> {
         let may_not_leave = self.policies.egress && self.source.is_some();
-        let is_excused =
-            move |target: &Target| may_not_leave || self.policies.ingress && *target != Target::Service;
+        let is_excused = move |target: &Target| match target {
+            Target::Service => may_not_leave,
+            Target::Machine(_) | Target::Dns => may_not_leave || self.policies.ingress,
+            // CoreDNS itself must leave for these.
+            Target::OutsideNames => self.policies.egress || self.policies.ingress,
+        };
 
         self.results.iter().filter(move |result| result.error.is_some() && !is_excused(&result.target))
     }
@@ -173,7 +179,7 @@ fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool 
     failures.iter().any(|failure| match &failure.target {
         Target::Service => true,
         Target::Machine(name) => misses_all_machines && !is_isolated(name),
-        Target::Dns => false,
+        Target::Dns | Target::OutsideNames => false,
     })
 }
 
@@ -191,6 +197,7 @@ fn describe_fault(
         Target::Service => "the Service kubernetes".to_owned(),
         Target::Machine(name) => format!("a pod on {name}"),
         Target::Dns => "the cluster's DNS".to_owned(),
+        Target::OutsideNames => "a name server for outside names through the cluster's DNS".to_owned(),
     };
 
     let error = first.error.as_deref().unwrap_or_default();
@@ -216,6 +223,11 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                 "allow {traffic} between this machine and {name}, in both firewalls and in the network between \
                  them. To check firewall and forwarding, run on both: muster doctor"
             )
+        }
+        Target::OutsideNames => {
+            "the machine's own name server answers. If it has changed, CoreDNS still has the old one: kubectl -n \
+             kube-system rollout restart deployment coredns. Otherwise allow port 53 from pods to it"
+                .to_owned()
         }
         Target::Dns => "read CoreDNS's log: kubectl -n kube-system logs -l k8s-app=kube-dns. Then check \
                         br_netfilter and the firewall, here and on CoreDNS's machines: muster doctor"

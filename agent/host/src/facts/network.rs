@@ -74,6 +74,11 @@ pub fn parse_name_servers(text: &str) -> Vec<String> {
 /// The name server of several clouds, at the address of their metadata service.
 const OF_CLOUDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
+/// k3s gives CoreDNS the first resolver file that has such servers.
+pub fn all_reach_pods(servers: &[String], takes_clouds: bool) -> bool {
+    !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, takes_clouds))
+}
+
 /// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast
 /// or unspecified. From v1.33.4 on, k3s accepts the name server of the clouds.
 pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {

@@ -10,7 +10,7 @@ use super::{
     AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
     networks, runtime,
 };
-use crate::facts::network::reaches_pods;
+use crate::facts::network::all_reach_pods;
 use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
 
 /// 1980-01-01T00:00:00Z: k3s exits when its clock is before it.
@@ -349,11 +349,7 @@ fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
         let next = "add /etc/resolv.conf, or set resolv-conf for k3s";
         return Some(RowResult::missing("there is no resolver file", next));
     };
-    // k3s takes the first file in which every server can be reached from a pod.
-    let good = |servers: &Vec<String>| {
-        !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, takes_clouds))
-    };
-    Some(match files.iter().find(|(_, servers)| good(servers)) {
+    Some(match files.iter().find(|(_, servers)| all_reach_pods(servers, takes_clouds)) {
         Some((path, _)) => RowResult::ok(path.clone()),
         None => {
             let servers: Vec<&str> =

@@ -348,3 +348,11 @@ fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
     }
     Known::Yes(files)
 }
+
+/// The machine's name servers that a new pod of CoreDNS would use. Empty if k3s would take a public one instead.
+pub fn upstream_name_servers(tree: &Tree) -> Vec<std::net::IpAddr> {
+    let files = name_servers(tree).assume_absent("outside names are then not probed").unwrap_or_default();
+    let usable =
+        files.into_iter().map(|(_, servers)| servers).find(|servers| network::all_reach_pods(servers, true));
+    usable.iter().flatten().filter_map(|server| server.parse().ok()).collect()
+}

@@ -104,6 +104,7 @@ pub const HAZARDS: &[Hazard] = hazards![
     61 K3sBootstrapDataTaken ["no bootstrap data found"];
     64 K3sEtcdLogBehind ["tocommit(" & "is out of range"];
     65 K3sContainerdTemplate ["template: compiled_template"];
+    67 K3sUnprivileged ["open /dev/kmsg: operation not permitted"], ["open /dev/kmsg: permission denied"], ["Failed to start ContainerManager" & "open /proc/sys/"];
     62 K3sKmsg ["open /dev/kmsg"];
     66 K3sIptables ["panic: " & "tables v1."];
     // Any other exit of k3s must not look like a slow start. Since October 2025 most exits are errors with
@@ -158,9 +159,27 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     found
 }
 
+/// Adds the finding for a k3s that keeps exiting, unless its last exit has one of its own.
+pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
+    const EXITS: &Hazard = &Hazard { number: 91, rule: Rule::K3sExits, fragments: &[] };
+    let lines: Vec<&str> = tail.lines().collect();
+    let before = &lines[..last_start(&lines)];
+    let last = &before[last_start(before)..];
+    if last.iter().any(|line| ends(line)) {
+        return;
+    }
+
+    let error = super::exits::find_last_error(last).unwrap_or("nothing");
+    // People see the newest finding first, and a known cause has the better advice.
+    let place = if classify(error).is_some() { 0 } else { found.len() };
+    found.insert(place, JournalFinding { hazard: EXITS, line: clean(error), times: 1 });
+}
+
 /// Whether k3s ended with this line.
 fn ends(line: &str) -> bool {
-    ["level=fatal msg=", "Shutdown request received: "].iter().any(|part| line.contains(part))
+    ["level=fatal msg=", "Shutdown request received: ", "Failed to start ContainerManager"]
+        .iter()
+        .any(|part| line.contains(part))
         || GO_CRASHES.iter().any(|begin| line.starts_with(begin))
 }
 

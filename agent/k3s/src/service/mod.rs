@@ -1,6 +1,7 @@
 //! k3s's service: its start permit, its last run, its log, its proxy, its leftovers, and services of other installers.
 
 pub mod end_pods;
+pub mod exits;
 pub mod foreign_service;
 pub mod last_run;
 pub mod leftovers;

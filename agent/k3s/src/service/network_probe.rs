@@ -21,8 +21,11 @@ const ATTEMPTS: usize = 2;
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// The ID, the flag that asks for recursion, and the number of questions.
 const QUERY_HEADER: [u8; 12] = [0x4d, 0x75, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-/// The end of the name, the type A, and the class IN.
-const QUERY_END: [u8; 5] = [0, 0, 1, 0, 1];
+const TYPE_A: u8 = 1;
+const TYPE_NS: u8 = 2;
+const CLASS_IN: u8 = 1;
+const NO_ERROR: u8 = 0;
+const NO_SUCH_NAME: u8 = 3;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -35,6 +38,9 @@ pub enum NetworkProbe {
         server: SocketAddr,
         name: String,
     },
+    /// The server must answer for the root zone. CoreDNS forwards that query, a resolver has the answer in its
+    /// cache, and it names nobody.
+    ResolveRoot(SocketAddr),
 }
 
 impl NetworkProbe {
@@ -46,6 +52,10 @@ impl NetworkProbe {
                 _ => Ok(()),
             },
             Self::Resolve { server, name } => resolve(*server, name),
+            Self::ResolveRoot(server) => match ask(*server, ".", TYPE_NS)? {
+                NO_ERROR | NO_SUCH_NAME => Ok(()),
+                code => Err(io::Error::other(format!("it answers with the error code {code}"))),
+            },
         }
     }
 
@@ -62,13 +72,26 @@ impl NetworkProbe {
     }
 }
 
+/// Whether one of these name servers knows the world outside. In an air gap none does. Blocks for seconds.
+pub fn any_resolves_root(mut servers: impl Iterator<Item = SocketAddr>) -> bool {
+    servers.any(|server| matches!(ask(server, ".", TYPE_NS), Ok(NO_ERROR)))
+}
+
 fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
+    match ask(server, name, TYPE_A)? {
+        NO_ERROR => Ok(()),
+        code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
+    }
+}
+
+/// Returns the code of the answer.
+fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<u8> {
     let mut query = QUERY_HEADER.to_vec();
     for label in name.split('.').filter(|label| !label.is_empty()) {
         query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
         query.extend(label.as_bytes());
     }
-    query.extend(QUERY_END);
+    query.extend([0, 0, record_type, 0, CLASS_IN]);
 
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -79,10 +102,7 @@ fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
 
     let mut answer = [0; 512];
     socket.recv(&mut answer)?;
-    match answer[3] & 0x0f {
-        0 => Ok(()),
-        code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
-    }
+    Ok(answer[3] & 0x0f)
 }
 
 /// Sends the probes side by side, from this thread's namespace. Returns the error of each. Blocks for seconds.

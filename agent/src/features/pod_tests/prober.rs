@@ -70,14 +70,26 @@ impl Prober {
         (None, task::blocking(move || network_probe::send_all(&probes)).await)
     }
 
+    async fn resolves_outside_names(&self) -> bool {
+        let servers = muster_host::upstream_name_servers(&muster_host::Tree::new(&self.reader.paths.root));
+        let addresses = servers.into_iter().map(|server| (server, 53).into());
+        task::blocking(move || network_probe::any_resolves_root(addresses)).await
+    }
+
     async fn play_round(&mut self) -> anyhow::Result<Round> {
         let began = clock::since_boot();
-        let NetworkTargets { sources, addresses, policies } = self.find_targets(began).await?;
+        let NetworkTargets { sources, mut addresses, policies } = self.find_targets(began).await?;
+        if let Some(&(_, dns)) = addresses.iter().find(|(target, _)| *target == Target::Dns)
+            && self.resolves_outside_names().await
+        {
+            addresses.push((Target::OutsideNames, dns));
+        }
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
         let probes = addresses.iter().map(|(target, address)| match target {
             Target::Service => NetworkProbe::Connect(*address),
             Target::Machine(_) => NetworkProbe::Reach(*address),
+            Target::OutsideNames => NetworkProbe::ResolveRoot(*address),
             Target::Dns => NetworkProbe::Resolve { server: *address, name: name.clone() },
         });
         let probes: Vec<NetworkProbe> = probes.collect();

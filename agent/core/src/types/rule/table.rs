@@ -183,7 +183,7 @@ rules! {
             | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
             | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
         PodNetwork "pod-network" Person:
-            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine"
+            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve no outside name, and the machine does"
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
         WorkloadDown "workload-down" Person:
@@ -1239,6 +1239,9 @@ rules! {
         K3sFatal "k3s-fatal" Person:
             "k3s ended with an error"
             | "read `journalctl -u k3s`, on an agent `-u k3s-agent`. systemd starts k3s again every five seconds";
+        K3sExits "k3s-exits" Person:
+            "k3s keeps exiting"
+            | "read `journalctl -u k3s`, on an agent `-u k3s-agent`, and run `muster doctor`. If it began with a change: `muster config undo`";
         K3sOtherCa "k3s-other-ca" Person:
             "the server that was asked belongs to another cluster, or its CA was changed"
             | "after `k3s certificate rotate-ca`: restart k3s on the servers that have not been restarted since, one after the other. Muster accepts the new CA if the old one has signed it. If this stays, run `muster why` on the servers";
@@ -1323,6 +1326,9 @@ rules! {
         K3sKmsg "k3s-kmsg" Person:
             "this container has no `/dev/kmsg`, and the kubelet exits without it"
             | "give it to the container, and start the container again. For LXC, as in Proxmox, in the container's configuration on its host: `lxc.mount.entry: /dev/kmsg dev/kmsg none bind,create=file`";
+        K3sUnprivileged "k3s-unprivileged" Person:
+            "the kubelet exits, because this container may not read the kernel's log or set its sysctls"
+            | "write `kubelet-arg+: [feature-gates=KubeletInUserNamespace=true]` into `/etc/rancher/k3s/config.yaml.d/container.yaml`, or use a privileged container. `muster plan` lists the sysctls for the machine outside";
         K3sIptables "k3s-iptables" Person:
             "k3s ended because iptables does not work with this kernel"
             | "install the kernel's extra modules. If the error names `nf_tables`, you can instead switch to `iptables-legacy`. On Debian and Ubuntu: `update-alternatives --set iptables /usr/sbin/iptables-legacy`, and the same for `ip6tables`";

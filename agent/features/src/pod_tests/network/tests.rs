@@ -15,7 +15,8 @@ fn failing(targets: &[Target]) -> Round {
         address: ([10, 42, 0, 2], 9).into(),
         target,
     };
-    let results = [Target::Service, Target::Dns, machine(2), machine(3)].map(result).into();
+    let results =
+        [Target::Service, Target::Dns, Target::OutsideNames, machine(2), machine(3)].map(result).into();
     Round { source: Some("svclb".into()), results, ..Round::default() }
 }
 
@@ -40,7 +41,8 @@ fn each_part_has_its_own_advice_and_only_a_fault_of_this_machine_cuts_it_off() {
         (vec![Target::Service, Target::Dns], Reach::CutOff, "Service", "kube-proxy"),
         (vec![Target::Dns, machine(2), machine(3)], Reach::CutOff, "a pod on node2", "8472"),
         (vec![machine(3)], Reach::Enough, "a pod on node3", "8472"),
-        (vec![Target::Dns], Reach::Enough, "DNS", "CoreDNS's log"),
+        (vec![Target::Dns, Target::OutsideNames], Reach::Enough, "DNS", "CoreDNS's log"),
+        (vec![Target::OutsideNames], Reach::Enough, "outside names", "rollout restart"),
     ] {
         let verdict = judge_lasting(&failing(&targets));
         let fault = verdict.fault.unwrap();

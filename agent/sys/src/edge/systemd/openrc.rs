@@ -20,6 +20,8 @@ pub struct OpenRc {
     runlevel: PathBuf,
     /// `/var/log`.
     logs: PathBuf,
+    /// The values that supervise-daemon keeps for each service.
+    values: PathBuf,
     /// `rc-service`.
     service: String,
 }
@@ -37,6 +39,7 @@ impl OpenRc {
             scripts: root.join("etc/init.d"),
             runlevel: root.join("etc/runlevels/default"),
             logs: root.join("var/log"),
+            values: root.join("run/openrc/options"),
             service: "rc-service".to_owned(),
         }
     }
@@ -62,7 +65,15 @@ impl OpenRc {
         let Some((active, sub)) = rc_status(code) else {
             return Known::unknown(what, format!("rc-service status: {code:?}"));
         };
-        Known::Yes(UnitState { active: active.into(), sub: sub.into(), enabled, ..UnitState::default() })
+        let count = fs::known_text(&self.values.join(service).join("start_count"));
+        let restarts = count.yes().and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        Known::Yes(UnitState {
+            active: active.into(),
+            sub: sub.into(),
+            enabled,
+            restarts,
+            ..UnitState::default()
+        })
     }
 }
 

@@ -24,6 +24,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .after("pod-network")
         .real_only(NEEDS_PODS)
         .long(),
+    Scenario::new("pods-outside-names", "an air gap is quiet; a name server that only the machine uses is reported, and the advice helps", change_name_server)
+        .real_only(NEEDS_PODS).long(),
 ];
 
 /// The reports of the pod test on a host, each with its advice.
@@ -100,4 +102,34 @@ fn add_proxy(ctx: &mut Context) -> Result<()> {
     server.shell("systemctl restart --no-block k3s")?;
 
     await_report(ctx, &server, "proxy", &["does not reach the kubelet", "NO_PROXY lacks"])
+}
+
+fn change_name_server(ctx: &mut Context) -> Result<()> {
+    const ADVICE: &str = "kubectl -n kube-system rollout restart deployment coredns";
+    /// Answers every query, without an error or a record.
+    const NAME_SERVER: &str = "import socket, sys
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.bind((sys.argv[1], 53))
+while True:
+    query, client = server.recvfrom(1500)
+    server.sendto(query[:2] + bytes([0x81, 0x80]) + query[4:], client)
+";
+    let hosts = start_with_dns(ctx)?;
+    let server = &hosts[0];
+    await_cure(ctx, &hosts)?;
+    ctx.throughout(90, || {
+        let reports = list_reports(server);
+        ensure!(reports.is_empty(), "in an air gap: {reports:?}");
+        Ok(())
+    })?;
+
+    server.write("/root/names.py", NAME_SERVER)?;
+    server.shell(&format!("systemd-run python3 /root/names.py {}", server.address()))?;
+    for host in &hosts {
+        host.write("/etc/resolv.conf", format!("nameserver {}\n", server.address()))?;
+    }
+    await_report(ctx, server, "outside", &["the pod coredns", "outside names", ADVICE])?;
+
+    server.shell(ADVICE)?;
+    await_cure(ctx, &hosts)
 }

@@ -1,0 +1,86 @@
+//! Notices a k3s that keeps exiting, whatever it logs. The init system counts the restarts.
+
+use std::time::Duration;
+
+/// A run that lasts this long ends the series.
+const STEADY_AFTER: Duration = Duration::from_secs(90);
+const FEWEST_EXITS: u32 = 2;
+/// An error that is further from the end of the log did not end k3s.
+const LAST_LINES: usize = 20;
+/// systemd's first line after the process has ended.
+const ENDED: [&str; 4] =
+    [" process exited, code=", ": Deactivated successfully", ": Succeeded.", ": Failed with result"];
+
+#[derive(Debug, Default)]
+pub struct Exits {
+    restarts: Option<u32>,
+    in_series: u32,
+    last: Duration,
+}
+
+impl Exits {
+    /// Takes the unit's count of automatic restarts, and returns whether k3s keeps exiting.
+    pub fn observe(&mut self, now: Duration, restarts: u32) -> bool {
+        let before = self.restarts.replace(restarts).unwrap_or(restarts);
+        // A start by hand resets the count.
+        if restarts < before || now.saturating_sub(self.last) >= STEADY_AFTER {
+            self.in_series = 0;
+        }
+        if restarts > before {
+            self.in_series = self.in_series.saturating_add(1);
+            self.last = now;
+        }
+        self.in_series >= FEWEST_EXITS
+    }
+}
+
+/// The line that best explains the end of this run.
+pub(super) fn find_last_error<'a>(run: &[&'a str]) -> Option<&'a str> {
+    let end = run.iter().position(|line| ENDED.iter().any(|mark| line.contains(mark)));
+    let (own, of_systemd) = run.split_at(end.unwrap_or(run.len()));
+
+    let from_outside =
+        of_systemd.first().filter(|line| line.contains("code=killed") || line.contains("Control process"));
+    let error = own.iter().rev().take(LAST_LINES).find(|line| is_error(line));
+    from_outside.or(error).or(own.last()).copied()
+}
+
+/// Kubernetes begins a line with its level and the date, such as `E0131`.
+fn is_error(line: &str) -> bool {
+    matches!(line.as_bytes(), [b'E' | b'F', b'0' | b'1', ..])
+        || line.contains("level=error")
+        || line.starts_with("Error: ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_exits_that_follow_each_other_closely_count() {
+        let mut exits = Exits::default();
+        for (second, restarts, keeps_exiting) in [
+            (0, 40, false),
+            (10, 41, false),
+            (500, 42, false),
+            (520, 43, true),
+            (560, 43, true),
+            (610, 43, false),
+            (620, 44, false),
+            (630, 45, true),
+            (631, 0, false),
+        ] {
+            assert_eq!(exits.observe(Duration::from_secs(second), restarts), keeps_exiting, "{second}");
+        }
+    }
+
+    #[test]
+    fn the_last_error_counts_unless_k3s_was_killed() {
+        let exited = "k3s.service: Main process exited, code=exited, status=1/FAILURE";
+        let killed = "k3s.service: Main process exited, code=killed, status=9/KILL";
+
+        assert_eq!(find_last_error(&["E0101 one", "E0101 two", "I0101 noise", exited]), Some("E0101 two"));
+        assert_eq!(find_last_error(&["odd words", exited, "Stopped k3s"]), Some("odd words"));
+        assert_eq!(find_last_error(&["E0101 one", killed]), Some(killed));
+    }
+}
