@@ -8,6 +8,7 @@ mod pings;
 mod traefik;
 
 use muster_core::types::labels::FAST_FAILOVER;
+use muster_core::k3s::step::Release;
 use muster_core::types::url_encoded;
 use muster_features::add_ons::{
     AddOn, AddOnPod, AddOnSeen, AddOnStep, Author, ClusterSeen, MARK, NEW_CLUSTER_AGE, REPLICAS,
@@ -94,6 +95,12 @@ fn read_pod(pod: &Pod) -> Option<AddOnPod> {
     })
 }
 
+/// Before 1.30, Kubernetes refuses a `preStop` hook that sleeps.
+fn can_sleep(node: &Node) -> bool {
+    let release = node.status.node_info.kubelet_version.as_deref().and_then(Release::parse);
+    release.is_none() || release >= Release::parse("v1.30.0+k3s1")
+}
+
 fn build_stop_delay() -> Value {
     json!({ "preStop": { "sleep": { "seconds": COREDNS_STOP_DELAY_SECONDS } } })
 }
@@ -158,6 +165,7 @@ pub struct AddOnObjects {
     traefik: Option<Deployment>,
     traefik_values: Option<TraefikValues>,
     budgets: Vec<Budget>,
+    can_sleep: bool,
 }
 
 impl AddOnObjects {
@@ -233,11 +241,19 @@ impl KubeReader<'_> {
         if found.coredns.as_ref().is_some_and(|coredns| is_from_k3s(&coredns.metadata, AddOn::CoreDns)) {
             deployed.push(AddOn::CoreDns);
         }
-        if found.traefik.is_some()
-            && let Some(values) = self.read_traefik_values().await?
-        {
-            found.traefik_values = Some(values);
-            deployed.push(AddOn::Traefik);
+        found.traefik_values = self.read_traefik_values().await?;
+        if let Some(values) = &found.traefik_values {
+            let is_deployed = found.traefik.is_some() && values.is_from_k3s();
+            found.seen.has_stray_values = values.are_stray(is_deployed);
+            deployed.extend(is_deployed.then_some(AddOn::Traefik));
+        }
+
+        found.budgets =
+            self.find_object::<List<Budget>>(BUDGETS).await?.map(|list| list.items).unwrap_or_default();
+        for add_on in [AddOn::CoreDns, AddOn::Traefik] {
+            if !deployed.contains(&add_on) && found.find_budget(add_on).is_some() {
+                found.seen.stray_budgets.push(add_on);
+            }
         }
         if deployed.is_empty() {
             return Ok(found);
@@ -248,9 +264,9 @@ impl KubeReader<'_> {
         found.seen.is_marked_for_failover = namespace.metadata.annotation(FAST_FAILOVER).is_some();
         found.seen.is_marked_as_new = namespace.metadata.annotation(MARK).is_some();
 
-        found.budgets = self.read_items(BUDGETS).await?;
         let autoscalers = self.read_items(AUTOSCALERS).await?;
-        let nodes = self.read_object(FIRST_NODES).await?;
+        let nodes: List<Node> = self.read_object(FIRST_NODES).await?;
+        found.can_sleep = nodes.items.iter().all(can_sleep);
         for add_on in deployed {
             let selector = encode_selector(found.deployment_of(add_on)?);
             let pods = self.read_items(&format!("{NAMESPACE}/pods?labelSelector={selector}")).await?;
@@ -272,7 +288,12 @@ impl KubeApi<'_> {
                 self.put(WriteMode::Merge, NAMESPACE, &patch, WHAT).await
             }
             AddOnStep::Double(AddOn::CoreDns) => {
-                let patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
+                let mut patch = build_coredns_patch(found.deployment_of(AddOn::CoreDns)?);
+                if !found.can_sleep
+                    && let Some(delay) = patch.pointer_mut("/spec/template/spec/containers/0/lifecycle")
+                {
+                    *delay = Value::Null;
+                }
                 self.put(WriteMode::StrategicMerge, &coredns, &patch, WHAT).await
             }
             AddOnStep::Double(AddOn::Traefik) | AddOnStep::MoveValues => {

@@ -78,6 +78,10 @@ pub struct ClusterSeen {
     pub is_marked_for_failover: bool,
     /// Only those that k3s itself has deployed.
     pub add_ons: Vec<AddOnSeen>,
+    /// The other add-ons that still have a budget of Muster's.
+    pub stray_budgets: Vec<AddOn>,
+    /// Whether there are values of Muster's for Traefik that no add-on above accounts for.
+    pub has_stray_values: bool,
 }
 
 /// The author of an add-on's configuration: a mark on CoreDNS's Deployment, or Traefik's values.
@@ -190,7 +194,7 @@ pub struct Spreader {
 }
 
 impl Spreader {
-    /// At most one step for each add-on, so that a step that fails does not hold up the other add-on.
+    /// Apart from the removal of strays, one step for each add-on, so that neither waits for the other.
     pub fn list_steps(&self, mandate: &Mandate, cluster: &ClusterSeen) -> Vec<AddOnStep> {
         let is_new = cluster.is_marked_as_new || cluster.is_young && !mandate.was_adopted;
         if is_new && !cluster.is_marked_as_new && !cluster.add_ons.is_empty() {
@@ -202,7 +206,15 @@ impl Spreader {
         let choose = |seen: &AddOnSeen| {
             self.choose_step(mandate, is_wanted, seen).or_else(|| seen.choose_pings(mandate, fails_over))
         };
-        cluster.add_ons.iter().filter_map(choose).collect()
+        let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
+        steps.extend(cluster.add_ons.iter().filter_map(choose));
+
+        let uses_values =
+            steps.contains(&AddOnStep::Double(AddOn::Traefik)) || steps.contains(&AddOnStep::MoveValues);
+        if cluster.has_stray_values && !uses_values {
+            steps.push(AddOnStep::Release { add_on: AddOn::Traefik, scales_down: false });
+        }
+        steps
     }
 
     fn choose_step(&self, mandate: &Mandate, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {

@@ -183,3 +183,24 @@ fn switching_it_off_takes_back_only_musters_own_changes() {
     assert_eq!(steps_when_off(AddOnSeen { author: Author::User, ..ours }), []);
     assert_eq!(steps_when_off(as_deployed("a b")), []);
 }
+
+#[test]
+fn musters_objects_go_when_their_add_on_is_no_longer_k3ss() {
+    let left = ClusterSeen { stray_budgets: vec![CoreDns], has_stray_values: true, ..ClusterSeen::default() };
+    let removal =
+        [AddOnStep::RemoveBudget(CoreDns), AddOnStep::Release { add_on: Traefik, scales_down: false }];
+
+    for setting in [Spreading::Auto, Spreading::On, Spreading::Off] {
+        assert_eq!(Spreader::default().list_steps(&mandate(setting), &left), removal);
+    }
+}
+
+#[test]
+fn the_values_of_an_interrupted_step_stay_only_while_it_is_wanted() {
+    let traefik = AddOnSeen { add_on: Traefik, ..as_deployed("a b") };
+    let cluster = ClusterSeen { has_stray_values: true, ..new_cluster(traefik) };
+    let steps = |setting| Spreader::default().list_steps(&mandate(setting), &cluster);
+
+    assert_eq!(steps(Spreading::On), [AddOnStep::Double(Traefik)]);
+    assert_eq!(steps(Spreading::Off), [AddOnStep::Release { add_on: Traefik, scales_down: false }]);
+}

@@ -79,9 +79,25 @@ impl ValuesSecret {
 pub(super) struct TraefikValues {
     chart: HelmObject,
     config: Option<HelmObject>,
+    has_secret: bool,
 }
 
 impl TraefikValues {
+    pub(super) fn is_from_k3s(&self) -> bool {
+        is_from_k3s(&self.chart.metadata, AddOn::Traefik)
+    }
+
+    /// Whether Muster's values have lost their reason. `is_deployed` says that k3s's chart has a Deployment, and a
+    /// user's values may make it a DaemonSet.
+    pub(super) fn are_stray(&self, is_deployed: bool) -> bool {
+        match self.find_author() {
+            Author::K3s | Author::User => self.has_secret,
+            Author::Both => !is_deployed,
+            // Helm may be installing the Deployment again.
+            Author::Muster | Author::OlderMuster => !self.is_from_k3s(),
+        }
+    }
+
     pub(super) fn find_author(&self) -> Author {
         match (self.config.is_none(), self.names_secret()) {
             _ if self.find_old_config().is_some() => Author::OlderMuster,
@@ -138,15 +154,16 @@ impl TraefikValues {
 }
 
 impl KubeReader<'_> {
-    /// `None` unless k3s itself has deployed the chart.
+    /// `None` if there is no chart.
     pub(super) async fn read_traefik_values(&self) -> Result<Option<TraefikValues>, KubeError> {
         let chart: Option<HelmObject> = self.find_object(CHART).await?;
-        let Some(chart) = chart.filter(|chart| is_from_k3s(&chart.metadata, AddOn::Traefik)) else {
+        let Some(chart) = chart else {
             return Ok(None);
         };
 
         let config = self.find_object(&format!("{CHART_CONFIGS}/traefik")).await?;
-        Ok(Some(TraefikValues { chart, config }))
+        let secret: Option<IgnoredAny> = self.find_object(&format!("{SECRETS}/{SECRET}")).await?;
+        Ok(Some(TraefikValues { chart, config, has_secret: secret.is_some() }))
     }
 }
 
@@ -195,7 +212,11 @@ mod tests {
     fn with_secrets(names: &[&str], config: Value) -> TraefikValues {
         let secrets: Vec<Value> = names.iter().map(|name| json!({ "name": name })).collect();
         let config = (!config.is_null()).then(|| stored(config));
-        TraefikValues { chart: stored(json!({ "spec": { "valuesSecrets": secrets } })), config }
+        TraefikValues {
+            chart: stored(json!({ "spec": { "valuesSecrets": secrets } })),
+            config,
+            has_secret: true,
+        }
     }
 
     #[test]
@@ -235,5 +256,19 @@ mod tests {
         );
         assert_eq!(patched(&[SECRET, "other"], false), json!([{ "name": "other" }]));
         assert!(patched(&[SECRET], false).is_null());
+    }
+
+    #[test]
+    fn values_are_stray_if_the_chart_does_not_name_them_or_is_the_users() {
+        let of_k3s = |names: &[&str], config| {
+            let mut values = with_secrets(names, config);
+            values.chart.metadata.annotations.insert(super::super::MANIFEST.into(), "traefik".into());
+            values
+        };
+
+        assert!(!of_k3s(&[SECRET], Value::Null).are_stray(false));
+        assert!(of_k3s(&[], Value::Null).are_stray(true));
+        assert!(of_k3s(&[SECRET], json!({ "spec": {} })).are_stray(false));
+        assert!(with_secrets(&[SECRET], Value::Null).are_stray(false));
     }
 }
