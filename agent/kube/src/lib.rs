@@ -25,6 +25,7 @@ pub mod workloads;
 
 use std::collections::BTreeMap;
 
+use muster_core::status::UpgradePlans;
 use muster_core::types::{Known, NodeReady, brief, url_encoded};
 use muster_sys::edge::http::{HttpError, HttpResponse};
 use serde::Deserialize;
@@ -32,7 +33,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 
 pub use self::client::{DataDirectory, KubeApi, KubeReader};
 use self::objects::node::Node;
-use self::objects::{List, Refusal};
+use self::objects::{List, Object, Refusal};
 
 /// The annotation with which a server names its keys for Secrets.
 pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
@@ -246,14 +247,16 @@ impl KubeReader<'_> {
         }
     }
 
-    /// Whether system-upgrade-controller has any plan. Without the controller, the API does not know the path.
-    pub async fn has_upgrade_plans(&self) -> Result<bool, KubeError> {
-        let plans =
-            self.read("/apis/upgrade.cattle.io/v1/plans?limit=1", PAGE_BYTES, "the list of plans").await;
-        match plans {
-            Err(KubeError::Status { status: 404, .. }) => Ok(false),
-            plans => plans.map(|plans: List<IgnoredAny>| !plans.items.is_empty()),
+    /// Without system-upgrade-controller, the API does not know the path.
+    pub async fn find_upgrade_plans(&self) -> Result<Option<UpgradePlans>, KubeError> {
+        let list: Option<List<Object>> =
+            self.find_object("/apis/upgrade.cattle.io/v1/plans?limit=50").await?;
+        let plans = list.map(|list| list.items).unwrap_or_default();
+
+        if plans.iter().any(|plan| plan.metadata.label("rancher-managed").is_some()) {
+            return Ok(Some(UpgradePlans::Rancher));
         }
+        Ok((!plans.is_empty()).then_some(UpgradePlans::Other))
     }
 
     /// A node by name. Absent only when the API reports that there is none.

@@ -27,6 +27,7 @@ pub use tick::{limit_warnings, status, stuck};
 pub use timeline::{PhaseTime, Timeline};
 pub use vitals::{
     Discarded, KindSize, StatusDatastore, StatusEtcd, StatusLacking, StatusOutOfMemory, StatusVitals,
+    UpgradePlans,
 };
 
 use self::pause::StatusPause;

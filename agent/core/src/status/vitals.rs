@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::types::{Rule, Why};
+
 /// The health of k3s. Unknown values are left out.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -33,6 +35,31 @@ pub struct StatusVitals {
     pub api_certificate_bytes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub out_of_memory: Option<StatusOutOfMemory>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub upgrade_plans: Option<UpgradePlans>,
+}
+
+/// Who writes the cluster's plans for system-upgrade-controller.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UpgradePlans {
+    Rancher,
+    #[serde(other)]
+    Other,
+}
+
+impl UpgradePlans {
+    pub(crate) fn why(self, rule: Rule) -> Why {
+        let detail = "system-upgrade-controller has plans in this cluster, and could restart a server in another one's turn";
+        let next = match self {
+            Self::Rancher => {
+                "switch off version management for this cluster in Rancher, which writes deleted plans again. \
+                 muster upgrade k3s replaces it"
+            }
+            Self::Other => "delete them: muster upgrade k3s replaces them. To see them: kubectl get plans -A",
+        };
+        Why::new(rule, detail, next)
+    }
 }
 
 /// What a lack of memory has ended on this machine in the last day.

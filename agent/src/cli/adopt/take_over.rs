@@ -41,7 +41,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
             .filter(|node| node.is_server() && lacks_muster(node))
             .map(|node| &*node.name)
             .collect(),
-        has_upgrade_plans: runtime.block_on(api.has_upgrade_plans())?,
+        upgrade_plans: runtime.block_on(api.find_upgrade_plans())?,
     };
     facts.admit().map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     ensure!(

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals};
+use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals, UpgradePlans};
 use muster_core::types::{Known, NodeReady};
 use muster_k3s::facts::ListedMember;
 use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
@@ -28,6 +28,7 @@ pub(crate) struct VitalsSeen {
     lacking: BTreeMap<Lacking, Duration>,
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
+    upgrade_plans: Option<UpgradePlans>,
     /// When the Nodes are listed again.
     nodes_due: Duration,
     /// The latest renewal of each component's Lease, and when it was first seen.
@@ -109,6 +110,7 @@ impl VitalsSeen {
             not_ready: self.not_ready.clone(),
             repairs: None,
             out_of_memory: None,
+            upgrade_plans: self.upgrade_plans,
             lacking: lacking.collect(),
             idle: idle.collect(),
             certificates: BTreeMap::new(),
@@ -156,6 +158,11 @@ impl Sensor for Vitals {
                 let not_ready = nodes.iter().filter(|node| node.ready != Known::Yes(NodeReady::Ready));
                 seen.not_ready = not_ready.map(|node| node.name.clone()).collect();
             });
+        }
+        if let Known::Yes(api) = &kube
+            && let Ok(plans) = api.find_upgrade_plans().await
+        {
+            output.amend(|seen| seen.upgrade_plans = plans);
         }
         CHECK_INTERVAL
     }

@@ -3,6 +3,7 @@
 use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to};
 use crate::gossip::Role;
 use crate::ledger::Record;
+use crate::status::UpgradePlans;
 use crate::types::{AdoptionStep, Known, Rule, Why, brief};
 
 #[derive(Debug, Clone, Default)]
@@ -11,8 +12,7 @@ pub struct TakeOverFacts<'a> {
     pub obstacle: Option<&'a str>,
     /// The servers on which Muster does not answer.
     pub without_muster: Vec<&'a str>,
-    /// Whether system-upgrade-controller has plans in the cluster.
-    pub has_upgrade_plans: bool,
+    pub upgrade_plans: Option<UpgradePlans>,
 }
 
 impl TakeOverFacts<'_> {
@@ -40,9 +40,7 @@ impl TakeOverFacts<'_> {
                 "for each: muster invite | ssh root@ADDRESS sh",
             ));
         }
-        let detail = "system-upgrade-controller has plans in this cluster, and could restart a server in another one's turn";
-        let next = "delete them: muster upgrade k3s replaces them. To see them: kubectl get plans -A";
-        self.has_upgrade_plans.then(|| Why::new(Rule::AdoptionBlocked, detail, next))
+        self.upgrade_plans.map(|plans| plans.why(Rule::AdoptionBlocked))
     }
 }
 

@@ -144,7 +144,10 @@ fn a_take_over_needs_muster_on_every_server_and_no_rival() {
     assert_eq!(stops(none()), None);
     assert_eq!(stops(TakeOverFacts { obstacle: Some("a flag"), ..none() }), Some(Hazard::WouldNotStart));
     assert_eq!(stops(TakeOverFacts { without_muster: vec!["node2"], ..none() }), Some(Hazard::Unmanaged));
-    assert_eq!(stops(TakeOverFacts { has_upgrade_plans: true, ..none() }), Some(Hazard::Unmanaged));
+    assert_eq!(
+        stops(TakeOverFacts { upgrade_plans: Some(crate::status::UpgradePlans::Other), ..none() }),
+        Some(Hazard::Unmanaged)
+    );
 }
 
 #[test]

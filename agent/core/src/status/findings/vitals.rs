@@ -48,6 +48,9 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         found.push(finding(FixedBy::You, None, Why::new(Rule::ApiCertificateLarge, detail, next)));
     }
     found.extend(seen.out_of_memory.as_ref().map(of_memory));
+    found.extend(
+        seen.upgrade_plans.map(|plans| finding(FixedBy::Nobody, None, plans.why(Rule::UpgradePlans))),
+    );
     versions(status, found);
 }
 
@@ -260,6 +263,13 @@ mod tests {
             let mut found = Vec::new();
             findings(&status, NOW, &mut found);
             assert_eq!(found.len(), usize::from(apart), "{own} {peers:?}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn upgrade_plans_are_reported_whoever_writes_them() {
+        for author in ["rancher", "other", "of-a-later-version"] {
+            assert_eq!(rules(json!({ "upgrade_plans": author })), ["upgrade-plans"]);
         }
     }
 }

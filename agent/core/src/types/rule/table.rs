@@ -1483,6 +1483,10 @@ rules! {
             "the API's certificate names hundreds of former servers. Clients refuse it when it grows too large"
             | "reports it"
             | "[replace the API's certificate](ageing.md#replace-the-apis-certificate)";
+        UpgradePlans "upgrade-plans" Either:
+            "system-upgrade-controller has plans, and could restart a server while Muster restarts another one"
+            | "reports it"
+            | "delete them. If Rancher writes them, switch off its version management for this cluster";
         OutOfMemory "out-of-memory" Either:
             "in the last day, the kernel ended a process or k3s died because [memory](host.md#memory) ran out"
             | "reports it"

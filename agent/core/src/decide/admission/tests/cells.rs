@@ -166,7 +166,9 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
         Rejoin => matches!(next_ledger().data, Data::Discarding { .. }),
         Recover => next_ledger().recovery.is_some(),
         TakeOver if hazard == Hazard::Unmanaged => {
-            TakeOverFacts { has_upgrade_plans: true, ..Default::default() }.admit().is_ok()
+            TakeOverFacts { upgrade_plans: Some(crate::status::UpgradePlans::Other), ..Default::default() }
+                .admit()
+                .is_ok()
         }
         TakeOver => next_ledger().adopting() == Some(AdoptionStep::Switching(Switch::Service)),
         Undo => {
@@ -254,8 +256,11 @@ fn accepts_request(operation: Operation, hazard: Hazard) -> Option<bool> {
             Some(!refused_requests(&seen).contains_key(operation.name()))
         }
         TakeOver => {
-            let facts =
-                TakeOverFacts { obstacle: Some("a flag"), has_upgrade_plans: true, ..Default::default() };
+            let facts = TakeOverFacts {
+                obstacle: Some("a flag"),
+                upgrade_plans: Some(crate::status::UpgradePlans::Other),
+                ..Default::default()
+            };
             Some(facts.admit().is_ok())
         }
         _ => None,
