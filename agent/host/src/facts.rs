@@ -109,6 +109,8 @@ pub struct FileFacts {
     pub logind_file: Known<FileState>,
     /// The file with a person's own limit for logind's delay of a shutdown.
     pub logind_own: Known<String>,
+    /// The file that lets unattended-upgrades reboot the machine.
+    pub automatic_reboot: Known<String>,
     /// Whether ufw is switched on in its configuration.
     pub ufw: Known<()>,
     /// The rules that ufw has, as `ufw allow` takes them.

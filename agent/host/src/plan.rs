@@ -34,7 +34,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use muster_config::nearest_row;
-use muster_core::config::{Engine, Limits, Settings};
+use muster_core::config::{Engine, Limits, Reboots, Settings};
 use muster_core::gossip::WantedRole;
 use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, row};
 use muster_core::types::{Rule, Why};
@@ -83,6 +83,8 @@ pub struct HostWanted {
     pub missing_reserve: Option<MissingReserve>,
     /// How long the kubelet delays a shutdown.
     pub shutdown_period: Duration,
+    /// Whether Muster reboots this machine when its system asks for that.
+    pub reboots_in_turn: bool,
     /// Data that was moved aside, if it is large; for the doctor.
     pub aside: Option<String>,
     /// Where k3s keeps its data; none for the usual place.
@@ -189,6 +191,7 @@ impl HostWanted {
             lacking_files: options.lacking_files(&paths),
             options,
             shutdown_period: shutdown_periods.max().unwrap_or(GRACE),
+            reboots_in_turn: settings.healing.reboots != Reboots::ByHand,
             limits: settings.host.limits,
             interface: settings.interface.clone(),
             modules,

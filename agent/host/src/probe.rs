@@ -108,6 +108,7 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         logind: any_there(tree, &["/usr/lib/systemd/systemd-logind", "/lib/systemd/systemd-logind"]),
         logind_file: tree.known(LOGIND_FILE),
         logind_own: logind_own(tree),
+        automatic_reboot: automatic_reboot(tree),
         ufw: tree.text("/etc/ufw/ufw.conf").and_then(|text| {
             let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
             if is_enabled { Known::Yes(()) } else { Known::Absent }
@@ -257,6 +258,26 @@ fn logind_own(tree: &Tree) -> Known<String> {
         }
     }
     Known::Absent
+}
+
+/// The last line that sets it wins.
+fn automatic_reboot(tree: &Tree) -> Known<String> {
+    const DIRECTORY: &str = "/etc/apt/apt.conf.d";
+    let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
+    let is_read = |name: &&String| name.ends_with(".conf") || !name.contains(['.', '~']);
+
+    let mut found = Known::Absent;
+    for path in names.iter().filter(is_read).map(|name| format!("{DIRECTORY}/{name}")) {
+        let text = try_known!(tree.text(&path)).unwrap_or_default().to_ascii_lowercase();
+        for line in text.lines() {
+            let mut words = line.split([' ', '\t', '"', ';']).filter(|word| !word.is_empty());
+            if words.next() == Some("unattended-upgrade::automatic-reboot") {
+                let is_on = matches!(words.next(), Some("true" | "yes" | "on" | "1"));
+                found = if is_on { Known::Yes(path.clone()) } else { Known::Absent };
+            }
+        }
+    }
+    found
 }
 
 fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {

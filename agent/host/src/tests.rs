@@ -650,3 +650,21 @@ fn no_check_keeps_a_machine_with_k3s_from_running_it() {
         assert!(rows(&member).contains(&finding.row), "{} is not told", finding.row);
     }
 }
+
+#[test]
+fn reboots_by_unattended_upgrades_are_reported_next_to_musters() {
+    let on = "Unattended-Upgrade::Automatic-Reboot \"true\";\n";
+    for (text, reboots_in_turn, is_reported) in [
+        (on.to_owned(), true, true),
+        (on.to_owned(), false, false),
+        (format!("//{on}"), true, false),
+        (format!("{on}{}", on.replace("true", "false")), true, false),
+    ] {
+        let root = crate::testing::copy_of("debian-12.cloud-vm.by-hand");
+        crate::testing::put(root.path(), "/etc/apt/apt.conf.d/50unattended-upgrades", &text);
+        let wanted = HostWanted { reboots_in_turn, ..HostWanted::default() };
+
+        let findings = plan(&probe_as(&Tree::new(root.path()), Scope::Live), &wanted).findings;
+        assert_eq!(findings.iter().any(|one| one.row == "automatic-reboot"), is_reported, "{text}");
+    }
+}

@@ -14,6 +14,8 @@ use muster_sys::edge::http::serve::{Body, PendingResponse, response};
 use super::web_ports::{WEB_PORTS, accepts_connections};
 
 const PATH: &str = "/ready";
+/// HAProxy's default is OPTIONS.
+const CHECK_METHODS: [Method; 3] = [Method::GET, Method::HEAD, Method::OPTIONS];
 /// The query that identifies the balancer of another Muster.
 pub const BY_MUSTER: &str = "by=muster";
 pub const LOOKS_ONLY: &str = muster_client::cli::status::cluster::LOOKS_ONLY;
@@ -156,7 +158,7 @@ impl Ready {
 
     /// The response to a balancer. `None` if the request is for something else, or if nothing is known yet.
     pub fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
-        if request.uri().path() != PATH || !matches!(*request.method(), Method::GET | Method::HEAD) {
+        if request.uri().path() != PATH || !CHECK_METHODS.contains(request.method()) {
             return None;
         }
         let now = clock::since_boot();
@@ -174,7 +176,7 @@ impl Ready {
     /// else. Other ports are not tried, so that nobody can look behind a firewall.
     pub fn answer_for_web<T>(&self, request: &Request<T>, own: IpAddr) -> Option<PendingResponse> {
         let port = request.uri().path().strip_prefix(PATH)?.strip_prefix('/')?.parse().ok()?;
-        let is_check = WEB_PORTS.contains(&port) && matches!(*request.method(), Method::GET | Method::HEAD);
+        let is_check = WEB_PORTS.contains(&port) && CHECK_METHODS.contains(request.method());
 
         is_check.then(|| self.check_web_port(SocketAddr::new(own, port)))
     }

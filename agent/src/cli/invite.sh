@@ -72,6 +72,11 @@ If sudo asks for a password, save the invitation as a file first:
     "$program" --version >/dev/null ||
       fail "the program of $host does not run on this system. Nothing was changed. Use the static program of a release on $host"
   else
+    case $(uname -m) in
+      x86_64 | aarch64) ;;
+      *) command -v muster >/dev/null ||
+        fail "Muster needs a 64-bit system, x86_64 or aarch64, and this machine is $(uname -m). Nothing was changed. On a Raspberry Pi 3 or later, install the 64-bit system" ;;
+    esac
     program=$(command -v muster) ||
       fail "this invitation has Muster for $processor, and this machine is $(uname -m). Nothing was changed. Put Muster for this processor at /usr/local/bin/muster, and run the invitation again"
   fi

@@ -125,6 +125,8 @@ pub enum Check {
     NodeAddress,
     /// Whether the kubelet reserves memory.
     MemoryReserve,
+    /// Whether another program reboots the machine out of turn.
+    AutomaticReboot,
     /// Whether another machine has the floating address.
     FloatingAddress,
     /// Programs may run from k3s's data directory.
@@ -328,6 +330,7 @@ impl Check {
             Check::OtherK3s => "`/proc/*/comm`, while the ledger knows of no data of k3s".into(),
             Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),
             Check::MemoryReserve => "doctor: the kubelet's flags and files".into(),
+            Check::AutomaticReboot => "with `host.reboots`: `Automatic-Reboot` in `/etc/apt/apt.conf.d`".into(),
             Check::FloatingAddress => "doctor: the network is asked who has it; a k3s may".into(),
             Check::Executable => "`/proc/self/mountinfo`: no `noexec` over `k3s.data-dir`".into(),
             Check::Snapshotter => "`k3s.data-dir` is not on NFS or an overlay, or another snapshotter or runtime is set".into(),

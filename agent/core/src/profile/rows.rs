@@ -322,6 +322,12 @@ pub const ROWS: &[Row] = &[
         Muster,
         "without it, one pod that leaks memory can stop k3s",
     ),
+    wished(
+        "automatic-reboot",
+        check(AutomaticReboot),
+        Muster,
+        "unattended-upgrades may reboot several servers at once, and drains none",
+    ),
     wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
     wished(
         "fast-failover",

@@ -24,6 +24,7 @@ pub use step::Assignment;
 /// How long a machine waits for a first answer. A later one still counts.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(150);
 const MOST_REPORTED: usize = 7;
+const DISK_PRESSURE: &str = "node.kubernetes.io/disk-pressure";
 const KUBELET_PORT: u16 = 10250;
 
 #[derive(Debug, Clone, Default)]
@@ -317,6 +318,10 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
     }
 
     let next = match pods.failed_part.unwrap_or_default() {
+        Part::Start if seen.own.reading.suspect.as_deref() == Some(DISK_PRESSURE) => format!(
+            "free space on {name}, until 15 % of the kubelet's and k3s's file systems are free. The taint goes five \
+             minutes later. To see them: df -h /var/lib/kubelet /var/lib/rancher"
+        ),
         Part::Start => format!(
             "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
              Ignore until its pod runs. For more: kubectl describe node {name}"

@@ -226,7 +226,9 @@ fn begins(seen: View<'_, Reboots>, unhealthy_server: Option<&str>) -> Advice {
 fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     let held = seen.kernel.find_held_drain(name).filter(|_| !is_forced(seen, name))?;
     let next = format!(
-        "Muster retries within {} minutes. To reboot it anyway, set host.reboots = \"forced\" on {name}, and restart Muster there",
+        "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
+         which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
+         and restart Muster there",
         held.wait(seen.now)?.as_secs().div_ceil(300) * 5
     );
     Some(Why::new(Rule::RebootHeld, format!("{name} needs a reboot, but {}", held.cause), next))

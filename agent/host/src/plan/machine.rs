@@ -58,6 +58,17 @@ pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     ))
 }
 
+pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if !wanted.reboots_in_turn {
+        return None;
+    }
+    let path = try_fact!(facts.files.automatic_reboot)?;
+    Some(RowResult::missing(
+        "unattended-upgrades reboots this machine without waiting for its turn",
+        format!("set Automatic-Reboot to \"false\" in {path}"),
+    ))
+}
+
 pub(super) fn memory_reserve(cause: MissingReserve) -> RowResult {
     let next = match cause {
         MissingReserve::Off => {

@@ -47,7 +47,14 @@ pub(super) struct Draft<'a> {
 }
 
 fn read_file(file: &Path) -> anyhow::Result<String> {
-    let text = text::read(file, MAX_BYTES).with_context(|| format!("cannot read {}", file.display()))?;
+    let text = match text::read(file, MAX_BYTES) {
+        Err(error) if error.kind() == std::io::ErrorKind::FileTooLarge => anyhow::bail!(
+            "{} is larger than 1 MiB. For a large manifest, put a HelmChart that installs it, or use kubectl apply \
+             --server-side",
+            file.display()
+        ),
+        text => text.with_context(|| format!("cannot read {}", file.display()))?,
+    };
     text.with_context(|| format!("there is no file {}", file.display()))
 }
 

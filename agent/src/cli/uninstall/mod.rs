@@ -25,6 +25,7 @@ use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Data;
 use muster_core::order::check::own::Exit;
+use muster_core::profile::{self, RowKind};
 use muster_core::types::Known;
 use muster_host::{LocalMachine, StepReport, Tree};
 use muster_k3s::service::leftovers;
@@ -243,8 +244,11 @@ impl Uninstall {
             }
             println!("[x] Delete k3s");
             let reports = muster_host::revert(&mut LocalMachine::at(&paths.root, &paths.state_dir)).await?;
-            let unfinished: Vec<StepReport> =
-                reports.into_iter().filter(|report| !report.succeeded()).collect();
+            let (modules, unfinished): (Vec<StepReport>, Vec<StepReport>) =
+                reports.into_iter().filter(|report| !report.succeeded()).partition(is_of_module);
+            if !modules.is_empty() {
+                println!("Kernel modules that are in use stay loaded until the next boot.");
+            }
             if !unfinished.is_empty() {
                 eprintln!(
                     "These changes to the host were not undone:\n{}",
@@ -264,6 +268,10 @@ impl Uninstall {
         }
         Ok(init.reload().await?)
     }
+}
+
+fn is_of_module(report: &StepReport) -> bool {
+    profile::row(&report.row).is_some_and(|row| matches!(row.kind, RowKind::Module(..)))
 }
 
 fn delete(files: &[PathBuf]) -> anyhow::Result<()> {

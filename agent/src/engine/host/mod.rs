@@ -231,13 +231,13 @@ fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
 
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
 /// a new machine out; a firewall that the settings ask to open and that Muster cannot open; files without
-/// which an agent is no spare; and a missing policy for SELinux.
+/// which an agent is no spare; a missing policy for SELinux; and reboots out of turn.
 fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
             || wanted.open_firewall && finding.row == "firewall"
-            || ["server-files", "selinux"].contains(&&*finding.row);
+            || ["server-files", "selinux", "automatic-reboot"].contains(&&*finding.row);
         shown && finding.verdict == muster_host::HostVerdict::Missing
     };
     plan.findings.iter().filter(is_reported).map(obstacle).collect()

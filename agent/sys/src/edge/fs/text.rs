@@ -107,7 +107,10 @@ pub fn read(path: &Path, most: usize) -> Result<Option<String>> {
 pub fn read_if(path: &Path, most: usize, may: impl FnOnce(&Metadata) -> bool) -> Result<Option<String>> {
     let Some((bytes, more)) = start(path, most, may)? else { return Ok(None) };
     if more {
-        return Err(Error::other(format!("it is longer than {most} bytes. Is this the right file?")));
+        return Err(Error::new(
+            ErrorKind::FileTooLarge,
+            format!("it is longer than {most} bytes. Is this the right file?"),
+        ));
     }
     Ok(Some(decode(&bytes)?))
 }
