@@ -162,8 +162,12 @@ impl NetworkTest {
     }
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
+        // While DNS itself answers, no dead machine explains that outside names fail.
+        let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
+        let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
+
         self.streaks.get(target).is_some_and(|streak| {
-            streak.rounds >= FEWEST_FAILURES && round.began.saturating_sub(streak.since) >= FAILURE_DELAY
+            streak.rounds >= FEWEST_FAILURES && round.began.saturating_sub(streak.since) >= delay
         })
     }
 }

@@ -93,8 +93,9 @@ impl TraefikValues {
         match self.find_author() {
             Author::K3s | Author::User => self.has_secret,
             Author::Both => !is_deployed,
-            // Helm may be installing the Deployment again.
-            Author::Muster | Author::OlderMuster => !self.is_from_k3s(),
+            // Helm may be installing k3s's Deployment again. A user's tool may put the Secret's name back.
+            Author::Muster => self.has_secret && !self.is_from_k3s(),
+            Author::OlderMuster => !self.is_from_k3s(),
         }
     }
 

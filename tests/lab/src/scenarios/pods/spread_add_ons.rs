@@ -100,7 +100,23 @@ fn configure(ctx: &mut Context) -> Result<()> {
         read(server, "helmchartconfigs traefik")?["spec"] == own["spec"],
         "the user's values were changed"
     );
-    Ok(())
+    remove_strays(ctx, server)
+}
+
+/// Muster's objects are left, and no Deployment is k3s's any more.
+fn remove_strays(ctx: &Context, server: &Host) -> Result<()> {
+    server.shell(&format!("{KUBECTL} delete deploy coredns && {KUBECTL} delete deploy traefik"))?;
+    create(server, &build_deployment("coredns", &json!({})))?;
+    for (kind, name) in [
+        ("PodDisruptionBudget", "own"),
+        ("PodDisruptionBudget", "muster-coredns"),
+        ("Secret", "muster-traefik-values"),
+    ] {
+        create(server, &json!({ "kind": kind, "metadata": { "name": name } }))?;
+    }
+
+    await_budgets(ctx, server, &["own"])?;
+    await_traefik_values(ctx, server, false)
 }
 
 fn await_dns_on(ctx: &Context, server: &Host, machines: usize) -> Result<()> {
