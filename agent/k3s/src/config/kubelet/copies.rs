@@ -5,12 +5,10 @@
 
 use std::path::PathBuf;
 
-use muster_config::files::file_kinds::FileKind;
 use muster_sys::edge::fs;
 
 use super::{KubeletFlags, directory};
 use crate::Paths;
-use crate::config::cluster_files::REPLACED;
 
 pub const CONFIG_COPY: &str = "10-cli-config.conf";
 const DIRECTORY_COPY: &str = "20-cli-config-dir";
@@ -21,10 +19,9 @@ pub(super) struct K3sCopy {
     pub(super) source: Option<PathBuf>,
 }
 
-/// A file that a flag names or a revision has placed is no copy, even under such a name.
-pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<Vec<K3sCopy>> {
+/// A file that a flag names is no copy, even under such a name.
+pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
     let directory = directory(paths);
-    let placed = REPLACED.read(&paths.state_dir).into_result()?.unwrap_or_default();
 
     let mut copies = Vec::new();
     for (flag, name) in [("config", CONFIG_COPY), ("config-dir", DIRECTORY_COPY)] {
@@ -35,11 +32,10 @@ pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result
             Some(source) if !source.starts_with(&directory) => {
                 copies.push(K3sCopy { name, source: Some(source) })
             }
-            _ if placed.contains_key(&format!("{}{name}", FileKind::Kubelet.prefix())) => {}
             _ => copies.push(K3sCopy { name, source: None }),
         }
     }
-    Ok(copies)
+    copies
 }
 
 /// Call it just before k3s starts. The copies are moved aside, because a person may have edited them. Returns the
@@ -48,7 +44,7 @@ pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     let directory = directory(paths);
 
     let mut unused = Vec::new();
-    for K3sCopy { name, source } in list_copies(paths, &KubeletFlags::read(paths)?)? {
+    for K3sCopy { name, source } in list_copies(paths, &KubeletFlags::read(paths)?) {
         let copy = directory.join(name);
         let is_overwritten = name == CONFIG_COPY && source.is_some();
         if is_overwritten || fs::known_there(&copy).into_result()?.is_none() {

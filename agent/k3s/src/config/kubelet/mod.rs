@@ -99,7 +99,7 @@ fn list_files(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<BTreeMap<Pa
     let mut files = BTreeMap::new();
     collect_files(&directory(paths), Path::new(""), &mut files)?;
 
-    for copy in copies::list_copies(paths, flags)? {
+    for copy in copies::list_copies(paths, flags) {
         files.retain(|name, _| !name.starts_with(copy.name));
         match copy.source {
             Some(source) if copy.name == CONFIG_COPY => _ = files.insert(copy.name.into(), source),

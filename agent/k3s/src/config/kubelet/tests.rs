@@ -1,5 +1,4 @@
 use super::*;
-use crate::config::cluster_files;
 
 /// A machine of 2 GB with these flags in `config.yaml`. A relative name is below the kubelet's directory.
 pub(crate) fn machine(flags: &[&str], files: &[(&str, &str)]) -> (tempfile::TempDir, Paths) {
@@ -73,15 +72,4 @@ fn a_copy_goes_with_its_flag_or_its_source_and_the_owners_files_stay() {
         assert_eq!(fs::known_names(&directory(&paths)).required("").unwrap(), kept, "{flags:?}");
         assert_eq!(aside.iter().filter(|path| path.exists()).count(), unused, "{flags:?}");
     }
-}
-
-#[test]
-fn a_file_of_a_revision_is_no_copy() {
-    let (_root, paths) = machine(&[], &[]);
-    fs::create_directory(&paths.state_dir, 0o700).unwrap();
-    cluster_files::put(&paths, &[(format!("kubelet.conf.d/{CONFIG_COPY}"), "maxPods: 7".to_owned())].into())
-        .unwrap();
-
-    remove_stale_copies(&paths).unwrap();
-    assert_eq!(effective(&paths)["maxPods"], 7);
 }
