@@ -7,8 +7,8 @@
 mod pings;
 mod traefik;
 
-use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::k3s::step::Release;
+use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::types::url_encoded;
 use muster_features::add_ons::{
     AddOn, AddOnPod, AddOnSeen, AddOnStep, Author, ClusterSeen, MARK, NEW_CLUSTER_AGE, REPLICAS,

@@ -26,6 +26,8 @@ enum World {
     MovesValues,
     GivesBack,
     ShortensPings,
+    /// A user has taken both add-ons over.
+    RemovesStrays,
 }
 
 impl World {
@@ -68,7 +70,7 @@ impl Story for World {
     }];
 
     fn list() -> Vec<Self> {
-        vec![Self::Doubles, Self::MovesValues, Self::GivesBack, Self::ShortensPings]
+        vec![Self::Doubles, Self::MovesValues, Self::GivesBack, Self::ShortensPings, Self::RemovesStrays]
     }
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
@@ -90,6 +92,11 @@ impl Story for World {
                 outside
                     .api
                     .merge(NAMESPACE, &json!({ "metadata": { "annotations": { FAST_FAILOVER: "true" } } }));
+            }
+            Self::RemovesStrays => {
+                deployment["metadata"] = json!({});
+                outside.api.put(CHART, json!({}));
+                outside.api.put(SECRET, json!({}));
             }
             Self::GivesBack => {
                 deployment["metadata"]["annotations"][MARK] = json!("true");
@@ -125,6 +132,7 @@ impl Story for World {
         match self {
             Self::Doubles => api.has(&self.budget()) && api.has(&format!("{NAMESPACE}/pods/third")),
             Self::ShortensPings => spec["template"]["spec"]["containers"][0]["env"][1]["value"] == "3",
+            Self::RemovesStrays => !api.has(&self.budget()) && !api.has(SECRET),
             Self::MovesValues => !api.has(OLD_CONFIG),
             Self::GivesBack => {
                 spec["replicas"] == 1 && spec["template"]["spec"]["containers"][0]["lifecycle"].is_null()
