@@ -11,6 +11,7 @@ use muster_core::feature::Step;
 use muster_core::gossip::{Claim, PeerView};
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
+use muster_gossip::Mailbox;
 use muster_host::HostWanted;
 use muster_k3s::loopback;
 use muster_sys::edge::http::Http;
@@ -36,6 +37,7 @@ pub(crate) struct Context<'a> {
     pub(crate) store: &'a BackupStore,
     pub(super) k3s: &'a mut K3s,
     pub(super) listener: &'a mut Listener,
+    pub(super) mailbox: Mailbox,
     pub(super) claim: Option<&'a Claim>,
     pub(super) view: &'a watch::Receiver<Arc<PeerView>>,
     pub(super) host: &'a Host,
@@ -52,8 +54,8 @@ impl Context<'_> {
         self.listener
     }
 
-    pub(crate) fn mailbox(&self) -> muster_gossip::Mailbox {
-        self.peers.gossip.mailbox()
+    pub(crate) fn mailbox(&self) -> Mailbox {
+        self.mailbox.clone()
     }
 
     /// This machine's last published claim.

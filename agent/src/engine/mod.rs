@@ -129,6 +129,7 @@ impl Real {
             store: &self.datastore.backups,
             k3s: &mut self.k3s,
             listener: &mut self.peers.listener,
+            mailbox: self.peers.gossip.mailbox(),
             claim: self.peers.claim.as_ref(),
             view: &self.peers.view,
             host: &self.host,

@@ -19,6 +19,7 @@ use muster_core::gossip::{Claim, PeerView, Role};
 use muster_core::ledger::Record;
 use muster_core::status::{self, Status, Timeline};
 use muster_core::types::{Known, Pause, Why};
+use muster_gossip::{Gossip, GossipConfig, Mailbox, MemoryNetwork};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::Systemd;
@@ -35,6 +36,7 @@ use crate::engine::host::Host;
 use crate::engine::k3s::K3s;
 use crate::engine::listen::Listener;
 use crate::engine::node::Node;
+use crate::engine::start::gossip_keys;
 use crate::engine::store_search::BackupStore;
 
 pub const TICK: Duration = Duration::from_secs(5);
@@ -64,6 +66,7 @@ pub(super) struct Process<S> {
     store: BackupStore,
     k3s: K3s,
     listener: Listener,
+    mailbox: Mailbox,
     view: watch::Receiver<Arc<PeerView>>,
     host: Host,
 }
@@ -106,6 +109,7 @@ impl<S: Story> Process<S> {
                 second: None,
                 peers: Default::default(),
             },
+            mailbox: open_mailbox(settings).await,
             listener: Listener::new(&wake),
             host: Host::new(view.clone(), &wake),
             scene,
@@ -132,6 +136,7 @@ impl<S: Story> Process<S> {
             store: &self.store,
             k3s: &mut self.k3s,
             listener: &mut self.listener,
+            mailbox: self.mailbox.clone(),
             claim: self.published.as_ref(),
             view: &self.view,
             host: &self.host,
@@ -183,6 +188,25 @@ impl<S: Story> Process<S> {
             heal,
         }
     }
+}
+
+/// No other machine is on its network, and its gossip ends at once.
+async fn open_mailbox(settings: &Settings) -> Mailbox {
+    let address = std::net::SocketAddr::from(([10, 0, 0, 1], settings.gossip_port));
+    let config = GossipConfig {
+        cluster: settings.cluster.clone(),
+        generation: 1,
+        next_generation: Arc::new(|| Ok(2)),
+        listen: address,
+        advertise: address,
+        keys: gossip_keys(settings),
+        directory: None,
+        speaks: false,
+        signer: signer(1),
+        interval: TICK,
+        network: Arc::new(MemoryNetwork::default()),
+    };
+    Gossip::start(config).await.unwrap().mailbox()
 }
 
 fn make_unknown<S: Story>(need: Need, readings: &mut Readings) {
