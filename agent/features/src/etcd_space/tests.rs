@@ -94,7 +94,7 @@ fn under_the_alarm_the_claims_give_the_order_and_k3s_need_not_serve() {
             ("a lower identity waits", |seen| seen.node.id = id(9)),
             ("the others may not know its claim", |seen| space(seen).waiting = Some(seen.now)),
             ("healing is off", |seen| seen.k3s.damage.only_reports = true),
-            ("it has just failed", |seen| space(seen).failed = Some(seen.now)),
+            ("it has just failed", |seen| space(seen).is_resting = true),
         ],
     );
 
