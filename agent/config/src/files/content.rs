@@ -8,6 +8,7 @@ use muster_core::types::brief;
 use serde_json::Value;
 
 use super::file_kinds::{FileKind, PACKAGED, REGISTRIES};
+use super::registries::find_wrong_type;
 use super::yaml::{self, read_documents};
 use crate::texts;
 
@@ -171,7 +172,11 @@ pub fn check_content<'a>(
         Some(FileKind::AuditPolicy) => require_kind(&documents()?, "Policy")?,
         Some(FileKind::Kubelet) => require_kind(&documents()?, "KubeletConfiguration")?,
         Some(FileKind::Registries) => {
-            if let Some(unknown) = documents()?.first().and_then(find_unknown_in_registries) {
+            let documents = documents()?;
+            if let Some(cause) = documents.first().and_then(find_wrong_type) {
+                return Err(Flaw::Unusable(cause));
+            }
+            if let Some(unknown) = documents.first().and_then(find_unknown_in_registries) {
                 return Err(Flaw::Ignored(format!("k3s does not know {unknown}")));
             }
         }

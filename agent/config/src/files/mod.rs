@@ -3,4 +3,5 @@
 
 pub mod content;
 pub mod file_kinds;
+mod registries;
 pub mod yaml;

@@ -3,13 +3,33 @@
 
 use std::collections::BTreeMap;
 
+use muster_core::config::k3s_flags::plain_key;
 use serde_json::Value;
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, StrInput, StructureStyle, Tag};
+use serde_saphyr::granit_parser::{
+    ErrorKind, Event, Options, Parser, ScalarStyle, StrInput, StructureStyle, Tag,
+};
+
+use crate::sources::k3s_files::items;
 
 /// The largest file. Real ones have a few kilobytes.
 pub const MAX_BYTES: usize = 1 << 20;
-/// The most bytes that aliases may repeat, where each value counts as at least one. It stops alias bombs.
+/// The most bytes that aliases may repeat in flags, where each value counts as at least one.
 const MAX_REPEATED: usize = 16_384;
+/// The most memory that the copies for one file's anchors and aliases may take. It stops alias bombs.
+const MAX_COPIED: usize = 48 << 20;
+/// The most mappings in a file. Each takes far more memory than its text.
+const MAX_MAPPINGS: usize = 100_000;
+/// The most bytes of one file that [`standardise`] reads again.
+const MAX_READ_AGAIN: usize = 4 << 20;
+
+/// What all documents of a file have used.
+#[derive(Default)]
+struct Spent {
+    repeated: usize,
+    copied: usize,
+    mappings: usize,
+    read_again: usize,
+}
 
 /// A fault in a file. It never quotes the file, which may hold secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,7 +47,34 @@ pub const TOO_LARGE: &str = "the file is larger than 1 MiB";
 
 /// The entries of the top-level mapping, in their order. An empty document has none.
 pub fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
-    read_entries(text, Dialect::Flags)
+    read_entries(text, Dialect::Flags, &mut Spent::default())
+}
+
+/// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
+/// a key has two spellings, such as `debug` and `--debug`, all values count.
+pub fn read_flags(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
+    let mut flags = BTreeMap::new();
+    for (key, value) in entries(text)? {
+        match key.trim().strip_suffix('+') {
+            Some(key) => append(&mut flags, key, value),
+            None => drop(flags.insert(key.trim().to_owned(), value)),
+        }
+    }
+    let mut plain = BTreeMap::new();
+    flags.into_iter().for_each(|(key, value)| append(&mut plain, plain_key(&key), value));
+    Ok(plain)
+}
+
+fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
+    let value = match keys.remove(key) {
+        None => value,
+        Some(before) => {
+            let mut all = if let Value::Array(all) = before { all } else { vec![before] };
+            all.extend(items(&value).cloned());
+            all.into()
+        }
+    };
+    keys.insert(key.to_owned(), value);
 }
 
 /// The documents of a manifest, without empty ones. Like Kubernetes, this splits the text at each `---`.
@@ -36,10 +83,11 @@ pub fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
     let lines: Vec<&str> = text.lines().collect();
     let mut documents = Vec::new();
     let mut lines_before = 0;
+    let mut spent = Spent::default();
 
     for part in lines.split(|line| line.starts_with("---")) {
         let text = part.join("\n");
-        let entries = check_tabs(&text).and_then(|()| read_entries(&text, Dialect::Objects));
+        let entries = read_entries(&text, Dialect::Objects, &mut spent);
         let entries = entries.map_err(|fault| error(lines_before + fault.line, fault.cause))?;
         if !entries.is_empty() {
             documents.push(entries.into_iter().collect());
@@ -56,18 +104,75 @@ enum Dialect {
     Objects,
 }
 
-fn read_entries(text: &str, dialect: Dialect) -> Result<Vec<(String, Value)>, YamlError> {
+fn read_entries(text: &str, dialect: Dialect, spent: &mut Spent) -> Result<Vec<(String, Value)>, YamlError> {
     if text.len() > MAX_BYTES {
         return Err(error(1, TOO_LARGE));
     }
-    let mut reader = Reader {
-        events: Parser::new_from_str(text),
-        anchors: BTreeMap::new(),
-        repeated: 0,
-        line: 1,
-        dialect,
-    };
+    let text = &standardise(text, spent);
+    if dialect == Dialect::Objects {
+        check_tabs(text)?;
+    }
+
+    let mut reader = Reader { events: parse(text), anchors: BTreeMap::new(), spent, line: 1, dialect };
     reader.document().map_err(|fault| odd_space(text).unwrap_or(fault))
+}
+
+fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
+    let mut options = Options::default();
+    // The parser refuses a long run of comments if it has to keep them.
+    options.emit_comments = false;
+    Parser::new_from_str_with_options(text, options)
+}
+
+/// Go accepts `"a"# comment`, `[-]` and `"\'"`, and this parser does not. Only the parser knows whether those
+/// are part of a text, so each is rewritten where it stops.
+fn standardise(text: &str, spent: &mut Spent) -> String {
+    let mut text = text.to_owned();
+    while spent.read_again < MAX_READ_AGAIN {
+        let Some(fault) = parse(&text).find_map(Result::err) else { break };
+        let Some((at, character)) = text.char_indices().nth(fault.marker().index()) else { break };
+        match (fault.kind(), character) {
+            (ErrorKind::CommentNotSeparated, '#') => text.insert(at, ' '),
+            (ErrorKind::PlainScalarStartsWithDashFlowIndicator, '-') => text.replace_range(at..=at, "'-'"),
+            (ErrorKind::UnknownQuotedScalarEscape, '"') => {
+                let Some(backslash) = find_escaped_apostrophe(&text[at..]) else { break };
+                text.remove(at + backslash);
+            }
+            _ => break,
+        }
+        spent.read_again += text.len();
+    }
+    text
+}
+
+/// Searches from the opening double quote to the closing one.
+fn find_escaped_apostrophe(quoted: &str) -> Option<usize> {
+    let mut characters = quoted.char_indices().skip(1);
+    loop {
+        let (at, character) = characters.next()?;
+        if character == '"' {
+            return None;
+        }
+        if character == '\\' && characters.next()?.1 == '\'' {
+            return Some(at);
+        }
+    }
+}
+
+/// About how many bytes of memory a value takes.
+fn weigh(value: &Value) -> usize {
+    /// Even a mapping with one entry has room for eleven.
+    const MAPPING: usize = 640;
+    const VALUE: usize = 64;
+
+    match value {
+        Value::String(text) => VALUE + text.len(),
+        Value::Array(items) => VALUE + items.iter().map(weigh).sum::<usize>(),
+        Value::Object(map) => {
+            MAPPING + map.iter().map(|(key, value)| VALUE + key.len() + weigh(value)).sum::<usize>()
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => VALUE,
+    }
 }
 
 /// Web pages put non-breaking spaces into examples. YAML treats them as text.
@@ -91,7 +196,7 @@ pub fn check_characters(text: &str) -> Result<(), YamlError> {
 /// k3s refuses a tab in the indentation of a key or a list item, unless it is within brackets.
 pub fn check_tabs(text: &str) -> Result<(), YamlError> {
     let (lines, mut styles): (Vec<&str>, _) = (text.lines().collect(), Vec::new());
-    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+    for (event, span) in parse(text).map_while(Result::ok) {
         match event {
             Event::DocumentEnd => break,
             Event::SequenceStart(style, ..) | Event::MappingStart(style, ..) => styles.push(style),
@@ -112,7 +217,7 @@ pub fn check_tabs(text: &str) -> Result<(), YamlError> {
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
-    repeated: usize,
+    spent: &'a mut Spent,
     dialect: Dialect,
     /// The line of the last event.
     line: usize,
@@ -124,6 +229,14 @@ impl<'a> Reader<'a> {
         let (event, span) = next.map_err(|fault| error(fault.marker().line(), fault.info()))?;
         self.line = span.start.line();
         Ok(event)
+    }
+
+    fn count_copy(&mut self, bytes: usize) -> Result<(), YamlError> {
+        self.spent.copied += bytes;
+        if self.spent.copied > MAX_COPIED || self.spent.repeated > MAX_REPEATED {
+            return Err(error(self.line, "the aliases repeat too much"));
+        }
+        Ok(())
     }
 
     fn document(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
@@ -157,25 +270,47 @@ impl<'a> Reader<'a> {
     }
 
     fn mapping(&mut self) -> Result<Vec<(String, Value)>, YamlError> {
+        self.spent.mappings += 1;
+        if self.spent.mappings > MAX_MAPPINGS {
+            return Err(error(self.line, "the file has more than 100,000 mappings"));
+        }
+
         let mut entries = Vec::new();
+        let mut merged = Vec::new();
         while let Some(key) = self.item()? {
             let value = self.item()?.unwrap_or_default();
             match key {
                 Value::String(key) if self.dialect == Dialect::Objects && key.contains('\u{a0}') => {
                     return Err(error(self.line, "a key has a non-breaking space"));
                 }
-                Value::String(key) if self.dialect == Dialect::Objects && key == "<<" => {
-                    let merged = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
-                    entries
-                        .splice(..0, merged.iter().rev().filter_map(Value::as_object).flat_map(Clone::clone));
-                }
+                Value::String(key) if self.dialect == Dialect::Objects && key == "<<" => match value {
+                    Value::Array(mappings) => merged.extend(mappings),
+                    mapping => merged.push(mapping),
+                },
                 // k3s drops what a merge key brings.
                 Value::String(key) if key == "<<" => {}
                 Value::String(key) => entries.push((key, value)),
-                other => entries.push((other.to_string(), value)),
+                other => {
+                    // The text of a key within a key doubles at each level.
+                    let key = other.to_string();
+                    if key.len() > MAX_REPEATED {
+                        return Err(error(self.line, "a key must be text"));
+                    }
+                    self.count_copy(key.len())?;
+                    entries.push((key, value));
+                }
             }
         }
-        Ok(entries)
+
+        // A later entry wins: the mapping's own, and then those of the first merged one.
+        let mut all = Vec::new();
+        for value in merged.into_iter().rev() {
+            if let Value::Object(mapping) = value {
+                all.extend(mapping);
+            }
+        }
+        all.extend(entries);
+        Ok(all)
     }
 
     fn value(&mut self, event: Event<'a>) -> Result<Value, YamlError> {
@@ -188,16 +323,18 @@ impl<'a> Reader<'a> {
             Event::MappingStart(..) => Value::Object(self.mapping()?.into_iter().collect()),
             other => {
                 let value = other.alias_id().and_then(|id| self.anchors.get(&id));
-                let value = value.ok_or_else(|| error(self.line, "this alias has no value"))?;
-                self.repeated += value.to_string().len();
-                let most = if self.dialect == Dialect::Objects { MAX_BYTES } else { MAX_REPEATED };
-                if self.repeated > most {
-                    return Err(error(self.line, "the aliases repeat too much"));
+                let value = value.ok_or_else(|| error(self.line, "this alias has no value"))?.clone();
+                if self.dialect == Dialect::Flags {
+                    self.spent.repeated += value.to_string().len();
                 }
-                value.clone()
+                self.count_copy(weigh(&value))?;
+                value
             }
         };
-        self.anchors.extend(anchor.map(|id| (id, value.clone())));
+        if let Some(id) = anchor {
+            self.count_copy(weigh(&value))?;
+            self.anchors.insert(id, value.clone());
+        }
         Ok(value)
     }
 }
@@ -239,57 +376,4 @@ fn number(text: &str) -> Option<Value> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_value_has_the_type_that_k3s_gives_it() {
-        for (text, expected) in [
-            ("01", json!(1)),
-            ("0644", json!(420)),
-            ("'0644'", json!("0644")),
-            ("!!str 01", json!("01")),
-            ("09", json!(9)),
-            ("0", json!(0)),
-            ("-0x1F", json!(-31)),
-            ("1_000", json!(1000)),
-            ("1.0", json!(1)),
-            ("1.10", json!(1.1)),
-            ("1e3", json!(1000)),
-            ("10.0.0.1", json!("10.0.0.1")),
-            ("0-1", json!("0-1")),
-            ("12:30", json!("12:30")),
-            ("2026-01-01", json!("2026-01-01")),
-            ("-inf", json!("-inf")),
-            ("yes", json!(true)),
-            ("Off", json!(false)),
-            ("tRUE", json!("tRUE")),
-            ("", Value::Null),
-            ("[a, 2]", json!(["a", 2])),
-        ] {
-            assert_eq!(entries(&format!("key: {text}\n")), Ok(vec![("key".to_owned(), expected)]), "{text}");
-        }
-    }
-
-    #[test]
-    fn only_the_first_document_counts() {
-        for text in ["a: 1\n---\n", "---\na: 1\n...\n", "a: 1\n---\nb: 2\n", "a: 1\n---\nb: [\n"] {
-            assert_eq!(entries(text), Ok(vec![("a".to_owned(), json!(1))]), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_fault_has_its_line() {
-        for (text, line) in [
-            ("debug: true\nkubelet-arg:\n  - max-pods=200\n - v=2\n", 4),
-            ("debug: true\n  node-label: a=b\n", 2),
-            ("# a list\n- debug\n", 2),
-            ("a: 1\nb: *nowhere\n", 2),
-            ("a: &a [*a]\n", 1),
-        ] {
-            assert_eq!(entries(text).map_err(|fault| fault.line), Err(line), "{text}");
-        }
-    }
-}
+mod tests;

@@ -6,7 +6,6 @@ use std::sync::Mutex;
 
 use muster_config::files::yaml::{self, YamlError};
 use muster_config::{deciding_argument, items};
-use muster_core::config::k3s_flags::plain_key;
 use muster_core::k3s::facts::{ConfigFile, digest_of};
 use muster_core::types::{Datastore, lock};
 use serde_json::Value;
@@ -67,44 +66,18 @@ pub fn deciding(key: &str, value: &Value) -> Option<String> {
     deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
 }
 
-/// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
-/// a key has two spellings, such as `debug` and `--debug`, all values count.
+/// [`yaml::read_flags`] with a cache.
 pub fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
     // Every tick parses the same few files several times.
     static RECENT: Mutex<Vec<(String, BTreeMap<String, Value>)>> = Mutex::new(Vec::new());
     if let Some((_, keys)) = lock(&RECENT).iter().find(|(known, _)| known == text) {
         return Ok(keys.clone());
     }
-    let keys = parse_mapping(text)?;
+    let keys = yaml::read_flags(text)?;
     let mut recent = lock(&RECENT);
     recent.insert(0, (text.to_owned(), keys.clone()));
     recent.truncate(4);
     Ok(keys)
-}
-
-fn parse_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
-    let mut flags = BTreeMap::new();
-    for (key, value) in yaml::entries(text)? {
-        match key.trim().strip_suffix('+') {
-            Some(key) => append(&mut flags, key, value),
-            None => drop(flags.insert(key.trim().to_owned(), value)),
-        }
-    }
-    let mut plain = BTreeMap::new();
-    flags.into_iter().for_each(|(key, value)| append(&mut plain, plain_key(&key), value));
-    Ok(plain)
-}
-
-fn append(keys: &mut BTreeMap<String, Value>, key: &str, value: Value) {
-    let value = match keys.remove(key) {
-        None => value,
-        Some(before) => {
-            let mut all = if let Value::Array(all) = before { all } else { vec![before] };
-            all.extend(items(&value).cloned());
-            all.into()
-        }
-    };
-    keys.insert(key.to_owned(), value);
 }
 
 fn scalar(value: &Value) -> String {

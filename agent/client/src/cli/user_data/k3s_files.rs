@@ -18,8 +18,8 @@ use super::first_boot::MachineFile;
 use super::users_file::read_users_file;
 
 const K3S_DIRECTORY: &str = "/etc/rancher/k3s";
-const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
-const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d/";
+pub(super) const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
+pub(super) const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d/";
 const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
 
 /// The files by their paths on the machines, which have slashes on every workstation.

@@ -6,6 +6,7 @@ pub mod cloud_config;
 mod examples;
 mod first_boot;
 mod floating_address;
+mod k3s_config;
 mod k3s_files;
 pub mod new_machine;
 mod program;

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::UserDataArgs;
 use super::cloud::Cloud;
 use super::first_boot::MachineFile;
+use super::k3s_config::GivenFiles;
 use super::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers};
 use super::users_file::read_users_file;
 
@@ -73,6 +74,12 @@ pub(super) fn build_settings(
     files.extend(read_named_files(args, &settings)?);
 
     let (of_k3s, mut warnings) = super::k3s_files::collect(args, &loaded.settings.k3s)?;
+    // The machines take some of their settings from k3s's files.
+    let given = GivenFiles(&of_k3s);
+    let on_machine =
+        load_with(&given, root, &env, &flags).map_err(|errors| name_sources(args, &errors.to_string()))?;
+    warnings.extend(given.check(&on_machine.settings)?);
+
     for file in of_k3s {
         let is_taken =
             file.path == Path::new(TOKEN_FILE) || files.iter().any(|other| other.path == file.path);

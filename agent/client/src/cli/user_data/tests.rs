@@ -438,6 +438,11 @@ fn a_file_that_k3s_could_never_use_is_refused() {
         ("traefik.yaml", OBJECT, "such as traefik-config.yaml"),
         ("My_App.yaml", OBJECT, "a-z"),
         ("registries.yaml", "mirrors:\n  a:\n b:\n", "registries.yaml: line 3"),
+        ("registries.yaml", "mirrors: {a: {endpoint: b}}", "mirrors: a: endpoint: k3s needs a list"),
+        ("registries.yaml", "configs: {a: {tls: {insecure_skip_verify: 'true'}}}", "true or false"),
+        ("config.yaml", "cluster-cidr: 10.52.0.0", "config.yaml:1"),
+        ("config.yaml", "datastore-endpoint: postgres://k3s@db/k3s", "no cluster would be created"),
+        ("/etc/rancher/k3s/config.yaml.d/a.yaml", "cluster-init: true", "does not start k3s"),
         ("config.yaml", "debug: true\n  v: 2\n", "config.yaml: line 2"),
         ("/etc/rancher/k3s/config.yaml.d/a.yaml", "node-label:\n\t- a=b\n", "a.yaml: line 2"),
         ("/var/lib/rancher/k3s/server/manifests/coredns.yaml", OBJECT, "its own add-on"),
@@ -464,6 +469,15 @@ fn a_file_that_may_work_gets_a_warning() {
         let notes = run_with_files(files).unwrap().notes.concat();
         assert!(notes.contains(warning), "{files:?}: {notes}");
     }
+}
+
+#[test]
+fn only_keys_that_a_machine_would_not_obey_get_a_warning() {
+    let notes = |text| run_with_files(&[("config.yaml", text)]).unwrap().notes.concat();
+
+    assert!(notes("server: https://10.0.0.9:6443").contains("no cluster is created"));
+    assert!(notes("node-label: {a: b}").contains("k3s takes text"));
+    assert!(!notes("cluster-cidr: 10.52.0.0/16\ndisable: [traefik]\ntls-san: [a]").contains("Warning"));
 }
 
 #[test]

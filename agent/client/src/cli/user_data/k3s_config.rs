@@ -1,0 +1,117 @@
+//! Checks the `config.yaml` and the drop-ins of the user-data by the rules that a new machine applies.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+use muster_config::files::yaml::read_flags;
+use muster_config::{
+    DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, deciding_argument, is_for_group, refused_k3s_keys,
+    unsettled,
+};
+use muster_core::config::k3s_flags::decides_cluster;
+use muster_core::config::{FoundingMode, K3sSettings, Settings};
+use muster_core::decide::Fault;
+use muster_core::gossip::WantedRole;
+use muster_core::k3s::ConfigFile;
+use muster_core::types::{CaHash, Known, brief};
+
+use super::first_boot::MachineFile;
+use super::k3s_files::{CONFIG, DROP_INS};
+
+/// k3s's files as the machine's loader will find them.
+pub(super) struct GivenFiles<'a>(pub(super) &'a [MachineFile]);
+
+impl GivenFiles<'_> {
+    /// Refuses keys with which k3s would not start or no cluster would form. Returns warnings about others.
+    pub(super) fn check(&self, settings: &Settings) -> anyhow::Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        for file in self.0.iter().filter_map(read) {
+            if file.is_drop_in {
+                check_drop_in(&file)?;
+            } else {
+                warnings.extend(check_config(&file, settings)?);
+            }
+        }
+        Ok(warnings)
+    }
+}
+
+/// `None` for a file from which k3s takes no flags.
+fn read(file: &MachineFile) -> Option<OperatorsFile> {
+    let is_yaml = file.path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
+    let is_drop_in = is_yaml && file.path.parent() == Some(Path::new(DROP_INS));
+    if !is_drop_in && file.path != Path::new(CONFIG) {
+        return None;
+    }
+    let keys = read_flags(&file.content).ok()?;
+    Some(OperatorsFile { path: file.path.clone(), keys, is_drop_in, text: file.content.to_string() })
+}
+
+fn check_drop_in(file: &OperatorsFile) -> anyhow::Result<()> {
+    for (key, value) in &file.keys {
+        if decides_cluster(key) || deciding_argument(key, value).is_some() {
+            bail!("{}: Muster does not start k3s with that in a drop-in. Remove it", place(file, key));
+        }
+    }
+    Ok(())
+}
+
+fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec<String>> {
+    let creates_cluster = settings.founding != FoundingMode::Never && settings.role != WantedRole::Agent;
+    let mut warnings = Vec::new();
+
+    for key in unsettled(&file.keys, &settings.k3s).into_iter().map(|one| one.key) {
+        let place = place(file, &key);
+        if key == "datastore-endpoint" && settings.k3s.datastore.is_none() && creates_cluster {
+            bail!(
+                "{place}, so no cluster would be created. Use k3s.datastore in --settings: see docs/databases.md"
+            );
+        }
+        warnings.push(format!("Warning: {place}, but the machines use the value in Muster's settings."));
+    }
+
+    for (key, reason) in refused_k3s_keys(&file.keys) {
+        match key {
+            // A machine takes these over.
+            "tls-san" | "node-name" | "node-ip" => {}
+            _ if is_for_group(key) => {}
+            // Only the machines know whether that server is one of them.
+            "server" | "s" if creates_cluster => warnings.push(format!(
+                "Warning: {}. Unless that is one of these machines, no cluster is created. Remove it: Muster \
+                 finds the servers by itself.",
+                place(file, key)
+            )),
+            _ => warnings.push(format!("Warning: {}, which is ignored. {reason}.", place(file, key))),
+        }
+    }
+    Ok(warnings)
+}
+
+fn place(file: &OperatorsFile, key: &str) -> String {
+    format!("{} sets {}", file.path.display(), brief(key))
+}
+
+impl K3sFiles for GivenFiles<'_> {
+    fn config_path(&self, root: &Path) -> PathBuf {
+        NoK3sFiles.config_path(root)
+    }
+
+    fn config(&self, root: &Path) -> Known<ConfigFile> {
+        NoK3sFiles.config(root)
+    }
+
+    fn operators_files(&self, _: &Path) -> Vec<OperatorsFile> {
+        self.0.iter().filter_map(read).collect()
+    }
+
+    /// A new machine has no permanent values yet.
+    fn hold_permanent(
+        &self,
+        _: &Path,
+        _: &Path,
+        _: &CaHash,
+        _: &mut K3sSettings,
+    ) -> Result<Option<Fault>, DatabaseMissing> {
+        Ok(None)
+    }
+}
