@@ -188,3 +188,29 @@ fn user_data_goes_to_a_new_private_file_and_replaces_none() {
     assert!(code == Some(1) && errors.contains("exists already"), "{errors}");
     assert_eq!(read("token"), token);
 }
+
+/// Each question about the cluster, on a computer without Muster's settings or state.
+#[test]
+fn a_workstation_says_how_to_ask_the_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let questions = "status,why,log,health --all,founding show,backup list,config show,config get servers,\
+                     config diff,config history,token show,drill last,upgrade,discarded,metrics show,\
+                     address config haproxy,invite";
+
+    for line in questions.split(',') {
+        let (code, _, errors) = run(muster(directory.path(), line).env_clear());
+        assert!(code == Some(1) && errors.contains("--ssh"), "{line}: {code:?} {errors}");
+    }
+}
+
+#[test]
+fn a_context_is_looked_up_in_the_variable_only_for_reading() {
+    let directory = tempfile::tempdir().unwrap();
+    for line in ["status", "why", "log", "health --all", "reboot --all", "remove a"] {
+        let mut command = muster(directory.path(), &format!("{line} --context a"));
+        assert_eq!(run(&mut command).0, Some(2), "{line}");
+
+        let (_, _, errors) = run(command.env("KUBECONFIG", "missing.yaml"));
+        assert_eq!(errors.contains("missing.yaml"), !line.starts_with("re"), "{line}: {errors}");
+    }
+}

@@ -203,6 +203,10 @@ impl ConfigErrors {
         self.problems.iter().map(ConfigError::line).collect()
     }
 
+    pub fn lacks_only_token(&self) -> bool {
+        matches!(self.problems.as_slice(), [ConfigError::NoToken { .. }])
+    }
+
     /// Where a single machine without a token may make its own: set only when nothing else is wrong.
     pub fn lone_token(&self) -> Option<&PathBuf> {
         match self.problems.as_slice() {

@@ -27,7 +27,7 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
             (loaded.shown, None)
         }
         // Show what could be merged anyway, because it helps to fix the rest.
-        Err(errors) => (errors.shown.clone(), Some(errors.to_string())),
+        Err(errors) => (errors.shown.clone(), Some(ctx.explain(errors))),
     };
     if ctx.json {
         print_json(&shown)?;

@@ -144,7 +144,9 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     // A single machine makes a token of its own.
     let loaded = load(root, &env, &ctx.flags);
     let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
-    let errors = loaded.err().filter(|errors| errors.lone_token().is_none());
+    // A machine without any settings gets its token from `muster up --servers 1`, or from an invitation.
+    let is_fresh = loaded.as_ref().is_err_and(|errors| errors.lacks_only_token()) && ctx.is_on_workstation();
+    let errors = loaded.err().filter(|errors| errors.lone_token().is_none() && !is_fresh);
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
         Ok(settings) => {
             let mut wanted = wanted_here(ctx, &settings);

@@ -17,6 +17,7 @@ mod host;
 mod image;
 mod invite;
 mod local_k3s;
+mod on_workstation;
 mod pause;
 mod recover;
 mod relay;
@@ -112,7 +113,10 @@ pub fn main() -> ExitCode {
     through_ssh.unwrap_or_else(|| parsed.map_or_else(|error| report_usage(&error), execute))
 }
 
-fn execute(cli: Cli) -> ExitCode {
+fn execute(mut cli: Cli) -> ExitCode {
+    if matches!(cli.command, Command::Up { .. }) {
+        up::complete_token_path(&mut cli.settings);
+    }
     let json = match wants_json(cli.output) {
         Ok(json) => json,
         Err(_) if cli.command.is_of_a_service() => false,
@@ -133,6 +137,9 @@ fn execute(cli: Cli) -> ExitCode {
     if only_shows {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
         sigpipe::reset();
+    }
+    if let Err(error) = on_workstation::refuse_history(ctx, &cli.command) {
+        return exit_code(Err(error), only_shows);
     }
     if cli.command.needs_own_k3s()
         && ctx.remote.is_none()

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use muster_config::{Env, Flags};
 use muster_sys::edge::fs;
 
 use super::terminal::Terminal;
@@ -17,6 +18,14 @@ pub const ON_WORKSTATION: &str =
 /// Whether Muster has neither run nor been configured on this computer, and the user sits at it.
 pub fn is_workstation() -> bool {
     !cfg!(target_os = "linux") || !Terminal::is_remote() && has_no_traces(Path::new("/"))
+}
+
+/// Whether the user has named the configuration, the state or the status of a Muster on this computer.
+pub(super) fn names_directory(flags: &Flags, env: &Env) -> bool {
+    flags.config_dir.is_some()
+        || flags.state_dir.is_some()
+        || flags.run_dir.is_some()
+        || env.names_directory()
 }
 
 /// A package leaves only empty directories.

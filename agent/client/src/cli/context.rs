@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, ensure};
-use muster_config::{Env, Flags, K3sFiles, Loaded, load_with};
+use muster_config::{ConfigErrors, Env, Flags, K3sFiles, Loaded, load_with};
 use muster_core::config::Settings;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
@@ -31,7 +31,24 @@ impl Invocation {
 
     /// The whole configuration, or its problems as one error.
     pub fn load(&self) -> anyhow::Result<Loaded> {
-        Ok(load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags)?)
+        load_with(self.k3s_files, Path::new("/"), &Env::of_command(), &self.flags)
+            .map_err(|errors| self.explain(errors))
+    }
+
+    /// On a workstation, the advice to make a token would mislead.
+    pub fn explain(&self, errors: ConfigErrors) -> anyhow::Error {
+        if errors.lacks_only_token() && self.is_on_workstation() {
+            return anyhow!(
+                "this computer has neither a cluster's settings nor its token. To run this command on a \
+                 machine of the cluster, add --ssh USER@MACHINE"
+            );
+        }
+        errors.into()
+    }
+
+    /// Whether this computer has no Muster of its own that the command could mean.
+    pub fn is_on_workstation(&self) -> bool {
+        !advice::names_directory(&self.flags, &Env::of_process()) && advice::is_workstation()
     }
 
     pub fn settings(&self) -> anyhow::Result<Settings> {

@@ -78,6 +78,13 @@ pub(crate) fn instead(error: &Error) -> Option<String> {
                         .to_owned(),
                 );
             }
+            if flag == "--server" {
+                return Some(
+                    "this command does not take --server. To run it on another machine, use --ssh USER@MACHINE. \
+                     The number of servers is --servers"
+                        .to_owned(),
+                );
+            }
             let key = key_of_flag(flag)?;
             Some(format!("there is no flag {flag}. Set {key} in /etc/muster/muster.toml"))
         }
@@ -115,6 +122,7 @@ mod tests {
         let zone = "there is no flag --zone. Set zone in /etc/muster/muster.toml";
         assert_eq!(suggestion("muster up --zone a").as_deref(), Some(zone));
         assert!(suggestion("muster backup list --kubeconfig a").unwrap().contains("--ssh"));
+        assert!(suggestion("muster log --server a").unwrap().contains("--ssh"));
         assert_eq!(suggestion("muster status --nothing"), None);
         let known: Vec<String> =
             crate::cli::command().get_subcommands().map(|c| c.get_name().to_owned()).collect();

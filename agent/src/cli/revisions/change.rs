@@ -196,8 +196,13 @@ pub(super) fn is_healthy(status: &Status) -> bool {
     status.phase == Phase::Serving && status.vitals.etcd.as_ref().is_none_or(|etcd| etcd.alarms.is_empty())
 }
 
+/// By the status of one of them.
+pub(super) fn count_live_servers(status: &Status) -> usize {
+    1 + status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count()
+}
+
 pub(super) fn print_effects(effects: &Effects, status: &Status) {
-    let servers = 1 + status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count();
+    let servers = count_live_servers(status);
 
     match (effects.restarts_servers, effects.restarts_agents) {
         (true, true) => println!("k3s restarts on the servers, one at a time, then on the agents."),

@@ -13,10 +13,11 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
+use muster_client::cli::terminal::{Terminal, screen};
 use muster_config::Flags;
 use muster_features::revisions::receipt::Machine;
 
-use self::change::{ChangeArgs, change};
+use self::change::{ChangeArgs, change, count_live_servers};
 use self::edit::PutArgs;
 use self::state::read_overview;
 
@@ -96,6 +97,8 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
     let Ok(now) = ctx.load() else { return Ok(()) };
+    confirm_fewer_servers(ctx, now.settings.servers, usize::try_from(servers)?)?;
+
     let is_set = now.revision.values.contains_key("servers");
     let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");
     let is_new = u64::try_from(now.settings.servers) != Ok(servers);
@@ -111,5 +114,25 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
         Err(cause) => paragraph!("The cluster was not changed: {cause:#}. Only this machine gets the flag."),
         Ok(code) => ensure!(code == DONE || !is_set, "the number of servers was not changed"),
     }
+    Ok(())
+}
+
+/// Asks on a terminal. A script only gets a warning, because `muster up` has never needed `--yes`.
+fn confirm_fewer_servers(ctx: &Invocation, configured: usize, wanted: usize) -> anyhow::Result<()> {
+    if !ctx.record().is_ok_and(|record| record.is_member_server()) {
+        return Ok(());
+    }
+    // The other machines' files may ask for more servers. During a replacement, one more is normal.
+    let live = ctx.status().map_or(0, |status| count_live_servers(&status));
+    if wanted >= configured && wanted + 1 >= live {
+        return Ok(());
+    }
+
+    eprintln!("Warning: this lowers the number of servers from {} to {wanted}.", configured.max(live));
+    if wanted == 1 {
+        eprintln!("The cluster then stops when its only server fails.");
+    }
+    let can_ask = Terminal::current().stdin && Terminal::current().stdout;
+    ensure!(!can_ask || screen::is_confirmed(false), "to keep the servers, run muster up without --servers");
     Ok(())
 }

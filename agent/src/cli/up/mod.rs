@@ -33,6 +33,15 @@ const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 const SAVE_TOKEN: &str = "Save the token outside the cluster. No backup can be restored without it.\n\
                           To print it: muster token show";
 
+/// The service runs in another directory, so it needs the full path of `--token-file`.
+pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
+    if let Some(file) = &mut flags.token_file
+        && let Ok(full) = std::path::absolute(&*file)
+    {
+        *file = full.display().to_string();
+    }
+}
+
 /// Returns the path of the new agent's status.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;

@@ -27,6 +27,7 @@ use rustls::server::ParsedCertificate;
 use x509_parser::pem::Pem;
 
 use super::status::by_token::ReasonPrinter;
+use super::user_data::new_machine::quoted;
 use super::{DONE, Invocation, WAITING, output, runtime, workstation};
 use crate::access::Authority;
 use crate::access::fetch::fetch_authority;
@@ -169,7 +170,9 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
     output::hide_from_other_users();
     print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
+    eprintln!("This kubeconfig expires on {}. For a new one, run the same command again.", client.expires);
     if args.user.is_some() && group.is_none() {
+        let user = quoted(user);
         eprintln!(
             "muster: {user} may do nothing until you give it rights, such as: \
              kubectl create clusterrolebinding {user} --clusterrole=view --user={user}"
@@ -209,6 +212,7 @@ fn names(certificate: &[u8], url: &str) -> bool {
 struct UserCertificate {
     certificate: String,
     key: String,
+    expires: time::Date,
 }
 
 impl Authority {
@@ -246,7 +250,11 @@ impl Authority {
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
         // After `k3s certificate rotate-ca` the servers may know only the root above this CA.
-        Ok(UserCertificate { certificate: signed.pem() + &self.client_ca, key: key.serialize_pem() })
+        Ok(UserCertificate {
+            certificate: signed.pem() + &self.client_ca,
+            key: key.serialize_pem(),
+            expires: wanted.not_after.date(),
+        })
     }
 }
 
@@ -376,6 +384,7 @@ mod tests {
             own.verify_signature(Some(ca.public_key())).unwrap();
             assert_eq!(own.subject().to_string(), "O=ops, CN=jane");
             assert_eq!(own.validity().not_after.timestamp(), NOW + wanted * DAY);
+            assert_eq!(client.expires, own.validity().not_after.to_datetime().date());
             assert!(client.key.starts_with("-----BEGIN PRIVATE KEY-----"));
         }
     }
@@ -398,7 +407,8 @@ mod tests {
 
     #[test]
     fn names_stay_text_in_the_file() {
-        let client = UserCertificate { certificate: "c".to_owned(), key: "k".to_owned() };
+        let client =
+            UserCertificate { certificate: "c".to_owned(), key: "k".to_owned(), expires: time::Date::MAX };
         let text = render("no", "a: b #\"c", "https://[fd00::1]:6443", "ca", &client);
         let read: serde_json::Value = serde_saphyr::from_str(&text).unwrap();
         assert_eq!(read["current-context"], "no");

@@ -54,7 +54,14 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
     } else {
         (command, flag)
     };
-    let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME").requires(FLAG);
+    let context = clap::Arg::new(CONTEXT_FLAG).long(CONTEXT_FLAG).value_name("NAME");
+    let has_variable = Env::of_process().kubeconfig.is_some();
+    let context = match command.get_name() {
+        "status" | "why" if has_variable => context.conflicts_with("server"),
+        "health" if has_variable => context.conflicts_with("server").requires("all"),
+        "log" if has_variable => context,
+        _ => context.requires(FLAG),
+    };
 
     command
         .arg(flag.help("Use the cluster of this kubeconfig, from any machine and without root"))
@@ -65,7 +72,8 @@ pub fn read_flags(matches: &clap::ArgMatches, flags: &Flags) -> Option<Target> {
     choose_target(matches, flags, &Env::of_process(), advice::is_workstation)
 }
 
-/// `KUBECONFIG` may name any cluster, so it counts only for reading, and only where there is no other.
+/// `KUBECONFIG` may name any cluster, so it counts only for reading, and only with `--context` or where there
+/// is no other cluster.
 fn choose_target(
     matches: &clap::ArgMatches,
     flags: &Flags,
@@ -73,8 +81,9 @@ fn choose_target(
     is_workstation: impl FnOnce() -> bool,
 ) -> Option<Target> {
     let (command, arguments) = matches.subcommand().filter(|(name, _)| COMMANDS.contains(name))?;
+    let context: Option<String> = arguments.get_one(CONTEXT_FLAG).cloned();
     if let Some(file) = arguments.get_one(FLAG).cloned() {
-        return Some(Target { file, context: arguments.get_one(CONTEXT_FLAG).cloned() });
+        return Some(Target { file, context });
     }
 
     let reads_cluster = match command {
@@ -84,13 +93,11 @@ fn choose_target(
         "health" => !arguments.contains_id("server") && arguments.get_flag("all"),
         _ => false,
     };
-    let names_directory = flags.config_dir.is_some()
-        || flags.state_dir.is_some()
-        || flags.run_dir.is_some()
-        || env.names_directory();
-
-    let file = env.kubeconfig.clone().filter(|_| reads_cluster && !names_directory && is_workstation())?;
-    Some(Target { file, context: None })
+    let means_this_computer = advice::names_directory(flags, env) || !is_workstation();
+    if !reads_cluster || (context.is_none() && means_this_computer) {
+        return None;
+    }
+    Some(Target { file: env.kubeconfig.clone()?, context })
 }
 
 pub struct Remote {

@@ -63,7 +63,7 @@ fn needs_machine(all: &[OsString]) -> bool {
     let words: Vec<_> =
         all.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
     let has = |flag: &&str| words.iter().any(|word| word.split('=').next() == Some(*flag));
-    if [FLAG, "--kubeconfig", "--token-file"].iter().any(has) {
+    if [FLAG, "--kubeconfig", "--context", "--token-file"].iter().any(has) {
         return false;
     }
 
@@ -264,6 +264,7 @@ mod tests {
             "--output=json token new",
             "user-data",
             "status --kubeconfig=admin.yaml",
+            "status --context a",
             "why --server 10.0.0.1 --token-file token",
             "why --ssh other",
         ] {

@@ -83,6 +83,7 @@ fn invite(ctx: &mut Context) -> Result<()> {
     );
     let warning = run(first, "muster kubeconfig 2>&1 >/dev/null")?;
     ensure!(warning.contains("a private address"), "the kubeconfig comes with: {warning}");
+    ensure!(warning.contains("expires on 20"), "the kubeconfig comes with: {warning}");
     join(ctx, first, "", second)?;
     // A machine that seeks nobody finds the only server when that one calls, once a minute.
     let phases = second.status().unwrap_or_default().phases();

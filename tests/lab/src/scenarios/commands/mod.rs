@@ -6,6 +6,7 @@ pub(super) mod manual;
 pub(super) mod orders;
 mod ssh;
 mod tutorial;
+mod up_again;
 mod windows;
 
 use super::Scenario;
@@ -18,4 +19,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     first_year::SCENARIOS,
     windows::SCENARIOS,
     orders::SCENARIOS,
+    up_again::SCENARIOS,
 ];

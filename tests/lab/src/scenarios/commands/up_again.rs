@@ -1,0 +1,26 @@
+//! `muster up` on a server of a running cluster.
+
+use anyhow::{Result, ensure};
+
+use super::invite::run;
+use crate::scenarios::{Context, Scenario};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "up-fewer-servers",
+    "muster up --servers 1 among three servers asks on a terminal, and warns a script",
+    fewer_servers,
+)];
+
+fn fewer_servers(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).up()?;
+    let server = &lab.hosts[0];
+
+    let shown = run(server, "echo n | script -qec 'muster up --servers 1' /dev/null; echo code $?")?;
+    ensure!(shown.contains("[y/N]") && shown.contains("code 1"), "{shown}");
+    ensure!(run(server, "muster config get servers")?.trim() == "3", "the answer no has changed the setting");
+    ctx.fact("refused", shown);
+
+    let warning = run(server, "cd /etc/muster && muster up --servers 1 --token-file token 2>&1 >/dev/null")?;
+    ensure!(warning.contains("from 3 to 1"), "{warning}");
+    ctx.formed(&lab, &lab.hosts, 1, 240).map(drop)
+}
