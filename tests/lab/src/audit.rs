@@ -38,15 +38,24 @@ pub fn list_apiserver_args() -> Vec<String> {
     vec![format!("audit-policy-file={POLICY_FILE}"), format!("audit-log-path={LOG}")]
 }
 
+fn is_asked_to_log(host: &Host) -> bool {
+    host.read(CONFIG_FILE).is_some_and(|text| String::from_utf8_lossy(&text).contains(LOG))
+}
+
+/// The stand-in always keeps a log. A real k3s does only with the lab's settings.
+pub fn is_kept(lab: &Lab) -> bool {
+    !lab.real || lab.hosts.iter().all(is_asked_to_log)
+}
+
 /// The servers whose k3s keeps no log, because a scenario has replaced the lab's flags.
 pub fn list_unlogged_servers(lab: &Lab) -> impl Iterator<Item = &Host> {
     lab.hosts.iter().filter(|host| {
-        let is_asked =
-            host.read(CONFIG_FILE).is_some_and(|text| String::from_utf8_lossy(&text).contains(LOG));
         let serves = host.status().is_some_and(|status| status.k3s.voter == Some(true));
         let is_musters = |config: &String| config.contains("muster-");
 
-        is_asked && serves && host.k3s_config().filter(is_musters).is_some_and(|config| !config.contains(LOG))
+        is_asked_to_log(host)
+            && serves
+            && host.k3s_config().filter(is_musters).is_some_and(|config| !config.contains(LOG))
     })
 }
 

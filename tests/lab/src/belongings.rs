@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 
 use crate::host::Host;
 use crate::lab::Lab;
-use crate::run::Run;
 use crate::status::Status;
 use crate::{audit, ends, wait, wire};
 
@@ -38,9 +37,9 @@ const API_TIMEOUT: Duration = Duration::from_secs(60);
 struct Receipt {
     /// A hash of the machine's identity and name, because a sealed image must not hold the identity.
     machine: String,
-    /// When k3s's data directory was made. Only a scenario removes or moves it as a whole.
-    data_dir: String,
     files: Vec<String>,
+    /// Those of the files that are behind the host's own mounts or links, and so are hidden while it is off.
+    mounted: Vec<String>,
     /// The name of its Node.
     node: String,
     /// The cluster and era that got its object and marks.
@@ -137,7 +136,9 @@ fn renew(lab: &Lab, hosts: &[Host], host: &Host) -> Result<Option<()>> {
     }
 
     let Ok(files) = give_files(host) else { return Ok(None) };
-    (next.files, next.data_dir, next.cluster) = (files, date_data_dir(host), Some(cluster));
+    next.mounted = files.iter().filter(|file| !host.path(file).exists()).cloned().collect();
+    next.files = files;
+    next.cluster = Some(cluster);
     if next != last {
         host.write(RECEIPT, serde_json::to_vec(&next)?)?;
     }
@@ -148,7 +149,7 @@ fn renew(lab: &Lab, hosts: &[Host], host: &Host) -> Result<Option<()>> {
 /// answers, the audit log must show that its Node has stayed. Returns how many belongings it has seen.
 ///
 /// # Errors
-/// Something is lost.
+/// Something is lost, or nothing was seen although a host must have belongings.
 pub fn verify_at_end(lab: &Lab) -> Result<usize> {
     let clusters: Vec<Cluster> = lab.hosts.iter().filter_map(|host| find_cluster(&host.status()?)).collect();
     let mut found = 0;
@@ -179,15 +180,30 @@ pub fn verify_at_end(lab: &Lab) -> Result<usize> {
             );
         }
     }
+    ensure!(
+        found > 0 || !lab.hosts.iter().any(must_have_belongings),
+        "the check of belongings has looked at nothing"
+    );
     Ok(found)
 }
 
-/// A host that runs may have mounts and links of its own.
-fn date_data_dir(host: &Host) -> String {
-    let on_disk = || Run::new("stat").args(["-c", "%.9W"]).arg(host.path(DATA_DIR)).output();
-    let done = host.inside(&["stat", "-Lc", "%.9W", DATA_DIR], API_TIMEOUT).or_else(|_| on_disk());
+/// Deletes k3s's data directory on a host that is off. The belongings in it are no longer expected.
+///
+/// # Errors
+/// The host's disk cannot be changed.
+pub fn delete_data_dir(host: &Host) -> Result<()> {
+    std::fs::remove_dir_all(host.path(DATA_DIR)).context("remove k3s's data")?;
+    let Some(mut receipt) = Receipt::read(host) else { return Ok(()) };
 
-    done.map(|done| done.stdout).unwrap_or_default()
+    receipt.files.retain(|file| !file.starts_with(DATA_DIR));
+    host.write(RECEIPT, serde_json::to_vec(&receipt)?)
+}
+
+/// Whether the host has got belongings, and the lab has neither ended it nor replaced its disk.
+fn must_have_belongings(host: &Host) -> bool {
+    let Some(text) = host.read(RECEIPT) else { return false };
+    let receipt: Receipt = serde_json::from_slice(&text).unwrap_or_default();
+    ends::count(host, &receipt.node) == 0
 }
 
 fn verify_files(host: &Host, receipt: &Receipt) -> Result<usize> {
@@ -195,7 +211,9 @@ fn verify_files(host: &Host, receipt: &Receipt) -> Result<usize> {
         |file: &&String| host.path(file).exists() || host.shell(&format!("test -e {file}")).is_ok();
     let (found, mut lost): (Vec<&String>, Vec<&String>) = receipt.files.iter().partition(is_there);
 
-    lost.retain(|file| !file.starts_with(DATA_DIR) || date_data_dir(host) == receipt.data_dir);
+    if host.running().is_none() {
+        lost.retain(|file| !receipt.mounted.contains(file));
+    }
     ensure!(lost.is_empty(), "{} has lost a person's files: {lost:?}", host.name);
     Ok(found.len())
 }

@@ -49,10 +49,6 @@ impl Budget {
         Self::new(1, usize::MAX)
     }
 
-    pub fn is_serial(&self) -> bool {
-        self.most_scenarios == 1
-    }
-
     /// Waits until the next scenario may begin.
     pub fn enter(self: &Arc<Self>) -> Allowance {
         let mut usage = self.wait_until(|usage| self.has_turn(usage));

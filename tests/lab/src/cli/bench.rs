@@ -301,7 +301,7 @@ impl BenchArgs {
                 let (binaries, rootfs) = prepare(source, &tell)?;
                 let mut result = carry::run(&tell)?;
                 let faults: Vec<Scenario> = every().filter(|one| ADDRESS_BENCH.contains(&one.name)).collect();
-                for report in runner::run(&faults, &binaries, &rootfs, 1, &Budget::serial(), |_| {}) {
+                for report in runner::run(&faults, &binaries, &rootfs, 1, &Budget::serial(), None, |_| {}) {
                     ensure!(report.passed, "{}: {}", report.name, report.why);
                     result[report.name] = Value::Object(report.facts);
                 }
@@ -334,7 +334,7 @@ impl BenchArgs {
 /// The facts that a scenario records, and the same as text.
 fn of_scenario(scenario: Scenario, source: &Source, tell: Tell) -> Result<(Value, String)> {
     let (binaries, rootfs) = prepare(source, tell)?;
-    let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, &Budget::serial(), |_| {});
+    let mut reports = runner::run(&[scenario], &binaries, &rootfs, 1, &Budget::serial(), None, |_| {});
     of_report(reports.pop().context("nothing was measured")?)
 }
 

@@ -1,6 +1,7 @@
 //! The command line of `cargo lab`.
 
 mod bench;
+mod choose;
 mod group;
 mod life;
 mod rehearse;
@@ -121,6 +122,8 @@ enum Command {
     Heal,
     /// Run the acceptance tests, each on hosts of its own.
     Scenario(scenario::ScenarioArgs),
+    /// List the scenarios that CI plays for the changes in this clone.
+    Choose(choose::ChooseArgs),
     /// Play a random schedule of what happens to a cluster over years, on a real k3s.
     Life(life::LifeArgs),
     /// Play an autoscaling group against a mock of the cloud, without any command on its machines.
@@ -159,6 +162,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     let name = cli.name.as_str();
     match &cli.command {
         Command::Scenario(scenario) => return scenario.run(),
+        Command::Choose(choose) => return choose.run(),
         Command::Life(life) => return life.run(),
         Command::Group(group) => return group.run(),
         Command::Bench(bench) => return bench.run(),
@@ -176,6 +180,7 @@ fn run(cli: Cli) -> Result<ExitCode> {
     match cli.command {
         Command::Up(_)
         | Command::Scenario(_)
+        | Command::Choose(_)
         | Command::Life(_)
         | Command::Group(_)
         | Command::Bench(_)

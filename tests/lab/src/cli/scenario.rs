@@ -1,7 +1,7 @@
 //! `cargo lab scenario`: the acceptance tests.
 
 use std::process::ExitCode;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use clap::Args;
@@ -10,12 +10,12 @@ use super::{Output, Source, prepare};
 use crate::budget::{Budget, hosts_of_this_machine};
 use crate::scenarios::share::Share;
 use crate::scenarios::{self, Scenario, durations, runner};
-use crate::view;
+use crate::{view, wait};
 
 #[derive(Debug, Args)]
 pub(super) struct ScenarioArgs {
     /// `list`, `list-long`, `list-nightly`, `all`, `long`, `nightly`, a name, or the beginning of names and a `*`.
-    /// Commas join several.
+    /// A feature is its folder, such as `backups/`. Commas join several.
     which: String,
     /// List these scenarios instead of running them.
     #[arg(long)]
@@ -34,6 +34,9 @@ pub(super) struct ScenarioArgs {
     /// How many hosts they may have together. Without it: what fits this machine's cores and memory.
     #[arg(long)]
     hosts: Option<usize>,
+    /// Skip the scenarios that have not begun after this time.
+    #[arg(long, value_name = "SECONDS")]
+    last_start: Option<u64>,
     /// Write the times of those that pass into tests/lab/durations.txt, which decides the order.
     #[arg(long)]
     keep_durations: bool,
@@ -51,6 +54,10 @@ impl ScenarioArgs {
         };
         if let Some(listed) = listed {
             let listed = self.share.select(&scenarios::select(listed)?);
+            if self.output == Output::Json {
+                listed.iter().for_each(|scenario| println!("{}", scenario.to_json()));
+                return Ok(ExitCode::SUCCESS);
+            }
             let about = |s: &Scenario| match s.needs_stand_in {
                 Some(reason) => format!("{} (stand-in only: {reason})", s.about),
                 None => s.about.to_owned(),
@@ -62,16 +69,11 @@ impl ScenarioArgs {
         super::root_and_interrupts()?;
         let mut chosen = self.share.select(&scenarios::select(&self.which)?);
         let (binaries, rootfs) = prepare(&self.source, &|text| eprintln!("==> {text}"))?;
-        let json = self.output == Output::Json;
         chosen.retain(|scenario| {
             let Some(why) = scenario.obstacle(&binaries).or_else(|| scenario.lacks_released_program()) else {
                 return true;
             };
-            if json {
-                println!("{}", serde_json::json!({ "name": scenario.name, "skipped": why }));
-            } else {
-                println!("skip {:<27} {why}", scenario.name);
-            }
+            self.print_skipped(scenario, &why);
             false
         });
         let seed = self.seed.unwrap_or_else(|| u64::from(rand::random::<u32>()));
@@ -81,16 +83,19 @@ impl ScenarioArgs {
         // With a real k3s, one lab uses the whole machine.
         let jobs = if binaries.real { 1 } else { self.jobs };
         let budget = Budget::new(jobs, self.hosts.unwrap_or_else(hosts_of_this_machine));
-        let reports = runner::run(&chosen, &binaries, &rootfs, seed, &budget, |report| {
-            if json {
-                println!("{}", report.to_json());
-            } else {
-                println!("{}", report.to_line());
-                if let Some(timeout) = &report.repeated_after {
-                    println!("repeated: {}, after a timeout: {timeout}", report.name);
-                }
+        let last_start = self.last_start.map(|seconds| began + Duration::from_secs(seconds));
+        let reports =
+            runner::run(&chosen, &binaries, &rootfs, seed, &budget, last_start, |report| match self.output {
+                Output::Table => println!("{}", report.to_line()),
+                // An interrupted scenario has no result, and the reader may have ended.
+                Output::Json if wait::stopping() => {}
+                Output::Json => println!("{}", report.to_json()),
+            });
+        if last_start.is_some() && !wait::stopping() {
+            for late in chosen.extract_if(.., |one| reports.iter().all(|report| report.name != one.name)) {
+                self.print_skipped(&late, "the run's time was used up");
             }
-        });
+        }
         if self.keep_durations {
             let passed = reports.iter().filter(|report| report.passed);
             durations::keep(passed.map(|report| (report.name.as_str(), report.seconds)))?;
@@ -103,5 +108,12 @@ impl ScenarioArgs {
             reports.iter().map(|report| report.processor).sum::<f64>()
         );
         Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+
+    fn print_skipped(&self, scenario: &Scenario, why: &str) {
+        match self.output {
+            Output::Table => println!("skip {:<27} {why}", scenario.name),
+            Output::Json => println!("{}", serde_json::json!({ "name": scenario.name, "skipped": why })),
+        }
     }
 }

@@ -243,7 +243,12 @@ impl Context {
         });
         let rows = found.with_context(|| format!("not one cluster: {last}"))?;
 
-        belongings::verify_and_renew(self.lab.as_ref().unwrap_or(lab), hosts)?;
+        let whole = self.lab.as_ref().unwrap_or(lab);
+        belongings::verify_and_renew(whole, hosts)?;
+        // The belongings were written through the API, so a log that works cannot be empty.
+        if audit::is_kept(whole) {
+            self.until("the audit log has a write", 10, || Ok(audit::read(whole).pop()))?;
+        }
         Ok(rows)
     }
 

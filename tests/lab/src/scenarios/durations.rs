@@ -1,8 +1,9 @@
-//! How long each scenario takes on the stand-in, so that the longest begin first and a run has a short tail.
+//! How long each scenario takes on the stand-in. The longest begin first, and CI's choice fits its time.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::LazyLock;
 
 use anyhow::{Context as _, Result};
 
@@ -12,9 +13,9 @@ use crate::setup::binaries::workspace;
 const TABLE: &str = include_str!("../../durations.txt");
 const HEADING: &str =
     "# Seconds on the stand-in. To update them: cargo lab scenario NAMES --keep-durations\n";
-/// Assumed for scenarios that the table lacks.
-const SHORT_SECONDS: u64 = 100;
-const LONG_SECONDS: u64 = 300;
+/// Assumed for scenarios that the table lacks: somewhat more than the average of their kind.
+const SHORT_SECONDS: u64 = 70;
+const LONG_SECONDS: u64 = 180;
 
 fn parse(table: &str) -> BTreeMap<&str, u64> {
     let rows = table.lines().filter_map(|line| line.split_once(' '));
@@ -28,11 +29,17 @@ pub(super) fn sort_longest_first(groups: &mut [Vec<Scenario>]) {
 
 fn sort_by_table(groups: &mut [Vec<Scenario>], table: &str) {
     let table = parse(table);
-    let seconds = |scenario: &Scenario| {
-        let assumed = if scenario.when == When::Always { SHORT_SECONDS } else { LONG_SECONDS };
-        table.get(scenario.name).copied().unwrap_or(assumed)
-    };
-    groups.sort_by_key(|group| Reverse(group.iter().map(seconds).sum::<u64>()));
+    groups.sort_by_key(|group| Reverse(group.iter().map(|one| look_up(&table, one)).sum::<u64>()));
+}
+
+pub fn seconds(scenario: &Scenario) -> u64 {
+    static PARSED: LazyLock<BTreeMap<&str, u64>> = LazyLock::new(|| parse(TABLE));
+    look_up(&PARSED, scenario)
+}
+
+fn look_up(table: &BTreeMap<&str, u64>, scenario: &Scenario) -> u64 {
+    let assumed = if scenario.when == When::Always { SHORT_SECONDS } else { LONG_SECONDS };
+    table.get(scenario.name).copied().unwrap_or(assumed)
 }
 
 /// Writes these scenarios' seconds into the table of the clone, rounded up to ten.

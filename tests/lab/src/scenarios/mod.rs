@@ -3,6 +3,7 @@
 mod address;
 mod adoption;
 mod backups;
+pub mod choice;
 mod cluster;
 mod commands;
 mod context;
@@ -42,6 +43,8 @@ pub struct Scenario {
     pub name: &'static str,
     /// A one-line description.
     pub about: &'static str,
+    /// The file that lists it, from the top of the repository.
+    pub file: &'static str,
     /// The run that it belongs to.
     pub when: When,
     /// The scenario whose cluster it takes over, if both are run.
@@ -78,10 +81,12 @@ pub enum When {
 
 impl Scenario {
     /// A short scenario.
+    #[track_caller]
     const fn new(name: &'static str, about: &'static str, run: fn(&mut Context) -> Result<()>) -> Self {
         Self {
             name,
             about,
+            file: std::panic::Location::caller().file(),
             when: When::Always,
             after: None,
             needs_stand_in: None,
@@ -92,6 +97,15 @@ impl Scenario {
             runs_alone: false,
             run,
         }
+    }
+
+    /// The name of its folder.
+    pub fn feature(&self) -> &'static str {
+        feature_of(self.file).unwrap_or(self.file)
+    }
+
+    pub fn to_json(&self) -> serde_json::Value {
+        serde_json::json!({ "name": self.name, "feature": self.feature(), "about": self.about })
     }
 
     const fn stand_in_only(self, reason: &'static str) -> Self {
@@ -225,8 +239,21 @@ pub fn every() -> impl Iterator<Item = Scenario> {
     FOLDERS.iter().flat_map(|files| files.concat())
 }
 
+fn feature_of(path: &str) -> Option<&str> {
+    path.strip_prefix("tests/lab/src/scenarios/")?.split(['/', '.']).next()
+}
+
+/// The scenarios among which CI chooses. They need nothing but the stand-in, and `tests/run` lacks them.
+pub fn list_for_ci() -> Vec<Scenario> {
+    let mut scenarios: Vec<Scenario> = every().filter(|one| one.when != When::Nightly).collect();
+    scenarios.retain(|one| !QUICK.contains(&one.name) && !LARGEST.contains(&one.name));
+    scenarios.retain(|one| one.needs_real_k3s.is_none() && one.needs_variable.is_none());
+    scenarios
+}
+
 /// Selects scenarios by a comma-separated list. Each word is `quick`, `rest`, `all` for both, `rotating`,
-/// `largest`, `long` for these two, `nightly`, a name, or a prefix followed by `*`.
+/// `largest`, `long` for these two, `nightly`, `real-only`, a name, a prefix followed by `*`, or a folder
+/// followed by `/`.
 ///
 /// # Errors
 /// A word matches no scenario.
@@ -239,6 +266,8 @@ pub fn select(words: &str) -> Result<Vec<Scenario>> {
         "largest" => LARGEST.contains(&s.name),
         "rotating" => s.when == When::Long && !LARGEST.contains(&s.name),
         "nightly" => s.when == When::Nightly,
+        "real-only" => s.needs_real_k3s.is_some(),
+        _ if word.ends_with('/') => word.trim_end_matches('/') == s.feature(),
         _ => s.name == word || word.strip_suffix('*').is_some_and(|start| s.name.starts_with(start)),
     };
     if let Some(word) = words.split(',').find(|word| !every().any(|s| means(word, &s))) {
@@ -304,6 +333,7 @@ mod tests {
         assert!(packages.iter().any(|s| s.when == When::Always), "names of every run");
         assert!(packages.iter().any(|s| s.when == When::Nightly), "names of every run");
         assert!(select("bad-*").unwrap().len() > 5);
+        assert!(select("founding/").unwrap().iter().any(|s| s.name == "formation"));
         assert!(select("nonsense").is_err());
     }
 

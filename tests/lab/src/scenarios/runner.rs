@@ -20,10 +20,6 @@ use crate::{audit, sweep, view, wait};
 pub struct Report {
     pub name: String,
     pub passed: bool,
-    /// Whether it failed only because a wait ran out.
-    pub timed_out: bool,
-    /// The timeout of its first run, if this is the second.
-    pub repeated_after: Option<String>,
     /// The duration, including setup and teardown, but not the wait for room.
     pub seconds: f64,
     /// Processor seconds that its hosts used.
@@ -39,8 +35,7 @@ impl Report {
     pub fn to_json(&self) -> Value {
         let tenths = |seconds: f64| (seconds * 10.0).round() / 10.0;
         json!({"name": self.name, "passed": self.passed, "seconds": tenths(self.seconds),
-               "processor_seconds": tenths(self.processor), "why": self.why, "facts": self.facts,
-               "repeated_after": self.repeated_after})
+               "processor_seconds": tenths(self.processor), "why": self.why, "facts": self.facts})
     }
 
     /// The report for people, on one line.
@@ -70,20 +65,20 @@ fn plain(value: &Value) -> String {
 }
 
 /// Runs scenarios, longest first and as many at a time as the budget allows, and passes on each report as it
-/// arrives. A scenario that times out next to others is repeated alone. Any other failure is final.
+/// arrives. None is repeated. Those that have not begun by `last_start` get no report.
 pub fn run(
     scenarios: &[Scenario],
     binaries: &Binaries,
     rootfs: &Path,
     seed: u64,
     budget: &Arc<Budget>,
+    last_start: Option<Instant>,
     each: impl Fn(&Report) + Sync,
 ) -> Vec<Report> {
     let (alone, together): (Vec<Scenario>, Vec<Scenario>) = scenarios.iter().partition(|one| one.runs_alone);
     let mut groups = by_cluster(&together);
     durations::sort_longest_first(&mut groups);
-    let has_company = groups.len() > 1 && !budget.is_serial();
-    let alone = Mutex::new(alone.into_iter().map(|one| (one, None)).collect::<Vec<_>>());
+    let is_over = || wait::stopping() || last_start.is_some_and(|last| Instant::now() >= last);
     let reports = Mutex::new(Vec::new());
     let fresh = |scenario: Scenario| {
         let name = format!("s{}-{}", std::process::id(), scenario.name);
@@ -101,16 +96,8 @@ pub fn run(
             let report = play(scenario.name, &mut ctx, at + 1 < group.len(), scenario.run);
             left = ctx.lab;
             allowance = ctx.allowance;
-            if report.timed_out && has_company && !wait::stopping() {
-                eprintln!(
-                    "==> {} timed out next to others, and is repeated alone: {}",
-                    scenario.name, report.why
-                );
-                lock(&alone).push((scenario, Some(report.why)));
-            } else {
-                each(&report);
-                lock(&reports).push(report);
-            }
+            each(&report);
+            lock(&reports).push(report);
             if wait::stopping() && left.is_none() {
                 break;
             }
@@ -119,16 +106,18 @@ pub fn run(
     std::thread::scope(|scope| {
         for group in &groups {
             let allowance = budget.enter();
-            if wait::stopping() {
+            if is_over() {
                 break;
             }
             scope.spawn(|| play_group(group, allowance));
         }
     });
     let mut reports = std::mem::take(&mut *lock(&reports));
-    for (scenario, first_failure) in lock(&alone).drain(..).take_while(|_| !wait::stopping()) {
-        let mut report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
-        report.repeated_after = first_failure;
+    for scenario in alone {
+        if is_over() {
+            break;
+        }
+        let report = play(scenario.name, &mut fresh(scenario), false, scenario.run);
         each(&report);
         reports.push(report);
     }
@@ -153,7 +142,6 @@ pub fn play(
             result = Err(anyhow::anyhow!("invariant broken: {}", violations.join("; ")));
         }
     }
-    let timed_out = result.as_ref().is_err_and(|error| error.is::<wait::Timeout>());
     let mut why = result.err().map(|error| format!("{error:#}")).unwrap_or_default();
     let processor = used(ctx) - used_before;
     if let Some(lab) = ctx.lab.take_if(|_| !is_followed || !why.is_empty()) {
@@ -170,8 +158,6 @@ pub fn play(
     Report {
         name: name.to_owned(),
         passed: why.is_empty(),
-        timed_out,
-        repeated_after: None,
         seconds: (began.elapsed() + waited_before).saturating_sub(waited(ctx)).as_secs_f64(),
         processor,
         why,
@@ -228,7 +214,10 @@ mod tests {
 
     use super::*;
 
-    fn run_next_to_others(play: fn(&mut Context) -> Result<()>) -> Report {
+    fn run_next_to_others(
+        play: fn(&mut Context) -> Result<()>,
+        last_start: Option<Instant>,
+    ) -> Option<Report> {
         let binaries = Binaries {
             muster: PathBuf::new(),
             k3s: PathBuf::new(),
@@ -240,34 +229,27 @@ mod tests {
         };
 
         let scenarios = [Scenario::new("flaky", "", play), Scenario::new("other", "", |_| Ok(()))];
-        let reports = run(&scenarios, &binaries, Path::new(""), 1, &Budget::new(2, 10), |_| {});
-        reports.into_iter().find(|report| report.name == "flaky").unwrap()
+        let reports = run(&scenarios, &binaries, Path::new(""), 1, &Budget::new(2, 10), last_start, |_| {});
+        reports.into_iter().find(|report| report.name == "flaky")
     }
 
     #[test]
-    fn a_wrong_result_fails_although_a_second_run_would_pass() {
+    fn a_timeout_fails_although_a_second_run_would_pass() {
         static HAS_RUN: AtomicBool = AtomicBool::new(false);
-
-        let report = run_next_to_others(|ctx| {
-            ctx.until("one cluster", 1, || {
-                anyhow::ensure!(HAS_RUN.swap(true, Ordering::Relaxed), "two clusters");
-                Ok(Some(()))
-            })
-        });
-
-        assert!(!report.passed && report.repeated_after.is_none(), "{report:?}");
-    }
-
-    #[test]
-    fn a_timeout_is_repeated_and_reported() {
-        static HAS_RUN: AtomicBool = AtomicBool::new(false);
-
-        let report = run_next_to_others(|ctx| {
+        let play = |ctx: &mut Context| {
             ctx.until_every(Duration::ZERO, "one cluster", 0, || {
                 Ok(HAS_RUN.swap(true, Ordering::Relaxed).then_some(()))
             })
-        });
+        };
 
-        assert!(report.passed && report.repeated_after.is_some_and(|why| why.contains("one cluster")));
+        let report = run_next_to_others(play, None).unwrap();
+
+        assert!(!report.passed && report.why.contains("one cluster"), "{report:?}");
+    }
+
+    #[test]
+    fn no_scenario_begins_after_the_last_start() {
+        assert!(run_next_to_others(|_| Ok(()), None).unwrap().passed);
+        assert!(run_next_to_others(|_| Ok(()), Some(Instant::now())).is_none());
     }
 }

@@ -315,7 +315,7 @@ fn lose_data(ctx: &mut Context, lab: &Lab) -> Result<()> {
     let certificate = ctx.certificate(&lab.hosts)?;
     let one = lab.hosts[1].clone();
     one.power_off()?;
-    std::fs::remove_dir_all(one.path("/var/lib/rancher/k3s")).context("remove k3s's data")?;
+    crate::belongings::delete_data_dir(&one)?;
     let began = Instant::now();
     one.start()?;
     ctx.formed(lab, &lab.hosts, 3, 150)?;
