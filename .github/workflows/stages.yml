@@ -52,7 +52,7 @@ jobs:
           persist-credentials: false
       - run: .github/scripts/prepare-container
       - uses: mamba-org/setup-micromamba@v2
-        if: contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
+        if: inputs.arguments == '' || contains(inputs.arguments, 'terraform') || contains(inputs.arguments, 'other-stores')
         with:
           init-shell: none
       - uses: actions/cache@v5
@@ -69,6 +69,7 @@ jobs:
       - name: Run the stages
         env:
           ARGUMENTS: ${{ inputs.arguments }}
+          MUSTER_BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
           MUSTER_NIGHTLY: ${{ inputs.nightly && '1' || '' }}
         run: |
           read -r -a arguments <<<"$ARGUMENTS"

@@ -1,0 +1,156 @@
+//! The stages that judge the code without booting a host.
+
+use std::fs;
+use std::sync::atomic::Ordering;
+use std::time::UNIX_EPOCH;
+
+use anyhow::{Result, ensure};
+
+use crate::job::{Job, UNOPTIMISED};
+use crate::machine::{ask, command, is_root, succeeds};
+use crate::options::{Extent, variable};
+use crate::results::Outcome;
+
+const CARGO_DENY: &str = "0.20.2";
+/// The checksums of what cargo-deny has judged last.
+const JUDGED: &str = "tests/deny.sum";
+const CHECKS: &[&str] = &[
+    "tests/scripts/check-docs",
+    "tests/scripts/check-first-boot",
+    "tests/scripts/check-names",
+    "tests/scripts/check-shell",
+    "tests/scripts/check-tests",
+    "tests/scripts/check-release",
+    "tests/mutants/run --check",
+];
+
+pub fn format(job: &Job) -> Result<()> {
+    job.execute_line("cargo fmt --all --check")
+}
+
+pub fn clippy(job: &Job) -> Result<()> {
+    let built = job.execute(&mut job.cargo(&format!("build {UNOPTIMISED} --all-targets")));
+    if built.is_err() {
+        job.run.clippy_refused.store(true, Ordering::Relaxed);
+    }
+    built
+}
+
+pub fn build(job: &Job) -> Result<()> {
+    job.build_programs()
+}
+
+pub fn test(job: &Job) -> Result<()> {
+    // Warnings are for the stage `clippy` to report, and an error comes again below.
+    let _ = clippy(job);
+    let tests = format!("test {UNOPTIMISED} --tests --no-fail-fast");
+
+    let mut plain = job.cargo(&tests);
+    if is_root() && can_anybody_run_tests(job) {
+        let runner = job.run.tree.join("tests/scripts/as-anybody");
+        plain.arg("--config").arg(format!("target.'cfg(unix)'.runner = ['{}']", runner.display()));
+    } else if is_root() {
+        println!("The unit tests run as root, because other users cannot read this clone.");
+    }
+    let plain = job.execute(&mut plain);
+
+    let ignored = choose_ignored(job)
+        .and_then(|names| job.execute(job.cargo(&tests).args(["--", "--ignored", "--exact"]).args(names)));
+    plain.and(ignored)
+}
+
+fn can_anybody_run_tests(job: &Job) -> bool {
+    let mut probe = command("tests/scripts/as-anybody test -x");
+    probe.arg(job.run.program("muster")).args(["-a", "-r"]).arg(job.run.tree.join("Cargo.toml"));
+    ask(&mut probe).is_some()
+}
+
+/// The ignored tests that can run here. The others count as skipped, unless another stage of this run has them.
+fn choose_ignored(job: &Job) -> Result<Vec<String>> {
+    let stages = job.run.options.stages();
+    let mut names = Vec::new();
+
+    for (name, need) in job.read_log()?.lines().filter_map(parse_ignored) {
+        match need.split_once("tests/run --only ") {
+            Some((_, its_stage)) if stages.iter().any(|stage| stage.name == its_stage) => {}
+            None if is_met(need) => names.push(name.to_owned()),
+            _ => job.record(Some(name), Outcome::Skipped, &format!("it needs {need}"))?,
+        }
+    }
+    ensure!(!names.is_empty(), "no ignored test was found, although the databases' tests are");
+    Ok(names)
+}
+
+/// A test's name and its need. Stable Rust gives the reason for ignoring it only in this line.
+fn parse_ignored(line: &str) -> Option<(&str, &str)> {
+    line.strip_prefix("test ")?.split_once(" ... ignored, needs ")
+}
+
+/// A need that is not listed here must be met.
+fn is_met(need: &str) -> bool {
+    match need {
+        "root" => is_root(),
+        "MUSTER_RELEASED" => variable(need).is_some(),
+        "IPv6" => fs::read_to_string("/proc/net/if_inet6").is_ok_and(|table| table.contains(" lo\n")),
+        _ if need.starts_with("curl") => curl_version() >= Some((7, 86)),
+        _ => true,
+    }
+}
+
+fn curl_version() -> Option<(u32, u32)> {
+    let text = ask(&mut command("curl -V"))?;
+    let mut numbers = text.strip_prefix("curl ")?.split('.');
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+}
+
+pub fn docs(job: &Job) -> Result<()> {
+    let mut failed = Vec::new();
+    for check in CHECKS {
+        if let Err(error) = job.execute_line(check) {
+            failed.push(format!("{error:#}"));
+        }
+    }
+
+    // The fuzzer is a workspace of its own, and a change of the agent's packages changes its lock, too.
+    let host = job.read(&mut command("rustc --print host-tuple"))?;
+    let mut metadata = command("cargo metadata --locked --format-version 1 --filter-platform");
+    job.read(metadata.arg(host).args(["--manifest-path", "tests/fuzz/Cargo.toml"]))?;
+
+    ensure!(failed.is_empty(), "{}", failed.join("\n"));
+    Ok(())
+}
+
+pub fn rustdoc(job: &Job) -> Result<()> {
+    let mut doc = command("cargo doc --locked --workspace --no-deps --keep-going");
+    job.execute(doc.env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+pub fn deny(job: &Job) -> Result<()> {
+    let is_asked_for = job.run.options.extent >= Extent::Nightly || !job.run.options.only.is_empty();
+    if !is_asked_for && succeeds(&format!("sha256sum --check --status {JUDGED}")) {
+        return job.log(&format!("judged already: {JUDGED}"));
+    }
+
+    if !succeeds("cargo deny --version") {
+        // Unoptimised, it is built in a third of the time, and still judges in seconds.
+        job.execute_line(&format!("cargo install cargo-deny --locked --debug --version {CARGO_DENY}"))?;
+    }
+    job.execute_line("cargo deny --locked check bans licenses sources")?;
+    fs::write(JUDGED, job.read(&mut command("sha256sum Cargo.lock deny.toml"))? + "\n")?;
+
+    // cargo-deny has the same exit code for an advisory and for a failed download.
+    let advisories = job.execute_line("timeout 120 cargo deny --locked check advisories");
+    if advisories.is_err() && !job.read_log()?.contains("advisories FAILED") {
+        return job.record(Some("advisories"), Outcome::Skipped, "their database cannot be reached");
+    }
+    advisories
+}
+
+pub fn mutants(job: &Job) -> Result<()> {
+    let day = UNIX_EPOCH.elapsed()?.as_secs() / 86_400;
+    job.execute_line(&format!("tests/mutants/run --sample 12 --offset {day}"))
+}
+
+pub fn fuzz(job: &Job) -> Result<()> {
+    job.execute_line("tests/fuzz/run --seconds 60")
+}

@@ -1,0 +1,73 @@
+//! The stages that try Muster against other people's stores, SDKs and tools.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Result;
+
+use super::lab;
+use super::packages::{install_by_apt, install_by_micromamba};
+use super::systems::{LAB, MUSTER, STAND_IN, run_script};
+use crate::job::{Job, UNOPTIMISED};
+use crate::machine::{command, search_path};
+use crate::options::variable;
+
+const CEPH_GATEWAY: &str = "/usr/bin/radosgw";
+
+pub fn store(job: &Job) -> Result<()> {
+    let python = prepare_python(job, "store-venv", &["moto[server,s3]>=5.2,<6", "boto3"])?;
+    job.execute(Command::new(&python).arg("tests/store/run"))?;
+    job.execute(Command::new(&python).arg("tests/clouds/check-aws"))?;
+
+    // The SDKs have an environment of their own, because awscli and moto each choose a botocore.
+    let sdks = ["--no-compile", "--upgrade", "--requirement", "tests/clouds/requirements.txt"];
+    let python = prepare_python(job, "clouds-venv", &sdks)?;
+    let recordings = match variable("MUSTER_BLESS") {
+        Some(_) => job.run.tree.join("tests/clouds/recordings"),
+        None => job.run.logs.join("cloud-recordings"),
+    };
+    job.execute(Command::new(python).arg("tests/clouds/record").arg(&recordings))?;
+
+    let mut compare =
+        job.cargo(&format!("test {UNOPTIMISED} --lib -- cloud::tests::vendors --include-ignored"));
+    job.execute(compare.env("MUSTER_CLOUD_RECORDINGS", recordings))
+}
+
+/// Installs packages into a virtual environment, and returns its Python.
+fn prepare_python(job: &Job, name: &str, packages: &[&str]) -> Result<PathBuf> {
+    let environment = job.run.target.join(name);
+    let pip = environment.join("bin/pip");
+    if !pip.exists() {
+        job.execute(command("python3 -m venv").arg(&environment))?;
+    }
+    job.execute(Command::new(pip).args(["install", "--quiet"]).args(packages))?;
+    Ok(environment.join("bin/python3"))
+}
+
+pub fn other_stores(job: &Job) -> Result<()> {
+    let tools = job.run.target.join("store-tools");
+    let path = format!("{}/bin:{}", tools.display(), search_path());
+    let azurite = tools.join("bin/azurite-blob");
+    if !azurite.exists() {
+        install_by_micromamba(job, &tools, &["seaweedfs", "nodejs"])?;
+        let mut npm = command("npm install --silent --global --prefix");
+        job.execute(npm.arg(&tools).arg("azurite@3.35.0").env("PATH", &path))?;
+    }
+    if !Path::new(CEPH_GATEWAY).exists() {
+        install_by_apt(job, &["radosgw", "ceph-mon", "ceph-osd"])?;
+    }
+
+    let mut lab = lab::on_stand_in(job);
+    lab.env("PATH", path);
+    lab.env("MUSTER_LAB_SEAWEEDFS", tools.join("bin/weed"));
+    lab.env("MUSTER_LAB_AZURITE", azurite);
+    lab.env("MUSTER_LAB_CEPH", CEPH_GATEWAY);
+    // The program of the tests is not optimised, and would take long over the gigabyte of store-memory.
+    lab::play(job, "store-seaweedfs,store-azurite,store-ceph,store-fake-gcs", &mut lab)
+}
+
+pub fn terraform(job: &Job) -> Result<()> {
+    job.build_programs()?;
+    job.execute(&mut job.program("muster-lab", "prepare"))?;
+    run_script(job, "tests/terraform/run", &[MUSTER, LAB, STAND_IN])
+}

@@ -1,0 +1,101 @@
+//! The stages of the simulator and the model. Each line of a list is one call of `cargo sim`.
+
+use anyhow::Result;
+
+use crate::job::{Job, Priority};
+use crate::options::Share;
+
+const OPTIMISED: &str = "--profile checked --workspace --locked";
+
+/// CI plays a share of these.
+const DIVIDED: &[&str] = &[
+    "--histories 20000",
+    "--healing --histories 0",
+    "--recovery --histories 0",
+    "--restoring --histories 1000 --crash-points 1",
+    "--losses --histories 70",
+    "--upgrading --histories 300",
+    "--adopting --histories 100",
+    "--overlapping 2",
+];
+
+/// Only a whole run can show that every rule and remedy occurs.
+const WHOLE: &[&str] =
+    &["--healing --histories 3000 --crash-points 0", "--recovery --histories 600 --crash-points 0"];
+
+/// Each of these programs is broken on purpose, and must be caught.
+const CONTROLS: &[&str] = &[
+    "--control hasty-restart",
+    "--control no-admission",
+    "--control no-receipts",
+    "--recovery --controls --histories 100",
+    "--control early-release --histories 50",
+    "--control silence-is-proof --histories 7",
+    "--control copies-overlooked --histories 7",
+    "--control pause-holds-successor --histories 3",
+    "--control only-last-server-stores --histories 3",
+    "--control power-off-is-end --histories 3",
+    "--control rewind-unrecorded --histories 3",
+    "--control copy-takes-folder --histories 3",
+    "--control move-unrecorded --histories 3",
+    "--control kept-server-stops --histories 3",
+    "--control careless-store --histories 50",
+];
+
+/// How many histories of each kind get new seeds.
+const FRESH: &[(&str, u64)] = &[
+    ("--fresh", 300_000),
+    ("--healing --fresh", 150_000),
+    ("--recovery --fresh", 20_000),
+    ("--losses --fresh", 2_000),
+    ("--restoring --fresh", 50_000),
+];
+
+pub fn model(job: &Job) -> Result<()> {
+    build_and_test(job, "muster-model")?;
+    // Seconds on the clock for each model. At low priority it may get no processor for minutes.
+    let limit = if job.priority == Priority::Low { 1800 } else { 300 };
+    job.execute(&mut job.program("muster-model", &format!("quick --limit {limit}")))
+}
+
+pub fn share_of_turn(job: &Job) -> Result<()> {
+    build_and_test(job, "muster-sim")?;
+    job.execute(&mut job.cargo(&format!("test {OPTIMISED} --test gossip -- --ignored")))?;
+    play_fixed_seeds(job, Share::of_turn(job.run.turn, 10))?;
+    simulate(job, "--years 10 --machines 240")?;
+    CONTROLS.iter().try_for_each(|control| simulate(job, control))
+}
+
+pub fn full(job: &Job) -> Result<()> {
+    build_and_test(job, "muster-sim")?;
+    play_fixed_seeds(job, Share::WHOLE)
+}
+
+pub fn fresh(job: &Job) -> Result<()> {
+    build_and_test(job, "muster-sim")?;
+    let share = job.run.options.share;
+    for (kind, histories) in FRESH {
+        simulate(job, &format!("{kind} --histories {}", histories / share.count))?;
+    }
+    if share.number == 1 {
+        simulate(job, "--overlapping 17 --fresh")?;
+    }
+    simulate(job, "--years 10 --fresh")
+}
+
+fn build_and_test(job: &Job, program: &str) -> Result<()> {
+    // With a test, the crates have the features that tests give them, so nothing is compiled twice.
+    job.execute(&mut job.cargo(&format!("build {OPTIMISED} --bin {program} --test gossip")))?;
+    job.execute(&mut job.cargo(&format!("test {OPTIMISED} --bin {program}")))
+}
+
+fn play_fixed_seeds(job: &Job, share: Share) -> Result<()> {
+    for arguments in DIVIDED {
+        simulate(job, &format!("--share {share} {arguments}"))?;
+    }
+    WHOLE.iter().try_for_each(|arguments| simulate(job, arguments))
+}
+
+fn simulate(job: &Job, arguments: &str) -> Result<()> {
+    job.execute(&mut job.program("muster-sim", arguments))
+}
