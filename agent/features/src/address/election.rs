@@ -186,7 +186,11 @@ impl Election {
             self.lookout.follow(self.peers.holder());
         }
 
-        self.is_unreachable = self.judge_unreachable();
+        let is_unreachable = self.judge_unreachable();
+        if std::mem::replace(&mut self.is_unreachable, is_unreachable) && self.is_reached() == Some(true) {
+            // A filter has dropped the earlier announcements.
+            self.neighbours.announce_from(now);
+        }
 
         let advert = self.advert();
         let is_due = now >= self.advert_at || self.last_advert.as_ref() != Some(&advert);

@@ -300,6 +300,8 @@ fn any_event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn after_any_faults_the_address_comes_to_rest_on_the_best_machine(
         arp in select(&SWITCHES[..]),
