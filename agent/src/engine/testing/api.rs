@@ -1,6 +1,5 @@
 //! Kubernetes objects by their paths. It has no controller: a story says what Kubernetes does about a change.
 
-#[expect(dead_code, reason = "Muster sends only two of the three kinds")]
 #[path = "../../../../tests/standin/src/api/patch.rs"]
 mod patch;
 

@@ -28,7 +28,7 @@ impl Outside {
         let mut outside = Self { paths, api: Api::default(), has_balancer: false, _root: root };
 
         let [(_, token), (_, seed)] = VARIABLES;
-        outside.write("etc/muster/token", token);
+        outside.write("var/lib/muster/token", token);
         outside.write("etc/muster/muster.toml", format!("seeds = [\"{seed}\"]\n"));
         for directory in ["run/muster", "var/lib/muster"] {
             fs::create_directory(&outside.paths.root.join(directory), 0o700).unwrap();
