@@ -91,16 +91,16 @@ impl Real {
             // A drill simulates a crash, so clients get no warning.
             Act::StopForDrill { .. } => self.k3s.stop(K3sRole::Server).await,
             Act::HoldDatabase { instead } => {
-                self.datastore.database.hold(&self.node.founder(), instead.as_deref()).await?
+                self.database.hold(&self.node.founder(), instead.as_deref()).await?
             }
-            Act::FreeDatabase => self.datastore.database.free(&self.node.founder()).await?,
+            Act::FreeDatabase => self.database.free(&self.node.founder()).await?,
             Act::Adopt { wanted } => self.adopt(&wanted).await?,
             Act::StopInTurn { role } => match K3sRole::of(role) {
                 Some(role) => self.stop_in_turn(role).await,
                 None => undecided(),
             },
             Act::Halt => self.stop(K3sRole::Server).await,
-            Act::RaiseDatabase => self.datastore.database.raise().await?,
+            Act::RaiseDatabase => self.database.raise().await?,
             Act::PromoteLearner { member } => {
                 match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
@@ -184,8 +184,8 @@ impl Real {
         self.follow_restored_settings()?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;
-        if self.datastore.database.is_used() && spec.role == K3sRole::Server {
-            spec = spec.with_database(&self.datastore.database.place()?);
+        if self.database.is_used() && spec.role == K3sRole::Server {
+            spec = spec.with_database(&self.database.place()?);
         }
         let is_member = lock(&self.ledger).record().is_member();
         if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {

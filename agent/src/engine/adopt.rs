@@ -40,7 +40,7 @@ impl Real {
             let moving = ledger.record().adoption.as_ref().filter(|adoption| adoption.sqlite);
             moving.map(|adoption| adoption.step).filter(|step| *step != Watching)
         };
-        (self.datastore.sqlite_job, self.datastore.adoption_work) = (Default::default(), interrupted_copy());
+        (self.sqlite_job, self.adoption_work) = (Default::default(), interrupted_copy());
         let settings = self.settings.clone();
         let resume = async {
             while let Some(step) = step(self) {
@@ -60,7 +60,7 @@ impl Real {
 
     pub(super) fn read_adoption(&mut self, record: &Record, request: Option<AdoptRequest>) -> AdoptionSeen {
         let step = record.adopting();
-        self.datastore.adoption_work.take_if(|(done, _)| Some(*done) != step);
+        self.adoption_work.take_if(|(done, _)| Some(*done) != step);
         let obstacle = match (step, record.role().and_then(K3sRole::of)) {
             (Some(Watching), Some(role)) => Some(self.obstacle(record, role)),
             (Some(Trying(Switch::Service)), Some(role)) => Some(self.difference_after_start(role)),
@@ -75,7 +75,7 @@ impl Real {
         }
         let disk = self.k3s.facts().map(|facts| &facts.disk).filter(|_| step.is_some());
         let (wal, sqlite) = disk.map(|disk| (disk.wal.clone(), disk.sqlite.clone())).unwrap_or_default();
-        let work = self.datastore.adoption_work.as_ref().map(|(_, result)| result.clone());
+        let work = self.adoption_work.as_ref().map(|(_, result)| result.clone());
         let moves = step == Some(Trying(Switch::Datastore));
         let sqlite_mib = moves.then(|| sqlite::mib(&self.k3s.paths).ok()).flatten().unwrap_or(0);
         AdoptionSeen { request, obstacle, wal, sqlite, sqlite_mib, work, ..AdoptionSeen::default() }
@@ -124,29 +124,24 @@ impl Real {
     pub(super) async fn adopt(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let step = lock(&self.ledger).record().adopting().context("no adoption is under way")?;
         if step == Watching && sqlite::lacks_snapshot(&self.k3s.paths) {
-            if let Some(Err(cause)) = self.datastore.sqlite_job.poll() {
+            if let Some(Err(cause)) = self.sqlite_job.poll() {
                 tracing::warn!("etcd has not written its first snapshot yet: {cause:#}");
             }
             let work = sqlite::force_snapshot(Arc::clone(&self.http), self.k3s.paths.clone());
-            self.datastore.sqlite_job.begin(&self.wake, work);
+            self.sqlite_job.begin(&self.wake, work);
         }
         // A copy of gigabytes takes longer than the watchdog allows for a tick.
-        let copied = if step == Switching(Switch::Datastore) {
-            self.datastore.sqlite_job.poll()
-        } else {
-            Some(Ok(()))
-        };
+        let copied = if step == Switching(Switch::Datastore) { self.sqlite_job.poll() } else { Some(Ok(())) };
         let done = match copied {
             Some(Ok(())) => self.change_files(step, wanted).await,
             Some(Err(cause)) => Err(cause),
             None => {
                 let paths = self.k3s.paths.clone();
-                self.datastore.sqlite_job.begin(&self.wake, async move { sqlite::prepare(&paths).await });
+                self.sqlite_job.begin(&self.wake, async move { sqlite::prepare(&paths).await });
                 return Ok(Outcome::Begun);
             }
         };
-        self.datastore.adoption_work =
-            Some((step, done.as_ref().map(drop).map_err(|cause| format!("{cause:#}"))));
+        self.adoption_work = Some((step, done.as_ref().map(drop).map_err(|cause| format!("{cause:#}"))));
         done
     }
 
@@ -163,7 +158,7 @@ impl Real {
         if step != Switching(Switch::Service) {
             let gate = service::gate_drop_in(paths, role, step == Switching(Switch::Datastore));
             // An earlier run may have ended between its write and the reload.
-            if place::put(&[gate])?.is_empty() && self.datastore.adoption_work == Some((Watching, Ok(()))) {
+            if place::put(&[gate])?.is_empty() && self.adoption_work == Some((Watching, Ok(()))) {
                 return Ok(Outcome::AlreadySo);
             }
         }

@@ -81,25 +81,15 @@ pub struct Real {
     group: group::Group,
     k3s: k3s::K3s,
     health: health::Health,
-    datastore: Datastore,
-    healing: Healing,
-    drivers: drivers::Drivers,
-    reporter: report::reporter::Reporter,
-}
-
-/// Where the cluster's data is kept, and the work that replaces it: a recovery, a restore or an adoption.
-struct Datastore {
     database: database::Database,
     backups: store_search::BackupStore,
     reset: recover::Reset,
     adoption_work: adopt::Work,
     sqlite_job: tasks::Job<anyhow::Result<()>>,
-}
-
-/// What the cluster and the cloud know about the other machines.
-struct Healing {
     survey: heal::survey::Survey,
     instances: heal::instances::Instances,
+    drivers: drivers::Drivers,
+    reporter: report::reporter::Reporter,
 }
 
 impl Real {
@@ -111,11 +101,11 @@ impl Real {
         let is_rebooting = self.peers.listener.is_rebooting();
         drop(self.peers.discovery);
         self.drivers.shut_down(is_rebooting).await;
-        drop(self.datastore.backups);
+        drop(self.backups);
         drop(self.peers.listener);
-        self.healing.survey.stop();
+        self.survey.stop();
         self.health.vitals.stop();
-        self.datastore.database.stop();
+        self.database.stop();
         self.peers.gossip.shutdown().await;
     }
 
@@ -126,7 +116,7 @@ impl Real {
             http: &self.http,
             wake: &self.wake,
             health: &self.health,
-            store: &self.datastore.backups,
+            store: &self.backups,
             k3s: &mut self.k3s,
             listener: &mut self.peers.listener,
             mailbox: self.peers.gossip.mailbox(),

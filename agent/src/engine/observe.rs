@@ -43,16 +43,10 @@ impl Real {
             self.peers.supervisors.check_again(server.address, self.node.address, now).await;
         }
         self.k3s.learn(&record, self.peers.supervisors.shown());
-        self.k3s.aim(
-            &record,
-            &self.node.name,
-            &peers,
-            self.settings.servers,
-            self.datastore.reset.release.as_deref(),
-        );
+        self.k3s.aim(&record, &self.node.name, &peers, self.settings.servers, self.reset.release.as_deref());
         self.peers.supervisors.ask_api(&self.settings, self.node.address, now, &record).await;
         let k3s = self.k3s.seen(now, &record);
-        self.datastore.reset.give_up_patch_release(&k3s.binary, &self.k3s);
+        self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
         let host = self.host_seen(now, &peers, &record);
         let mut faults = Vec::new();
         let mut discovery = self.peers.discovery.seen();
@@ -87,7 +81,7 @@ impl Real {
             members_are_fresh: self.peers.supervisors.take_fresh(),
             api: self.peers.supervisors.api(),
             discovery,
-            database: self.datastore.database.read(now, &record, &self.settings),
+            database: self.database.read(now, &record, &self.settings),
             features,
             heal,
             k3s,
@@ -149,7 +143,7 @@ impl Real {
     ) -> (Option<AnnulRequest>, PermissionSeen) {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
-        let store = self.datastore.backups.read(&self.settings);
+        let store = self.backups.read(&self.settings);
         (annul, PermissionSeen { today: muster_sys::edge::date::today(), opened, store })
     }
 

@@ -189,7 +189,7 @@ impl Real {
         k3s: &K3sSeen,
         peers: &PeerView,
     ) -> EtcdFiles {
-        match self.datastore.reset.log {
+        match self.reset.log {
             _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
             Some((at, files)) if now.saturating_sub(at) < LOG_INTERVAL => files,
             _ => {
@@ -201,7 +201,7 @@ impl Real {
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.datastore.reset.log = Some((clock::since_boot(), files));
+                self.reset.log = Some((clock::since_boot(), files));
                 files
             }
         }
@@ -209,7 +209,7 @@ impl Real {
 
     /// The progress of a reset that is due.
     pub(super) async fn read_restore(&mut self, record: &Record) -> RestoreSeen {
-        let (reset, k3s) = (&mut self.datastore.reset, &self.k3s);
+        let (reset, k3s) = (&mut self.reset, &self.k3s);
         match &record.data {
             Data::Recovering { number, attempt, step: RecoveryStep::Resetting, .. } => RestoreSeen {
                 reset: reset.seen(&ResetFiles::new(&k3s.paths, *number, *attempt), k3s).await,
@@ -244,7 +244,7 @@ impl Real {
         let Some(spec) = self.spec(&K3sWanted::InCluster { role: Role::Server, server: None, ca })? else {
             return Ok(Outcome::Refused("there is no configuration for a server".to_owned()));
         };
-        if self.datastore.reset.runs() {
+        if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
         let files = ResetFiles::new(&self.k3s.paths, number, attempt);
@@ -252,7 +252,7 @@ impl Real {
             reset::files(&spec, &self.k3s.paths, &files, restores.as_deref(), self.k3s.init.kind());
         let log = files.log.clone();
         let (paths, init) = (self.k3s.paths.clone(), Arc::clone(&self.k3s.init));
-        self.datastore.reset.begin(&self.wake, async move {
+        self.reset.begin(&self.wake, async move {
             if unfinished::finish_reset(paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
             }

@@ -66,13 +66,13 @@ impl Real {
         ballot: u64,
         terms: RestoreTerms,
     ) -> anyhow::Result<Outcome> {
-        let Some(finder) = self.datastore.backups.finder.clone() else {
+        let Some(finder) = self.backups.finder.clone() else {
             return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
         };
-        if self.datastore.reset.runs() {
+        if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
         }
-        self.datastore.reset.sealed = None;
+        self.reset.sealed = None;
         let view = self.peers.view.borrow().clone();
         let has = |peer: &&muster_core::gossip::Peer| {
             peer.live && peer.claim.backup.as_ref().is_some_and(|backups| backups.newest == backup)
@@ -86,10 +86,10 @@ impl Real {
             passwords: self.k3s.passwords.clone(),
             history: self.k3s.history.clone(),
             k3s: self.k3s.version(),
-            accepts_older_patch: self.datastore.reset.accepts_older_patch,
+            accepts_older_patch: self.reset.accepts_older_patch,
             node: self.node_names(),
             settings: self.settings.k3s.clone(),
-            flags: self.datastore.reset.flags.clone(),
+            flags: self.reset.flags.clone(),
             init: self.k3s.init.kind(),
             paths: self.k3s.paths.clone(),
             backup,
@@ -97,7 +97,7 @@ impl Real {
             files,
         };
         let init = Arc::clone(&self.k3s.init);
-        self.datastore.reset.begin(&self.wake, async move {
+        self.reset.begin(&self.wake, async move {
             let log = job.files.log.clone();
             if unfinished::finish_reset(job.paths.data_dir.clone(), log.clone()).await? {
                 return Ok(());
@@ -111,28 +111,26 @@ impl Real {
 
     /// Keeps k3s on the settings of the backup that this machine has restored, until Muster restarts with them.
     pub(crate) fn follow_restored_settings(&mut self) -> anyhow::Result<()> {
-        let (paths, flags) = (&self.k3s.paths, &self.datastore.reset.flags);
+        let (paths, flags) = (&self.k3s.paths, &self.reset.flags);
         let checker = Checker { paths, env: Env::of_process(), flags, address: None };
 
         let data = lock(&self.ledger).record().data.clone();
         match data {
-            Data::Provisional { restores: Some(_), .. } => {
-                self.datastore.reset.settings = read_k3s_settings(&checker)?
-            }
+            Data::Provisional { restores: Some(_), .. } => self.reset.settings = read_k3s_settings(&checker)?,
             Data::Member { .. } => {}
-            _ => self.datastore.reset.settings = None,
+            _ => self.reset.settings = None,
         }
         Ok(())
     }
 
     /// Makes the right to restore final, once the cluster serves here and before anybody votes for it.
     pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
-        let store = self.datastore.backups.finder.clone().and_then(|finder| finder.store);
+        let store = self.backups.finder.clone().and_then(|finder| finder.store);
         let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
-        self.datastore.reset.restorer = done.as_ref().err().and_then(Taken::by);
+        self.reset.restorer = done.as_ref().err().and_then(Taken::by);
         match done {
             Ok(()) => {
-                self.datastore.reset.sealed = Some(backup.to_owned());
+                self.reset.sealed = Some(backup.to_owned());
                 self.wake.notify_one();
                 Outcome::Done
             }

@@ -17,7 +17,7 @@ use crate::engine::Real;
 impl Real {
     /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
-        let configured = self.datastore.reset.settings.as_ref().unwrap_or(&self.settings.k3s);
+        let configured = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s);
         let mut settings = own::with_users_keys(configured, &self.k3s.paths).0;
         if self.joins() {
             // k3s admits a server only with the cluster's values. An allowed change follows afterwards.

@@ -72,7 +72,7 @@ impl Real {
                 settings: self.settings.clone(),
                 ca: self.k3s.token_ca(&certificate.ca_hash),
                 cluster: certificate.cluster_id.clone(),
-                database_token: self.datastore.database.token.clone(),
+                database_token: self.database.token.clone(),
                 init: Arc::clone(&self.k3s.init),
                 http: Arc::clone(&self.http),
             }

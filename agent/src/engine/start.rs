@@ -49,7 +49,7 @@ use super::report::reporter::Reporter;
 use super::report::status_endpoint::StatusEndpoint;
 use super::store_search::BackupStore;
 use super::tasks::Job;
-use super::{Datastore, Healing, Real, SharedLedger, host};
+use super::{Real, SharedLedger, host};
 use crate::adopt::settings::ADDRESSES;
 
 /// Opens the ledger, and starts gossip and the background work.
@@ -124,17 +124,13 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
         },
         group,
         health: Health::new(&wake),
-        datastore: Datastore {
-            database: Database::new(settings, k3s.passwords.server.clone(), &wake),
-            backups: BackupStore::new(settings, &http, &wake),
-            reset: Reset::new(flags),
-            adoption_work: super::adopt::interrupted_copy(),
-            sqlite_job: Job::default(),
-        },
-        healing: Healing {
-            survey: Survey::new(&wake),
-            instances: super::heal::instances::Instances::new(&wake),
-        },
+        database: Database::new(settings, k3s.passwords.server.clone(), &wake),
+        backups: BackupStore::new(settings, &http, &wake),
+        reset: Reset::new(flags),
+        adoption_work: super::adopt::interrupted_copy(),
+        sqlite_job: Job::default(),
+        survey: Survey::new(&wake),
+        instances: super::heal::instances::Instances::new(&wake),
         drivers: Drivers::default(),
         reporter: Reporter::new(&settings.run_dir, started, Arc::clone(&status_endpoint), decisions),
         k3s,

@@ -18,7 +18,7 @@ impl Real {
         self.k3s.save_mounts();
         self.k3s.last_run.save();
         self.k3s.last_good.save(self.memory.settings_verdict.take());
-        if self.datastore.database.is_used()
+        if self.database.is_used()
             && let Err(error) = permit::give(&self.k3s.paths, bar(seen).is_none())
         {
             tracing::warn!(error = %chain(&error), "the gate of k3s could not be told whether the database is the right one");
@@ -56,19 +56,19 @@ impl Real {
         };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone().into()));
         self.watch_memory(seen);
-        self.healing.survey.run_if(surveys, surveyor, questions);
-        self.healing.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
+        self.survey.run_if(surveys, surveyor, questions);
+        self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         if !seen.needs_own_drain() {
-            self.healing.survey.forget_drain(&self.node.name);
+            self.survey.forget_drain(&self.node.name);
         }
         self.host.run_probes(&self.settings);
-        self.datastore.backups.steer_search(seen, &self.settings);
+        self.backups.steer_search(seen, &self.settings);
         self.steer_trial(seen);
         self.k3s.check_files(seen.now, &seen.record);
         self.steer_settings_check(seen);
         self.steer_neighbour_check(seen);
         self.k3s.follow_suppliers(seen, &self.settings);
-        self.datastore.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
+        self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
     }
 
     /// Lets the drivers steer their own tasks, and takes what they supply.
@@ -78,7 +78,7 @@ impl Real {
 
         let supplies = &mut self.drivers.supplies;
         self.k3s.use_passwords(supplies.passwords.as_deref());
-        self.healing.survey.follow_leave(seen, &supplies.local_claims);
+        self.survey.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
         // Gossip must use a token before the claim says so.
         if let Some((token, other)) = supplies.gossip_tokens.take() {

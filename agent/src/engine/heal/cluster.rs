@@ -40,7 +40,7 @@ impl Real {
             }
         }
         // After the questions, which may have taken seconds: the Lease may have run out meanwhile.
-        facts.heals = seen.heal.is_still_mine(&self.healing.survey.lease(), clock::since_boot());
+        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::since_boot());
         facts
     }
 
@@ -98,13 +98,13 @@ impl Real {
         if matches!(outcome, Outcome::Done)
             && !matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. })
         {
-            self.healing.survey.record_remedy();
+            self.survey.record_remedy();
         }
         if let Remedy::MarkSilent { name, .. } | Remedy::Free { name, .. } | Remedy::Forget { name, .. } =
             &remedy
         {
             let is_deleted = matches!((&remedy, &outcome), (Remedy::Forget { .. }, Outcome::Done));
-            self.healing.survey.amend_census(name, is_deleted);
+            self.survey.amend_census(name, is_deleted);
         }
         tracing::warn!(rule = %why.rule, ?outcome, "{}", why.detail);
         outcome
@@ -122,7 +122,7 @@ impl Real {
             let has_taints = node.metadata.annotation(IDENTITY) == Some(self.node.id.as_str());
             let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
-            if self.datastore.database.is_used() {
+            if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
             }
             if node.metadata.annotation(SCALE_DOWN_DISABLED).is_none() {
@@ -186,7 +186,7 @@ impl ClusterOps for Real {
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
             // A server that had the time to move its pods also lets its clients go elsewhere first.
-            if self.healing.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
+            if self.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
                 return Outcome::Begun;
             }
             leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
@@ -234,8 +234,8 @@ impl ClusterOps for Real {
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         match change {
-            NodeChange::Settle => self.healing.survey.forget_drain(&node.name),
-            NodeChange::Labels(_) => self.healing.survey.forget_labels(),
+            NodeChange::Settle => self.survey.forget_drain(&node.name),
+            NodeChange::Labels(_) => self.survey.forget_labels(),
             NodeChange::Order(_) | NodeChange::Silent | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
@@ -261,13 +261,12 @@ impl ClusterOps for Real {
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
         let leaves = purpose == DrainFor::Change && node.name == self.node.name;
-        let begun =
-            self.healing.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
+        let begun = self.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 
     fn is_drained(&self, name: &str) -> bool {
-        self.healing.survey.is_drained(name)
+        self.survey.is_drained(name)
     }
 }
 

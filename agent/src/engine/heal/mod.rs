@@ -70,9 +70,9 @@ impl Real {
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),
             requests,
             now_unix: muster_sys::edge::clock::wall_seconds(),
-            drains: self.healing.survey.read_drains(now),
-            survey: self.healing.survey.read(now),
-            instances: self.healing.instances.read(now),
+            drains: self.survey.read_drains(now),
+            survey: self.survey.read(now),
+            instances: self.instances.read(now),
             restart: self.read_restarts(now, record),
             trial: Some(self.read_trial()),
             log: (etcd.log_end, etcd.votes),
@@ -96,7 +96,7 @@ impl Real {
         };
         vitals.certificates = self.k3s.certificates().iter().map(|one| (file(&one.path), one.ends)).collect();
         vitals.out_of_memory = self.health.k3s_deaths.status(now, &self.health.shortage.get(now));
-        vitals.datastore = self.datastore.database.status(now);
+        vitals.datastore = self.database.status(now);
         vitals
     }
 }
