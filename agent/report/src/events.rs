@@ -69,10 +69,11 @@ impl EventQueue {
                     Some((&**name, "Replaced", format!("a new machine replaces {name}")))
                 }
                 Act::Repair { why, .. } => Some((own, "Repaired", format!("{}; {}", why.detail, why.next))),
-                Act::Feature(step) => {
-                    let event = step.declare().log.and_then(|entry| entry.event);
-                    event.map(|event| (own, event.reason, event.message))
-                }
+                Act::Feature(step) => step.declare().log.and_then(|entry| {
+                    let peer = status.peers.iter().find(|peer| peer.name == entry.subject);
+                    let event = entry.event?;
+                    Some((peer.map_or(own, |peer| &peer.name), event.reason, event.message))
+                }),
                 _ => None,
             });
         }
