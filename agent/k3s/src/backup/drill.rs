@@ -43,9 +43,7 @@ const REHEARSAL: &str = "muster-rehearsal";
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
-/// Memory that must be free, in MiB: a server of 50 MB takes 800.
-const FREE_MIB: u64 = 1_500;
-/// The same for a k3s without data.
+/// Memory that must be free for a rehearsal of flags, in MiB. It also starts the controllers or the kubelet.
 const FREE_MIB_IF_EMPTY: u64 = 700;
 /// Room for the programs that a release unpacks, which are about 250 MB.
 const PROGRAMS_BYTES: u64 = 400 << 20;
@@ -472,8 +470,9 @@ fn unpack(
     let (_, manifest) = pack::open(file, &finder.key, Some(&open)).map_err(bad)?;
     let from = open.join(SNAPSHOT);
     let length = snapshot::checked(&from).map_err(bad)?;
-    let needed = FREE_MIB.max(1_000 + (length >> 20));
-    let free = require_memory(needed)?;
+    let needed = sandbox_limits::estimate_memory_mib(length);
+    // A quarter of the free memory stays with the machine's own work.
+    let free = require_memory(needed * 4 / 3)?;
     let unpacks = rehearsal.is_some_and(|rehearsal| rehearsal.binary.is_some());
     finder.backup_dir.has_room(length * 3 + if unpacks { PROGRAMS_BYTES } else { 0 })?;
     let target = sandbox.join("snapshot");

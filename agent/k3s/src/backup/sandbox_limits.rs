@@ -27,6 +27,16 @@ pub(super) fn add_quota(mut etcd_arguments: Vec<String>, snapshot_bytes: u64) ->
     etcd_arguments
 }
 
+/// The least memory with which a test is worth trying: see docs/development/measurements.md. A large snapshot may
+/// consist of free pages, so only the sandbox's limit shows whether it fits.
+pub(super) fn estimate_memory_mib(snapshot_bytes: u64) -> u64 {
+    const EMPTY_MIB: u64 = 450;
+    const SMALL_SNAPSHOT_MIB: u64 = 100;
+
+    let mib = snapshot_bytes >> 20;
+    EMPTY_MIB + 3 * mib.min(SMALL_SNAPSHOT_MIB) + mib * 3 / 4
+}
+
 /// The API server keeps all objects decoded, which may take several times the size of the snapshot.
 pub(super) fn choose_memory_mib(needed: u64, free: u64) -> u64 {
     needed.max(free / 4 * 3)

@@ -131,6 +131,7 @@ fn over_empty_cluster(ctx: &mut Context) -> Result<()> {
     run(first, "muster up --servers 1")?;
     run(first, "muster backup now | grep 'only copy'")?;
     let saved = Saved::from(first)?;
+    drill_with_little_memory(first)?;
     first.power_cut()?;
 
     boot_bare(ctx, new)?;
@@ -153,6 +154,19 @@ fn over_empty_cluster(ctx: &mut Context) -> Result<()> {
     run(new, RESTORE)?;
     await_label(ctx, new, "saved")?;
     run(new, "muster discarded | grep etcd-old").map(drop)
+}
+
+/// An empty server of 2 GB has 1,257 MiB free. The command reads that from a file of its own.
+fn drill_with_little_memory(server: &Host) -> Result<()> {
+    for (free_mib, words) in [(1_257, "It can be restored"), (400, "verified it without k3s")] {
+        server.write("/root/meminfo", format!("MemAvailable: {} kB\n", free_mib * 1_024))?;
+        let said = run(
+            server,
+            "unshare -m sh -c 'mount --bind /root/meminfo /proc/meminfo && muster backup drill latest' 2>&1; true",
+        )?;
+        ensure!(said.contains(words), "with {free_mib} MiB: {said}");
+    }
+    Ok(())
 }
 
 fn from_spare(ctx: &mut Context) -> Result<()> {

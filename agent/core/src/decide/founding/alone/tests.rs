@@ -57,7 +57,7 @@ fn a_live_server_prevents_the_restore_or_ends_it() {
     for has_begun in [false, true] {
         let (mut seen, ours) = ordered();
         if has_begun {
-            settle(&mut seen, &ours);
+            assert!(restores(&settle(&mut seen, &ours)));
         }
         hears(&mut seen, server(2, &certificate(2), &ours), &ours);
 
