@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use hyper::StatusCode;
-use muster_core::types::{Secret, chain};
+use muster_core::types::Secret;
 use muster_features::address::Duty;
 use muster_k3s::config::place;
 use muster_k3s::config::render::{WantedFile, unit_path};
 use muster_sys::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
 use muster_sys::edge::systemd::InitKind;
-use muster_sys::edge::task::spawn;
 use muster_sys::edge::{exec, fs};
 
 use crate::balance::Ready;
@@ -44,8 +44,8 @@ fn render(duty: Duty, muster: &Path, run_dir: &Path, own: SocketAddr) -> String 
     format!("# Written by muster.\n[Service]\n{lines}")
 }
 
-/// Writes the file of a duty in the background.
-pub(super) fn arrange(duty: Duty, context: &Context<'_>) {
+/// `None` if the duty needs no file.
+fn build_file(duty: Duty, context: &Context<'_>) -> Option<WantedFile> {
     let own = SocketAddr::new(context.node.address, context.settings.gossip_port);
     let drop_in = render(duty, &context.k3s().paths.muster, &context.settings.run_dir, own);
     let (path, text) = match (context.k3s().init.kind(), duty) {
@@ -53,20 +53,25 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) {
         (InitKind::Systemd, Duty::AnswerChecks) => (CHECKS_DROP_IN, drop_in),
         (InitKind::OpenRc, Duty::AnswerChecks) => (OPENRC_CHECKS_FILE, format!("{own}\n")),
         // OpenRC runs nothing after a crash, and a Muster that stops keeps the address by itself.
-        (InitKind::OpenRc, Duty::KeepAddress) => return,
+        (InitKind::OpenRc, Duty::KeepAddress) => return None,
     };
-    let file = WantedFile { path: fs::on_host(path), content: Secret::new(text), mode: 0o644 };
+    Some(WantedFile { path: fs::on_host(path), content: Secret::new(text), mode: 0o644 })
+}
+
+/// The job that gives a duty to the init system.
+pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output = anyhow::Result<()>> + use<> {
+    const RISK: &str = "a site may need a running Muster on this machine";
+    let file = build_file(duty, context);
     let init = Arc::clone(&context.k3s().init);
-    spawn(async move {
-        let failure = match place::put(&[file]) {
-            Ok(written) if written.is_empty() => None,
-            Ok(_) => init.reload().await.err().map(|error| chain(&error)),
-            Err(error) => Some(chain(&error)),
-        };
-        if let Some(cause) = failure {
-            tracing::warn!(?duty, "a site may need a running Muster on this machine: {cause}");
+
+    async move {
+        let written = place::put(file.as_slice()).context(RISK)?;
+        // An earlier attempt may have ended between the two.
+        if !written.is_empty() || !init.has_read_files("muster").await {
+            init.reload().await.context(RISK)?;
         }
-    });
+        Ok(())
+    }
 }
 
 /// Answers the checks of the web ports by the ports alone. `own` is the node's address with the gossip port.

@@ -113,9 +113,9 @@ impl Driver for AddressDriver {
                 Ok(Outcome::Done)
             }
             AddressStep::ArrangeFallback(duty) => {
-                self.open_duties.retain(|open| *open != duty);
-                fallback::arrange(duty, controls);
-                Ok(Outcome::Begun)
+                let work = fallback::arrange(duty, controls);
+                let close_duty = move |driver: &mut Self, ()| driver.open_duties.retain(|open| *open != duty);
+                Ok(controls.begin_job(work, close_duty))
             }
         }
     }
