@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_config::{Flags, Loaded};
+use muster_config::{Env, Flags, Loaded};
 use muster_core::decide::K3sSeen;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
@@ -83,6 +83,7 @@ pub(crate) trait Driver: Sized + 'static {
 /// The configuration and the key that this Muster started with.
 pub(crate) struct Launch<'a> {
     pub(crate) loaded: &'a Loaded,
+    pub(crate) env: Env,
     pub(crate) flags: &'a Flags,
     pub(crate) signer: Arc<Signer>,
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_config::{Flags, Loaded, ShownSetting};
+use muster_config::{Env, Flags, Loaded, ShownSetting};
 use muster_core::config::discovery::SweepNetwork;
 use muster_core::config::{FoundingMode, Seed, Settings};
 use muster_core::decide::standstill::unfit_name;
@@ -86,7 +86,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
     let gossip_signer = signer(&ledger)?;
-    let launch = Launch { loaded, flags, signer: Arc::new(signer(&ledger)?) };
+    let launch = Launch { loaded, env: Env::of_process(), flags, signer: Arc::new(signer(&ledger)?) };
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());

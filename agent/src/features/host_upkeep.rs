@@ -90,4 +90,4 @@ impl UpkeepDriver {
 }
 
 #[cfg(test)]
-mod stories;
+pub(super) mod stories;

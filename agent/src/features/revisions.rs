@@ -52,6 +52,7 @@ const MOST_IGNORED_KEYS: usize = 4;
 /// This machine's files.
 struct Disk<'a> {
     paths: &'a Paths,
+    env: &'a Env,
     flags: &'a Flags,
     seen: View<'a>,
 }
@@ -88,7 +89,7 @@ impl RevisionStore for Disk<'_> {
 
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String> {
         let address = Some(self.seen.node.address);
-        let checker = Checker { paths: self.paths, env: Env::of_process(), flags: self.flags, address };
+        let checker = Checker { paths: self.paths, env: self.env.clone(), flags: self.flags, address };
 
         let checked = if is_proposal {
             checker.check_proposal(revision, self.seen.record)
@@ -114,6 +115,7 @@ impl Sensor for ImageRelease {
 pub(super) struct RevisionDriver {
     exchange: Arc<Exchange>,
     keeper: RevisionKeeper,
+    env: Env,
     flags: Flags,
     /// The settings with which the agent has started, and the files of the revision in force.
     loaded: Arc<Loaded>,
@@ -147,6 +149,7 @@ impl Driver for RevisionDriver {
         Self {
             exchange: Arc::new(exchange),
             keeper,
+            env: launch.env.clone(),
             flags: launch.flags.clone(),
             loaded: Arc::new(launch.loaded.clone()),
             local_files: Vec::new(),
@@ -232,7 +235,7 @@ impl RevisionDriver {
 
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
         let state = &context.settings.state_dir;
-        let disk = &mut Disk { paths: &context.k3s().paths, flags: &self.flags, seen };
+        let disk = &mut Disk { paths: &context.k3s().paths, env: &self.env, flags: &self.flags, seen };
         if let Known::Yes(copy) = REQUEST.read(state) {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;

@@ -120,7 +120,7 @@ impl<S: Story> Process<S> {
 
         let features = Features::default().with::<<S::Driver as Driver>::Feature>().with::<Bystander>();
         let list = DriverList::new(features).with::<S::Driver>().with::<Bystander>();
-        let launch = Launch { loaded: &loaded, flags: &flags, signer: signer(1).into() };
+        let launch = Launch { loaded: &loaded, env: Env::of(&[]), flags: &flags, signer: signer(1).into() };
         let (drivers, context) = process.split_off_drivers();
         *drivers = Drivers::start(&list, &context, &launch).await;
         process

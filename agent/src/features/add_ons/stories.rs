@@ -62,7 +62,9 @@ impl Story for World {
         Expected::new("RemoveBudget", &[Own("cluster"), Lease, Answers]).also_in_pause(),
         Expected::new("RemoveStopDelay", &[Own("cluster"), Lease, Answers]),
         Expected::new("SetPings", &[Own("cluster"), Lease, Answers]),
-        Expected::new("Release", &[Own("cluster"), Lease, Answers]),
+        Expected::new("scales_down: true", &[Own("cluster"), Lease, Answers]),
+        // Values that nobody uses change no pod.
+        Expected::new("Release { add_on: Traefik", &[Own("cluster"), Lease, Answers]).also_in_pause(),
     ];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "cluster",

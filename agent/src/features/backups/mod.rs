@@ -8,8 +8,8 @@ mod worker;
 
 use std::sync::Arc;
 
+use muster_config::HELD_BY_K3S;
 use muster_config::sources::revision;
-use muster_config::{Env, HELD_BY_K3S};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Stage;
 use muster_core::decide::Fault;
@@ -65,8 +65,8 @@ impl Driver for BackupDriver {
         // New machines look in the store of their files, which may also be that of the revision before.
         let stored = revision::FILE.read(&settings.state_dir);
         let stored = stored.assume_absent("the configuration does not load with a damaged file");
-        let before = stored.map(|copy| (Env::of_process().with_revision(copy.before), false));
-        for (env, is_in_files) in [(Env::of_process().without_cluster(), true)].into_iter().chain(before) {
+        let before = stored.map(|copy| (launch.env.clone().with_revision(copy.before), false));
+        for (env, is_in_files) in [(launch.env.clone().without_cluster(), true)].into_iter().chain(before) {
             if let Ok(earlier) = muster_k3s::settings::load(&k3s.paths.root, &env, launch.flags) {
                 driver.add_former_store(&earlier.settings, is_in_files);
             }

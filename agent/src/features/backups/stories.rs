@@ -107,15 +107,20 @@ impl Story for World {
             .into()
     }
 
-    /// The heartbeat and the check of the store are no steps. A test needs a k3s, so here it ends at once.
+    /// The heartbeat and the check of the store are no steps. A drill needs a k3s, so here it has no result.
     fn is_effect(call: &str) -> bool {
         let is_reading = call.starts_with("GET /bucket");
-        !is_reading && !["/alive", "/checks/", "drill", "sandbox"].iter().any(|part| call.contains(part))
+        let no_steps = ["/alive", "/checks/"];
+        let of_sandbox = ["drill", "sandbox", "run/systemd", "daemon-reload"];
+        let of_verifying = ["/*/files", "/*/manifest.json", "/*/etcd-snapshot.db", "backup-verified"];
+        !is_reading
+            && !no_steps.iter().chain(&of_sandbox).chain(&of_verifying).any(|part| call.contains(part))
     }
 
     fn prepare(&mut self, outside: &mut Outside, record: &mut Record) {
         outside.write("etc/muster/store", "aws_access_key_id = AKID\naws_secret_access_key = secret\n");
-        let at_unix = clock::wall_seconds() - 8 * DAY;
+        let days_since_drill = if self.case == Case::Makes { 8 } else { 1 };
+        let at_unix = clock::wall_seconds() - days_since_drill * DAY;
         let last = json!({ "id": BACKUP, "at_unix": at_unix, "objects": 1, "seconds": 1 });
         drill::LAST.write(&outside.paths.state_dir, &serde_json::from_value(last).unwrap()).unwrap();
         if self.case == Case::Ends {

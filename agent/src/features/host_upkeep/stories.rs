@@ -7,12 +7,14 @@ use crate::engine::testing::{Expected, Outside, Story, survives_every_fault};
 const FORWARDING: &str = "proc/sys/net/ipv4/ip_forward";
 const WATCHES: &str = "proc/sys/fs/inotify/max_user_watches";
 
-struct World;
+pub(in crate::features) struct World;
 
 impl Story for World {
     type Driver = super::UpkeepDriver;
 
     const STEPS: &[Expected] = &[Expected::new("CorrectHost", &[]).also_in_pause()];
+    /// The entry before the change is enough to revert it, and nothing is left to correct.
+    const BEST_EFFORT: &[&str] = &["open var/lib/muster/host-journal.jsonl #2"];
 
     fn list() -> Vec<Self> {
         vec![Self]

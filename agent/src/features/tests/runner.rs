@@ -1,16 +1,17 @@
 //! What a failed step holds up, and when it is tried again.
 
 use crate::engine::testing::{CAUSE, Fault, Machine, Story, TICK, Target};
-use crate::features::muster_upgrade::stories::World;
+use crate::features::host_upkeep::stories::World as Steady;
+use crate::features::muster_upgrade::stories::World as Upgrading;
 
-fn failing(name: &'static str) -> Machine<World> {
-    let mut machine = Machine::new(World::list().remove(0));
+fn failing<S: Story>(name: &'static str) -> Machine<S> {
+    let mut machine = Machine::new(S::list().remove(0));
     machine.set_fault(Some(Fault::Fail(Target::Step(name))));
     machine
 }
 
 /// The seconds at which a step is tried, while every tick reports its failure.
-fn list_attempts(machine: &mut Machine<World>, name: &str, ticks: u64) -> Vec<u64> {
+fn list_attempts(machine: &mut Machine<Steady>, name: &str, ticks: u64) -> Vec<u64> {
     let mut attempts = Vec::new();
     for tick in 0..ticks {
         assert!(machine.tick().plan.why.iter().any(|why| why.detail == CAUSE), "tick {tick}");
@@ -41,7 +42,7 @@ fn any_other_step_is_tried_in_every_tick() {
 
 #[test]
 fn a_failure_stops_the_later_steps_of_its_feature_and_its_back_off_does_not() {
-    let mut machine = failing("Early");
+    let mut machine = failing::<Steady>("Early");
     for is_tried in [true, true, true, false] {
         machine.tick();
         assert_eq!(
@@ -53,7 +54,7 @@ fn a_failure_stops_the_later_steps_of_its_feature_and_its_back_off_does_not() {
 
 #[test]
 fn a_failure_of_the_kernel_stops_its_own_steps_and_those_in_its_turn() {
-    let mut machine = failing("Configure");
+    let mut machine = failing::<Upgrading>("Configure");
     for _ in 0..3 {
         machine.tick();
         assert_eq!(["Enable", "Try", "Late"].map(|name| machine.has_tried(name)), [false, false, true]);
@@ -67,7 +68,7 @@ fn a_failure_of_the_kernel_stops_its_own_steps_and_those_in_its_turn() {
 #[test]
 fn only_a_failure_on_the_kernels_path_is_the_first_reason() {
     for (name, is_first) in [("Configure", true), ("Try", true), ("Early", false), ("Late", false)] {
-        let mut machine = failing(name);
+        let mut machine = failing::<Upgrading>(name);
         machine.tick();
         machine.tick();
         let reasons = machine.tick().plan.why;
