@@ -45,6 +45,18 @@ fn no_driver_keeps_a_job_of_its_own() {
 }
 
 #[test]
+fn a_feature_gives_only_its_own_part_of_the_claim() {
+    for file in sources() {
+        let path = file.to_string_lossy();
+        let Some((_, inside)) = path.split_once("agent/features/src/") else { continue };
+        let own = inside.split('/').next().unwrap().replace('_', "");
+        for named in std::fs::read_to_string(&file).unwrap().split("ClaimPart::").skip(1) {
+            assert!(named.to_lowercase().starts_with(&own), "{path}");
+        }
+    }
+}
+
+#[test]
 fn the_engine_imports_no_feature() {
     forbid("agent/src/engine/", &["muster_features", "crate::features"]);
     forbid("agent/src/balance/", &["muster_features", "crate::features"]);

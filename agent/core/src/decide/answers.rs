@@ -6,14 +6,14 @@ use std::time::Duration;
 use super::admission::{Refusal, to};
 use super::hand_over::{self, pods};
 use super::observed::Observed;
-use super::{admission, change, group, loss};
+use super::{admission, group, loss};
 use crate::backup::Roster;
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation};
-use crate::decide::heal::{HeldDrain, Order};
+use crate::decide::heal::Order;
 use crate::feature::{Feature, Kernel, View};
 use crate::founding::HashedParameters;
-use crate::gossip::{Claim, Role, Unwell};
+use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Hazard, Known, MemberSeen, NodeId, Why};
 
 impl Observed {
@@ -114,20 +114,8 @@ impl Kernel for Observed {
         self.target(self.record.certificate.as_ref()?)
     }
 
-    fn list_unwell(&self) -> Vec<(&str, &Unwell)> {
-        change::unwell(self).collect()
-    }
-
     fn build_roster(&self, settings: &Settings) -> Option<Roster> {
         loss::build_roster(self, settings)
-    }
-
-    fn is_drained(&self, name: &str) -> bool {
-        self.heal.drained.as_deref() == Some(name)
-    }
-
-    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {
-        self.heal.held.get(name)
     }
 
     fn is_paused(&self) -> bool {

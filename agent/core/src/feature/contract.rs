@@ -2,6 +2,7 @@
 
 use std::fmt::Debug;
 
+use super::claim_part::ClaimPart;
 use super::influence::{Condition, Hold, Objection, Occasion, Passage};
 use super::step::Step;
 use super::view::View;
@@ -10,7 +11,7 @@ use crate::config::Settings;
 use crate::decide::change::due::Due;
 use crate::decide::heal::Advice;
 use crate::footprint::Write;
-use crate::gossip::{Claim, Role};
+use crate::gossip::Role;
 use crate::status::Status;
 use crate::types::receipt::Receipt;
 use crate::types::{Hazard, Known, Why};
@@ -42,8 +43,10 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
 
     // Its messages.
 
-    /// Fills in its part of this machine's claim.
-    fn claim(_seen: View<'_, Self>, _claim: &mut Claim) {}
+    /// Its part of this machine's claim.
+    fn claim(_seen: View<'_, Self>, _role: Role) -> Option<ClaimPart> {
+        None
+    }
 
     /// Adds its figures and warnings to the status.
     fn show(_seen: View<'_, Self>, _status: &mut Status) {}

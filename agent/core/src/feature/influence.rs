@@ -1,11 +1,13 @@
 //! The values by which a feature influences the kernel.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::revisions::RevisionClaim;
-use crate::gossip::BackupClaim;
+use crate::decide::heal::HeldDrain;
+use crate::gossip::{BackupClaim, Unwell};
 use crate::types::{Instance, Phase, Why};
 
 /// After this time since Muster's start, a machine joins with what it has, and catches up as a member.
@@ -96,10 +98,20 @@ impl Objection {
 }
 
 /// When the healer asks for advice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy)]
 pub enum Occasion<'a> {
     /// It finishes what was begun.
     Finish,
     /// The cluster has all its servers, so something new may begin.
-    Begin { unhealthy_server: Option<&'a str> },
+    Begin(HealerSeen<'a>),
+}
+
+/// What only the healer knows about the other machines.
+#[derive(Debug, Clone, Copy)]
+pub struct HealerSeen<'a> {
+    pub unhealthy_server: Option<&'a str>,
+    /// This machine comes first.
+    pub unwell: &'a [(&'a str, &'a Unwell)],
+    pub drained: Option<&'a str>,
+    pub held_drains: &'a BTreeMap<String, HeldDrain>,
 }

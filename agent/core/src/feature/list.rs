@@ -126,7 +126,9 @@ impl<F: Feature> AnyFeature for F {
     }
 
     fn claim(&self, seen: View<'_>, claim: &mut Claim) {
-        F::claim(seen.with(self), claim);
+        if let Some(part) = F::claim(seen.with(self), claim.role) {
+            part.write_to(claim);
+        }
     }
 
     fn show(&self, seen: View<'_>, status: &mut Status) {

@@ -1,6 +1,7 @@
 //! The contract between the kernel and its features. The features are in `muster-features`, which this crate cannot
 //! import.
 
+mod claim_part;
 mod contract;
 mod influence;
 mod list;
@@ -8,9 +9,10 @@ mod step;
 mod view;
 mod work;
 
+pub use claim_part::ClaimPart;
 pub use contract::Feature;
 pub use influence::{
-    CATCH_UP_TIMEOUT, Condition, Hold, Objection, Occasion, Passage, PodResult, RevisionSeen,
+    CATCH_UP_TIMEOUT, Condition, HealerSeen, Hold, Objection, Occasion, Passage, PodResult, RevisionSeen,
 };
 pub use list::Features;
 pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};

@@ -8,9 +8,9 @@ use crate::backup::Roster;
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation, Refusal, to};
 use crate::decide::facts::{DiscoverySeen, K3sSeen, NodeFacts};
-use crate::decide::heal::{HeldDrain, NodeSeen, Order, Requests, RestartSeen};
+use crate::decide::heal::{NodeSeen, Order, Requests, RestartSeen};
 use crate::founding::HashedParameters;
-use crate::gossip::{Claim, PeerView, Role, Unwell};
+use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
 use crate::types::{Datastore, Hazard, InstancesSeen, Known, MemberSeen, NodeId, Why};
 
@@ -65,12 +65,8 @@ pub trait Kernel {
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
     fn find_target(&self) -> Option<&Claim>;
-    /// The machines that are unwell, this one first.
-    fn list_unwell(&self) -> Vec<(&str, &Unwell)>;
     /// The servers that a restore must prove to be gone.
     fn build_roster(&self, settings: &Settings) -> Option<Roster>;
-    fn is_drained(&self, name: &str) -> bool;
-    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
 
     // The table of `admission`.
     fn is_paused(&self) -> bool;

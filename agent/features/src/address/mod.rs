@@ -13,7 +13,7 @@ pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::Settings;
 use muster_core::decide::UnitSeen;
 use muster_core::decide::heal::Off;
-use muster_core::feature::{Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
+use muster_core::feature::{ClaimPart, Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
@@ -29,8 +29,8 @@ impl Feature for Address {
         Work::of(next_step(seen, settings).into_iter().chain(duties.map(AddressStep::ArrangeFallback)))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.traffic = traffic::claim_traffic(seen);
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        Some(ClaimPart::Address(traffic::claim_traffic(seen)))
     }
 
     fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<AddressStep>> {

@@ -7,8 +7,8 @@ mod step;
 mod warnings;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Condition, Feature, Hold, Passage, Situation, View, Work};
-use muster_core::gossip::{Claim, Role};
+use muster_core::feature::{ClaimPart, Condition, Feature, Hold, Passage, Situation, View, Work};
+use muster_core::gossip::Role;
 use muster_core::status::Status;
 
 pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
@@ -24,8 +24,8 @@ impl Feature for Backups {
         Work::of(snapshot.map(BackupStep::Final).into_iter().chain(routine.map(BackupStep::Routine)))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.backup = seen.own.here.as_ref().map(|here| here.own.clone());
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        Some(ClaimPart::Backups(seen.own.here.as_ref()?.own.clone()))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -12,7 +12,7 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::restarted_within;
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
-use muster_core::feature::{Condition, Due, Feature, Patience, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, Situation, View, Work};
 use muster_core::gossip::{Claim, Defragmentation, Role};
 use muster_core::types::{Datastore, Rule, mebibytes};
 
@@ -59,8 +59,8 @@ impl Feature for EtcdSpace {
         if situation.remains_server { Work::of(next_step(seen)) } else { Work::default() }
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.restart.defragmentation = claim_defragmentation(seen);
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        claim_defragmentation(seen).map(ClaimPart::EtcdSpace)
     }
 
     fn report_condition(&self, condition: &mut Condition) {

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, FailoverClaim, Peer, Role};
 use muster_core::status::Status;
@@ -93,11 +93,12 @@ impl Feature for Failover {
         work
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        if seen.record.is_member_server() && is_on(seen) == Some(true) {
-            let unreachable = seen.own.unreachable.iter().copied().collect();
-            claim.failover = Some(Box::new(FailoverClaim { unreachable }));
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        if !seen.record.is_member_server() || is_on(seen) != Some(true) {
+            return None;
         }
+        let unreachable = seen.own.unreachable.iter().copied().collect();
+        Some(ClaimPart::Failover(FailoverClaim { unreachable }))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -14,7 +14,8 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{just_restarted, leaves_it_to_a_person, outside_its_slot};
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, Due, Feature, Hold, Passage, Patience, Saved, Situation, View, WAITING_TICK, Work,
+    CATCH_UP_TIMEOUT, ClaimPart, Due, Feature, Hold, Passage, Patience, Saved, Situation, View, WAITING_TICK,
+    Work,
 };
 use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
@@ -63,9 +64,8 @@ impl Feature for K3sUpgrade {
         }
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.restart.images.clone_from(&seen.own.images);
-        claim.restart.etcd = etcd_claim(seen);
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        Some(ClaimPart::K3sUpgrade { images: seen.own.images.clone(), etcd: etcd_claim(seen) })
     }
 
     /// Agents follow the servers' release, and do not know the order's number. So the key is the machine's name.

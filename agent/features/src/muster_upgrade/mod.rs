@@ -11,7 +11,7 @@ use muster_core::decide::admission::{Operation, found};
 use muster_core::decide::change::turn_waits::outside_its_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, Due, Feature, Hold, Passage, Patience, View, WAITING_TICK, Work,
+    CATCH_UP_TIMEOUT, ClaimPart, Due, Feature, Hold, Passage, Patience, View, WAITING_TICK, Work,
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::status::Status;
@@ -36,13 +36,13 @@ impl Feature for MusterUpgrade {
         fetches_muster(seen, role)
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        let Some(mut own) = seen.own.progress.clone() else { return };
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
+        let mut own = seen.own.progress.clone()?;
         // Servers keep the claims of thousands of agents.
-        if claim.role != Role::Server {
+        if role != Role::Server {
             own.release.sums.clear();
         }
-        claim.restart.muster = Some(Box::new(own));
+        Some(ClaimPart::MusterUpgrade(own))
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

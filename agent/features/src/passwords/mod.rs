@@ -20,7 +20,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::admission::{Operation, found};
 use muster_core::decide::change::turn_waits::just_restarted;
-use muster_core::feature::{Condition, Due, Feature, Patience, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, View, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Hazard, Known, Rule, Why};
@@ -41,10 +41,11 @@ impl Feature for Passwords {
         change(seen).unwrap_or_default()
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        if claim.role == Role::Server {
-            claim.token.password = seen.own.ids.as_ref().and_then(|ids| ids.running.clone());
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
+        if role != Role::Server {
+            return None;
         }
+        seen.own.ids.as_ref()?.running.clone().map(ClaimPart::Passwords)
     }
 
     fn report_condition(&self, condition: &mut Condition) {

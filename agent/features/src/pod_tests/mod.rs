@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Condition, Feature, PodResult, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Feature, PodResult, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, PodTestClaim, Role};
 use muster_core::ledger::Data;
@@ -64,10 +64,10 @@ impl Feature for PodTests {
         Work::default().explained(report_tests(seen))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
         let test = &seen.own.test;
-        claim.restart.pod_test = test.request.clone().map(Box::new);
-        claim.restart.pod_network = test.network.fault.as_ref().map(|fault| Box::new(fault.claim.clone()));
+        let network = test.network.fault.as_ref().map(|fault| fault.claim.clone());
+        Some(ClaimPart::PodTests { test: test.request.clone(), network })
     }
 
     fn report_condition(&self, condition: &mut Condition) {

@@ -20,7 +20,7 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{server_is_missing, too_few_servers};
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
-use muster_core::feature::{Condition, Due, Feature, Occasion, Patience, View};
+use muster_core::feature::{ClaimPart, Condition, Due, Feature, HealerSeen, Occasion, Patience, View};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
@@ -63,9 +63,11 @@ impl Feature for Reboots {
         self.order = earlier.order.next(&seen.kernel.order(), seen.now);
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.restart.reboot = asks_for_reboot(seen);
-        claim.restart.forced = seen.own.is_needed && seen.own.forced;
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        Some(ClaimPart::Reboots {
+            asks: asks_for_reboot(seen),
+            is_forced: seen.own.is_needed && seen.own.forced,
+        })
     }
 
     fn issue_receipts(seen: View<'_, Self>, _: &[&Why]) -> Vec<Receipt> {
@@ -83,7 +85,7 @@ impl Feature for Reboots {
     fn advise_healer(seen: View<'_, Self>, occasion: Occasion<'_>) -> Option<Advice> {
         match occasion {
             Occasion::Finish => finishes(seen),
-            Occasion::Begin { unhealthy_server } => Some(begins(seen, unhealthy_server)),
+            Occasion::Begin(healer) => Some(begins(seen, healer)),
         }
     }
 }
@@ -200,7 +202,7 @@ fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
 }
 
 /// Gives the next machine its turn, servers first.
-fn begins(seen: View<'_, Reboots>, unhealthy_server: Option<&str>) -> Advice {
+fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     if let Some(NodeSeen { name, .. }) = ordered(seen).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
@@ -212,19 +214,22 @@ fn begins(seen: View<'_, Reboots>, unhealthy_server: Option<&str>) -> Advice {
     let asking = seen.live_in_own().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
     let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
     asking.extend(asks_for_reboot(seen).then_some((false, &*seen.node.name, true)));
-    asking.sort_by_key(|&(agent, name, _)| (!seen.kernel.is_drained(name), agent, name));
+    asking.sort_by_key(|&(agent, name, _)| (healer.drained != Some(name), agent, name));
     let mut why = Vec::new();
     let mut names =
         asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
-    let next = names.find(|name| is_held(seen, name).map(|held| why.push(held)).is_none());
-    let advice = next.map(|name| gives_turn(seen, name, unhealthy_server)).unwrap_or_default();
+    let next = names.find(|name| is_held(seen, name, healer).map(|held| why.push(held)).is_none());
+    let advice = next.map(|name| gives_turn(seen, name, healer)).unwrap_or_default();
     why.extend(advice.why);
     Advice { why, ..advice }
 }
 
 /// Why a machine is skipped for now.
-fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
-    let held = seen.kernel.find_held_drain(name).filter(|_| !is_forced(seen, name))?;
+fn is_held(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Option<Why> {
+    if is_forced(seen, name) {
+        return None;
+    }
+    let held = healer.held_drains.get(name)?;
     let next = format!(
         "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
@@ -242,13 +247,13 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
     seen.live().any(|claim| claim.name == name && claim.restart.forced)
 }
 
-fn gives_turn(seen: View<'_, Reboots>, name: &str, unhealthy_server: Option<&str>) -> Advice {
+fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
-    if let Some((other, unwell)) = seen.kernel.list_unwell().into_iter().find(|(other, _)| *other != name) {
+    if let Some((other, unwell)) = healer.unwell.iter().find(|(other, _)| *other != name) {
         let next = format!("waits until {other} is well: {}", brief(&unwell.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));
     }
-    match unhealthy_server {
+    match healer.unhealthy_server {
         Some(server) => {
             Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {server} is healthy")))
         }

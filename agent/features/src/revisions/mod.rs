@@ -9,8 +9,8 @@ pub mod rollout;
 mod step;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Condition, Feature, RevisionSeen, Situation, View, Work};
-use muster_core::gossip::Claim;
+use muster_core::feature::{ClaimPart, Condition, Feature, RevisionSeen, Situation, View, Work};
+use muster_core::gossip::Role;
 
 pub use keeper::{Applied, RevisionKeeper, RevisionStore};
 pub use step::RevisionStep;
@@ -34,8 +34,8 @@ impl Feature for ClusterSettings {
         Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.restart.revision = seen.own.revision.claim.clone().map(Box::new);
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
     }
 
     fn report_condition(&self, condition: &mut Condition) {

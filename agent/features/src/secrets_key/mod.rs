@@ -16,8 +16,8 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::just_restarted;
 use muster_core::decide::heal::quorum::{has_vote, lists, restart_stops_api, voters};
 use muster_core::decide::lasts;
-use muster_core::feature::{Due, Feature, Patience, Situation, View, Work};
-use muster_core::gossip::{Claim, KeysClaim, Role};
+use muster_core::feature::{ClaimPart, Due, Feature, Patience, Situation, View, Work};
+use muster_core::gossip::{KeysClaim, Role};
 use muster_core::types::{Hazard, KeyState, KeyStep, Known, Phase, Rule, Why};
 
 pub use step::{KeysRequest, KeysStep};
@@ -71,8 +71,8 @@ impl Feature for SecretsKey {
         Work::of(first_key_request(seen).map(KeysStep::Drive))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        claim.restart.keys = keys_claim(seen);
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        keys_claim(seen).map(ClaimPart::SecretsKey)
     }
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<KeysStep>> {

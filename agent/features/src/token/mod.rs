@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use muster_core::config::{Settings, Stage};
 use muster_core::decide::{is_server, is_used_by_most};
-use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
 use muster_core::gossip::{Claim, Role, TokenClaim};
 use muster_core::ledger::{Data, Record};
 use muster_core::status::Status;
@@ -41,9 +41,9 @@ impl Feature for Token {
         Work::of(change(seen, settings))
     }
 
-    fn claim(seen: View<'_, Self>, claim: &mut Claim) {
-        let TokenClaim { past, retired, password, .. } = std::mem::take(&mut claim.token);
-        claim.token = TokenClaim { past, retired, password, ..seen.own.claim.clone() };
+    fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
+        let TokenClaim { uses, knows, worker, .. } = seen.own.claim.clone();
+        Some(ClaimPart::Token { uses, knows, is_worker: worker })
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -11,8 +11,8 @@ use super::verdict::Verdict;
 use crate::config::HealingMode;
 use crate::decide::heal::quorum::VACANCY_DELAY;
 use crate::decide::rules::Case;
-use crate::decide::{count_wanted_servers, features};
-use crate::feature::Occasion;
+use crate::decide::{change, count_wanted_servers, features};
+use crate::feature::{HealerSeen, Occasion};
 use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::labels::missing;
 use crate::types::{Rule, Why};
@@ -63,7 +63,13 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
         let unhealthy = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
-        let occasion = Occasion::Begin { unhealthy_server: unhealthy.map(|server| &*server.name) };
+        let unwell = Vec::from_iter(change::unwell(healer.seen));
+        let occasion = Occasion::Begin(HealerSeen {
+            unhealthy_server: unhealthy.map(|server| &*server.name),
+            unwell: &unwell,
+            drained: healer.seen.heal.drained.as_deref(),
+            held_drains: &healer.seen.heal.held,
+        });
         let Advice { why, remedy } = features::advise_healer(healer.seen, occasion).unwrap_or_default();
         return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
     }

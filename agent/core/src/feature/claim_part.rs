@@ -1,0 +1,57 @@
+//! The parts of a claim that belong to features. A feature has one at most, and no other field is in its reach.
+
+use crate::config::revisions::RevisionClaim;
+use crate::gossip::{
+    BackupClaim, Claim, Defragmentation, FailoverClaim, KeysClaim, PodNetworkClaim, PodTestClaim,
+    TrafficClaim,
+};
+use crate::types::MusterProgress;
+
+/// Each is named after its feature. [`Claim`] explains the values.
+#[derive(Debug)]
+pub enum ClaimPart {
+    Address(TrafficClaim),
+    Backups(BackupClaim),
+    EtcdSpace(Defragmentation),
+    Failover(FailoverClaim),
+    K3sUpgrade { images: Option<String>, etcd: Option<u32> },
+    MusterUpgrade(MusterProgress),
+    Passwords(String),
+    PodTests { test: Option<PodTestClaim>, network: Option<PodNetworkClaim> },
+    Reboots { asks: bool, is_forced: bool },
+    Revisions(Box<RevisionClaim>),
+    SecretsKey(KeysClaim),
+    Token { uses: Option<String>, knows: Option<String>, is_worker: bool },
+}
+
+impl ClaimPart {
+    pub(super) fn write_to(self, claim: &mut Claim) {
+        match self {
+            Self::Address(traffic) => claim.traffic = traffic,
+            Self::Backups(backup) => claim.backup = Some(backup),
+            Self::EtcdSpace(stage) => claim.restart.defragmentation = Some(stage),
+            Self::Failover(probes) => claim.failover = Some(Box::new(probes)),
+            Self::K3sUpgrade { images, etcd } => {
+                claim.restart.images = images;
+                claim.restart.etcd = etcd;
+            }
+            Self::MusterUpgrade(progress) => claim.restart.muster = Some(Box::new(progress)),
+            Self::Passwords(id) => claim.token.password = Some(id),
+            Self::PodTests { test, network } => {
+                claim.restart.pod_test = test.map(Box::new);
+                claim.restart.pod_network = network.map(Box::new);
+            }
+            Self::Reboots { asks, is_forced } => {
+                claim.restart.reboot = asks;
+                claim.restart.forced = is_forced;
+            }
+            Self::Revisions(revision) => claim.restart.revision = Some(revision),
+            Self::SecretsKey(keys) => claim.restart.keys = Some(keys),
+            Self::Token { uses, knows, is_worker } => {
+                claim.token.uses = uses;
+                claim.token.knows = knows;
+                claim.token.worker = is_worker;
+            }
+        }
+    }
+}
