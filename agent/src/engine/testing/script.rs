@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use muster_sys::edge::http::{HttpError, HttpResponse};
 use muster_sys::edge::seam::Seam;
 use tokio::time::Instant;
 
@@ -166,15 +165,16 @@ impl<S: Story> Seam for Script<S> {
             .ok_or(io::ErrorKind::NotFound.into())
     }
 
-    fn answer(&self, request: &Request) -> Result<HttpResponse, HttpError> {
-        let url = request.uri().to_string();
-        if let Err(error) = self.admit(&format!("{} {}", request.method(), request.uri().path())) {
-            return Err(HttpError::Other { url, cause: error.to_string(), connected: true });
-        }
-        self.with_story(|story, outside| match story.answer(outside, request) {
+    fn answer(&self, request: &Request) -> io::Result<hyper::Response<Vec<u8>>> {
+        self.admit(&format!("{} {}", request.method(), request.uri().path()))?;
+        let answer = self.with_story(|story, outside| match story.answer(outside, request) {
             Some(response) => Ok(response),
             None if request.uri().port_u16() == Some(6443) => Ok(outside.api.answer(request)),
-            None => Err(HttpError::Refused { url }),
-        })
+            None => Err(io::ErrorKind::ConnectionRefused),
+        })?;
+
+        let mut response = hyper::Response::builder().status(answer.status).body(answer.body).unwrap();
+        *response.headers_mut() = answer.headers;
+        Ok(response)
     }
 }

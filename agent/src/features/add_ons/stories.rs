@@ -4,7 +4,7 @@ use muster_core::decide::Observed;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::labels::FAST_FAILOVER;
-use muster_features::add_ons::{AddOns, MARK};
+use muster_features::add_ons::{AddOnStep, AddOns, MARK};
 use muster_kube::add_ons::OLD_TRAEFIK_VALUES;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
@@ -164,7 +164,6 @@ fn values_that_a_user_has_just_changed_are_not_deleted() {
         outside.api.merge(OLD_CONFIG, &json!({ "spec": { "valuesContent": "mine" } }))
     });
 
-    let result =
-        machine.call_api(async |api| api.change_add_ons(&found, &super::AddOnStep::MoveValues).await);
+    let result = machine.call_api(async |api| api.change_add_ons(&found, &AddOnStep::MoveValues).await);
     assert!(result.is_err() && machine.with_story(|_, outside| outside.api.has(OLD_CONFIG)));
 }

@@ -9,8 +9,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::http::{BodySink, HttpError, HttpResponse};
-
 pub trait Seam: Send + Sync {
     fn since_boot(&self) -> Duration;
     fn wall_milliseconds(&self) -> i64;
@@ -20,7 +18,7 @@ pub trait Seam: Send + Sync {
     fn admit_change(&self, verb: &str, path: &Path) -> io::Result<()>;
     /// Returns the command's standard output.
     fn run_command(&self, line: &str) -> io::Result<String>;
-    fn answer(&self, request: &http::Request<Vec<u8>>) -> Result<HttpResponse, HttpError>;
+    fn answer(&self, request: &http::Request<Vec<u8>>) -> io::Result<http::Response<Vec<u8>>>;
 }
 
 thread_local! {
@@ -44,29 +42,9 @@ pub fn refuse_network() -> io::Result<()> {
     }
 }
 
-pub(super) fn exchange(
-    seam: &dyn Seam,
-    request: reqwest::RequestBuilder,
-    sink: Option<BodySink<'_>>,
-) -> Result<HttpResponse, HttpError> {
-    let request = request.build().expect("a valid request");
-    let url = request.url().to_string();
-    let body = request.body().and_then(reqwest::Body::as_bytes).unwrap_or_default().to_vec();
-    let request = http::Request::<reqwest::Body>::try_from(request).expect("a valid request");
-
-    let mut response = seam.answer(&request.map(|_| body))?;
-    if let Some(sink) = sink
-        && response.status == 200
-        && let Err(error) = sink(&std::mem::take(&mut response.body))
-    {
-        return Err(HttpError::Other { url, cause: error.to_string(), connected: true });
-    }
-    Ok(response)
-}
-
 /// Only the library can make its errors, so a request without an answer gets the status 503.
 pub(super) fn download(seam: &dyn Seam, url: &str) -> reqwest::Response {
     let request = http::Request::get(url).body(Vec::new()).expect("a valid URL");
-    let answer = seam.answer(&request).unwrap_or(HttpResponse { status: 503, ..HttpResponse::default() });
-    http::Response::builder().status(answer.status).body(answer.body).expect("a valid status").into()
+    let unavailable = || http::Response::builder().status(503).body(Vec::new()).expect("a valid status");
+    seam.answer(&request).unwrap_or_else(|_| unavailable()).into()
 }

@@ -215,3 +215,26 @@ impl Authority {
         (certificate.pem(), key.serialize_pem())
     }
 }
+
+#[cfg(feature = "testing")]
+pub(super) fn ask_seam(
+    seam: &dyn crate::edge::seam::Seam,
+    request: reqwest::RequestBuilder,
+    sink: Option<super::BodySink<'_>>,
+) -> Result<super::HttpResponse, super::HttpError> {
+    let request = request.build().expect("a valid request");
+    let url = request.url().to_string();
+    let fail = |error: std::io::Error| match error.kind() {
+        std::io::ErrorKind::ConnectionRefused => super::HttpError::Refused { url: url.clone() },
+        _ => super::HttpError::Other { url: url.clone(), cause: error.to_string(), connected: true },
+    };
+    let sent = request.body().and_then(reqwest::Body::as_bytes).unwrap_or_default().to_vec();
+    let request = http::Request::<reqwest::Body>::try_from(request).expect("a valid request");
+
+    let (head, mut body) = seam.answer(&request.map(|_| sent)).map_err(fail)?.into_parts();
+    let status = head.status.as_u16();
+    if let Some(sink) = sink.filter(|_| status == 200) {
+        sink(&std::mem::take(&mut body)).map_err(fail)?;
+    }
+    Ok(super::HttpResponse { status, headers: head.headers, body })
+}
