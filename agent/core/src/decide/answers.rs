@@ -10,7 +10,7 @@ use super::{admission, group, loss};
 use crate::backup::Roster;
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation};
-use crate::decide::heal::Order;
+use crate::decide::heal::{HeldDrain, Order};
 use crate::feature::{Feature, Kernel, View};
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, Role};
@@ -116,6 +116,10 @@ impl Kernel for Observed {
 
     fn build_roster(&self, settings: &Settings) -> Option<Roster> {
         loss::build_roster(self, settings)
+    }
+
+    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {
+        self.heal.held.get(name)
     }
 
     fn is_paused(&self) -> bool {

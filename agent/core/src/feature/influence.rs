@@ -1,12 +1,10 @@
 //! The values by which a feature influences the kernel.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
 use crate::config::revisions::RevisionClaim;
-use crate::decide::heal::HeldDrain;
 use crate::gossip::{BackupClaim, Unwell};
 use crate::types::{Instance, Phase, Why};
 
@@ -113,5 +111,4 @@ pub struct HealerSeen<'a> {
     /// This machine comes first.
     pub unwell: &'a [(&'a str, &'a Unwell)],
     pub drained: Option<&'a str>,
-    pub held_drains: &'a BTreeMap<String, HeldDrain>,
 }

@@ -8,7 +8,7 @@ use crate::backup::Roster;
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation, Refusal, to};
 use crate::decide::facts::{DiscoverySeen, K3sSeen, NodeFacts};
-use crate::decide::heal::{NodeSeen, Order, Requests, RestartSeen};
+use crate::decide::heal::{HeldDrain, NodeSeen, Order, Requests, RestartSeen};
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
@@ -67,6 +67,7 @@ pub trait Kernel {
     fn find_target(&self) -> Option<&Claim>;
     /// The servers that a restore must prove to be gone.
     fn build_roster(&self, settings: &Settings) -> Option<Roster>;
+    fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
 
     // The table of `admission`.
     fn is_paused(&self) -> bool;

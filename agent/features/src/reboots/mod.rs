@@ -218,18 +218,18 @@ fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     let mut why = Vec::new();
     let mut names =
         asking.into_iter().filter(|&(_, name, own)| own || is_unique(name)).map(|(_, name, _)| name);
-    let next = names.find(|name| is_held(seen, name, healer).map(|held| why.push(held)).is_none());
+    let next = names.find(|name| is_held(seen, name).map(|held| why.push(held)).is_none());
     let advice = next.map(|name| gives_turn(seen, name, healer)).unwrap_or_default();
     why.extend(advice.why);
     Advice { why, ..advice }
 }
 
 /// Why a machine is skipped for now.
-fn is_held(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Option<Why> {
+fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
-    let held = healer.held_drains.get(name)?;
+    let held = seen.kernel.find_held_drain(name)?;
     let next = format!(
         "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \

@@ -68,7 +68,6 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
             unhealthy_server: unhealthy.map(|server| &*server.name),
             unwell: &unwell,
             drained: healer.seen.heal.drained.as_deref(),
-            held_drains: &healer.seen.heal.held,
         });
         let Advice { why, remedy } = features::advise_healer(healer.seen, occasion).unwrap_or_default();
         return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
