@@ -242,7 +242,20 @@ fn silence_restores_only_where_neither_side_has_a_cloud() {
     let mut in_cloud = restoring();
     in_cloud.discovery.clouds = vec![cloud()];
     assert_eq!(restores(&seen, &in_cloud), None, "this machine has a cloud");
+
+    seen.watch.store_read_since = Some(seen.now);
+    assert_eq!(restores(&seen, &restoring()), None, "nobody has watched the silence");
+    seen.now += restoring().healing.grace;
     assert_eq!(restores(&seen, &restoring()).as_deref(), Some("b5"));
+}
+
+#[test]
+fn a_paused_cluster_is_not_restored_even_on_proof() {
+    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+    assert_eq!(check_loss(&seen, &restoring()), Ok(()));
+
+    store_of(&mut seen).heartbeat.as_mut().unwrap().roster.as_mut().unwrap().is_paused = true;
+    assert_eq!(check_loss(&seen, &restoring()), Err(Doubt::Paused));
 }
 
 #[test]

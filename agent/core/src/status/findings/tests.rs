@@ -177,7 +177,7 @@ fn each_fault_is_one_finding_and_says_who_fixes_it() {
                     ..Default::default()
                 });
             },
-            &[("k3s-starting", Muster), ("etcd-disk-slow", Nobody)],
+            &[("k3s-starting", Muster), ("etcd-disk-slow", Nobody), ("backup-on-one-machine", Nobody)],
         ),
         (
             |seen, _| {
