@@ -22,11 +22,11 @@ pub const WORKER_PREFIX: &str = "muster-worker.";
 /// An invalid token. Nothing was changed; the user must provide another one.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    #[error("the token is empty; `muster token new` makes one")]
+    #[error("the token is empty; copy the cluster's token, or for a new cluster run `muster token new`")]
     Empty,
     #[error(
         "the token has {found} characters, at least {SHORTEST} are needed, so that nobody can guess it; \
-         `muster token new` makes one"
+         copy the cluster's token, or for a new cluster run `muster token new`"
     )]
     Short { found: usize },
     #[error("the token is longer than {LONGEST} bytes: is this the right file?")]
