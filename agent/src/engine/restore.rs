@@ -52,6 +52,8 @@ struct RestoreJob {
     paths: Paths,
     files: ResetFiles,
     node: NodeNames,
+    /// The Node that a lone restorer had as a member of the lost cluster.
+    former_node: Option<String>,
     /// This machine's own settings, for a backup that has none.
     settings: K3sSettings,
     flags: Flags,
@@ -80,7 +82,9 @@ impl Real {
         let files = restore_files(&self.k3s.paths, ballot);
         let at =
             |peer: &muster_core::gossip::Peer| SocketAddr::new(peer.claim.address, self.settings.gossip_port);
+        let record = lock(&self.ledger).record().clone();
         let job = RestoreJob {
+            former_node: if record.restores_alone() { record.node_name } else { None },
             peers: view.peers.values().filter(has).map(at).collect(),
             terms,
             passwords: self.k3s.passwords.clone(),
@@ -234,15 +238,16 @@ impl RestoreJob {
 
         let source = room.join(SNAPSHOT);
         let mut gone = self.terms.gone_nodes.clone();
-        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it.
-        let restorer = &self.terms.restorer;
-        if self.terms.is_ordered && snapshot::is_node_of(&source, &restorer.name, &restorer.node)? {
-            gone.remove(&restorer.name);
-        }
+        let members = snapshot::list_members(&source)?;
+        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it. Its
+        // password is new, so that Secret still goes.
+        let kept = self.former_node.as_deref().filter(|name| !members.contains(*name));
         if self.terms.forgets_members {
-            gone.extend(snapshot::list_members(&source)?);
+            gone.extend(members);
         }
-        let is_left_out = |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone.contains(name));
+        let is_kept = |key: &[u8]| kept.is_some() && snapshot::name_of_node(key) == kept;
+        let is_left_out =
+            |key: &[u8]| snapshot::is_of_a_machine(key, |name| gone.contains(name)) && !is_kept(key);
         let target = restored(&self.paths, &self.backup);
         let rekey = |entries| bootstrap::for_restore(entries, &[&self.passwords], &self.history);
         snapshot::prepare(&source, &target, &is_left_out, &rekey)?;

@@ -456,7 +456,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         // Files alone need no drill.
         return;
     }
-    if status.peers.is_empty() && !backup.stored {
+    if status.wanted.servers == 1 && status.peers.is_empty() && !backup.stored {
         let detail = "Muster keeps all backups on this machine, so they are lost with it";
         let next = "regularly save one on another computer: muster backup save --to FILE";
         found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)));

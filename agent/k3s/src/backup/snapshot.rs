@@ -263,31 +263,23 @@ pub fn list_members(path: &Path) -> Result<BTreeSet<String>, SnapshotError> {
     Ok(names)
 }
 
-/// Reads one fact from the last state of each Node in a snapshot.
-fn read_nodes<T>(
-    path: &Path,
-    read: impl Fn(&[u8]) -> Option<T>,
-) -> Result<HashMap<Vec<u8>, Option<T>>, SnapshotError> {
+/// The address of each Node in a snapshot.
+pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotError> {
     let (bolt, changes) = open_bucket(path, b"key")?;
     let mut nodes = HashMap::new();
     bolt.each(&changes, &mut |_, change| {
-        if let Some(name) = key_of(change).and_then(|key| key.strip_prefix(b"/registry/minions/")) {
+        if let Some(name) = name_of_node(key_of(change).unwrap_or_default()) {
             // A deletion has no value.
-            nodes.insert(name.to_vec(), field_of(change, VALUE).and_then(&read));
+            nodes.insert(name.to_owned(), field_of(change, VALUE).and_then(read_node_address));
         }
         Ok(())
     })?;
-    Ok(nodes)
+    Ok(nodes.into_values().flatten().collect())
 }
 
-pub fn list_node_addresses(path: &Path) -> Result<BTreeSet<IpAddr>, SnapshotError> {
-    Ok(read_nodes(path, read_node_address)?.into_values().flatten().collect())
-}
-
-/// Whether the Node of this name is marked with this identity of a machine.
-pub fn is_node_of(path: &Path, name: &str, identity: &str) -> Result<bool, SnapshotError> {
-    let marks = read_nodes(path, |node| memchr::memmem::find(node, identity.as_bytes()))?;
-    Ok(marks.get(name.as_bytes()).is_some_and(Option::is_some))
+/// The name of the Node that is stored under this key.
+pub fn name_of_node(key: &[u8]) -> Option<&str> {
+    std::str::from_utf8(key.strip_prefix(b"/registry/minions/")?).ok()
 }
 
 /// The API server stores a Node as protobuf, or as JSON if `storage-media-type` says so.
