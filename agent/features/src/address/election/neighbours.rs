@@ -42,7 +42,9 @@ pub(super) struct Neighbours {
 
 impl Neighbours {
     pub(super) fn new(now: Duration) -> Self {
-        Self { next_probe: Some(now), ..Self::default() }
+        // The switch still counts the frames of the previous run.
+        let first = now + ANNOUNCEMENT_INTERVAL;
+        Self { next_probe: Some(first), probed_at: now, next_announcement: first, ..Self::default() }
     }
 
     pub(super) fn note_router(&mut self, card: Hardware) {

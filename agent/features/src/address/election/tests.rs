@@ -107,6 +107,15 @@ fn muster_may_die_right_after_it_got_the_address() {
 }
 
 #[test]
+fn a_restart_right_after_taking_the_address_causes_no_burst() {
+    let switch = &mut Switch::new(Arp::Floods, 3);
+    switch.machines[1].port = Port::OnlyArp;
+    switch.run_steps(246);
+    (1..3).for_each(|index| switch.start(identity(index)));
+    assert!(switch.run(5).peak_rate <= 10);
+}
+
+#[test]
 fn a_muster_that_hangs_loses_the_address_without_a_gap_and_one_that_stalls_keeps_it() {
     on_each_switch(|switch| {
         for (seconds, holder) in [(2, 0), (20, 1)] {
