@@ -193,6 +193,10 @@ fn play(script: Script, group: Group, mut dice: Dice) -> History {
     });
     if script.kind == Kind::Restoring {
         world.open_store();
+        // Machines watch the silence for this long, and the restore must begin while the faults last.
+        for settings in &mut world.settings {
+            std::sync::Arc::make_mut(settings).healing.grace = Duration::ZERO;
+        }
     }
     let mut budget = Budget { identities: spare, disks: 0, machines: machines + spare + 1 };
     // Machines of one group come up within seconds, or one after another.
