@@ -92,9 +92,12 @@ impl RevisionStore for Disk<'_> {
         let checker = Checker { paths: self.paths, env: self.env.clone(), flags: self.flags, address };
 
         let checked = if is_proposal {
-            checker.check_proposal(revision, self.seen.record)
+            let peers = self.seen.live().map(|claim| claim.address);
+            checker
+                .check_proposal(revision, self.seen.record)
+                .and_then(|after| checker.check_address_is_free(&after.settings, self.seen.record, peers))
         } else {
-            checker.check_usable(revision)
+            checker.check_usable(revision).map(drop)
         };
         checked.err().map(|cause| brief(&format!("{cause:#}")))
     }

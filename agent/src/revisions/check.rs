@@ -71,10 +71,6 @@ impl Checker<'_> {
             bail!(describe(&kept.why()));
         }
 
-        if after.settings.floating_address != before.settings.floating_address {
-            self.check_address_is_free(&after.settings, record)?;
-        }
-
         let held_before = self.list_held(&before, record);
         let is_new = |held: &&K3sFileFault| !held_before.iter().any(|earlier| is_same_change(earlier, held));
         if let Some(held) = self.list_held(&after, record).iter().find(is_new) {
@@ -105,15 +101,23 @@ impl Checker<'_> {
         Ok(after)
     }
 
-    /// Refuses a floating address that a stranger uses. This cluster may answer there already, as with kube-vip.
-    fn check_address_is_free(&self, settings: &Settings, record: &Record) -> anyhow::Result<()> {
+    /// Refuses a new floating address that a stranger uses. This cluster may answer there already, as with kube-vip.
+    pub(crate) fn check_address_is_free(
+        &self,
+        settings: &Settings,
+        record: &Record,
+        mut peers: impl Iterator<Item = IpAddr>,
+    ) -> anyhow::Result<()> {
         let Some((floating, node)) = settings.floating_address.zip(self.address) else { return Ok(()) };
         // Another root has no network, and a machine of the cluster objects by itself.
-        if self.paths.root != Path::new("/")
-            || record.peers.values().any(|peer| peer.address.ip() == floating)
-        {
+        if self.paths.root != Path::new("/") || peers.any(|peer| peer == floating) {
             return Ok(());
         }
+        let Ok(before) = load(&self.paths.root, &self.env, self.flags) else { return Ok(()) };
+        if !record.is_member() || before.settings.floating_address == Some(floating) {
+            return Ok(());
+        }
+
         let Some(occupant) = find_occupant(settings, node) else { return Ok(()) };
 
         let own_ca = record.certificate.as_ref().map(|certificate| &certificate.ca_hash);

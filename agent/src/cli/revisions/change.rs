@@ -188,6 +188,7 @@ fn make_proposal(
     )?;
 
     let after = checker.check_proposal(&copy.after, &record)?;
+    checker.check_address_is_free(&after.settings, &record, status.peers.iter().map(|peer| peer.address))?;
     let effects = Effects::of(&paths, ca, &before, &after)?;
     Ok(Some(Proposal { copy, before, after, effects }))
 }
