@@ -86,6 +86,7 @@ enum State {
     /// The address is free, and better machines go first.
     Waiting {
         since: Duration,
+        skew: Duration,
     },
     Probing {
         since: Duration,
@@ -212,7 +213,7 @@ impl Election {
     pub fn next_round(&self) -> Duration {
         let of_state = match self.state {
             State::Initialize { until } => Some(until),
-            State::Waiting { since } => Some(since + self.skew()),
+            State::Waiting { since, skew } => Some(since + skew),
             State::Probing { since } => Some(since + CHECK_TIMEOUT),
             State::HandingOver { .. } => Some(self.released_at + HANDOVER_TIMEOUT),
             State::Backup | State::Isolated | State::Active | State::Deferring { .. } => None,

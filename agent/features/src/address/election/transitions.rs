@@ -27,10 +27,11 @@ impl Election {
             State::Deferring { until } if now < until && self.has_silent_rival() => self.state,
 
             _ if !self.competes() || !self.is_vacant() => State::Backup,
-            State::Waiting { since } => self.await_turn(since),
+            // A machine that has only just started does not prolong the wait: it listens first.
+            State::Waiting { since, skew } => self.await_turn(since, skew.min(self.skew())),
             State::Probing { since } => self.finish_probe(since),
             State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
-                self.await_turn(now)
+                self.await_turn(now, self.skew())
             }
         }
     }
@@ -63,9 +64,9 @@ impl Election {
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own)
     }
 
-    fn await_turn(&mut self, since: Duration) -> State {
-        if self.now < since + self.skew() {
-            return State::Waiting { since };
+    fn await_turn(&mut self, since: Duration, skew: Duration) -> State {
+        if self.now < since + skew {
+            return State::Waiting { since, skew };
         }
         self.neighbours.probe_at(self.now);
         self.lookout.check_now();
