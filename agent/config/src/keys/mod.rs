@@ -377,7 +377,7 @@ keys! {
     HealingSpreadAddOns "healing.spread-add-ons" ["auto", "on", "off"] Cluster Workers Text text("auto"),
         "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with Muster 0.5.0 or later.";
     HealingFastFailover "healing.fast-failover" ["auto", "on", "off"] Cluster Workers Text text("auto"),
-        "Whether a dead machine's pods [leave their Services within seconds](healing.md#fast-failover): `on`, `off`, or `auto` for clusters that were created with Muster 0.7.0 or later, unless healing is off.";
+        "Whether a dead machine's pods [leave their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, they do in clusters that were created with Muster 0.7.0 or later, unless healing is off.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Cluster Servers Whole whole(BackupSettings::default().every.as_secs() / 60),

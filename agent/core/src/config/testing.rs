@@ -47,7 +47,10 @@ pub fn settings(variables: &[(&str, &str)]) -> Settings {
                 (settings.role, settings.balances) = (WantedRole::Agent, value == "balancer");
             }
             ("MUSTER_FOUNDING", "never") => settings.founding = FoundingMode::Never,
-            ("MUSTER_HEALING_MODE", "off") => settings.healing.mode = HealingMode::Off,
+            ("MUSTER_HEALING_MODE", "off") => {
+                settings.healing.mode = HealingMode::Off;
+                settings.healing.fast_failover = Some(false);
+            }
             _ => panic!("the settings for tests do not know {name}={value}"),
         }
     }

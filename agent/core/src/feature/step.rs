@@ -79,7 +79,7 @@ pub struct LogEntry {
     pub event: Option<Event>,
 }
 
-/// An Event on this machine's Node, once the step is done.
+/// An Event once the step is done: on the subject's Node if that is a machine, or else on this one's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub reason: &'static str,

@@ -31,7 +31,7 @@ const NOT_READY: Write = Write {
     },
 };
 
-/// An Event's message has at most 1,024 bytes.
+/// An Event's message is cut after 400 characters.
 const MOST_NAMED_PODS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
