@@ -187,6 +187,16 @@ pub fn verify_at_end(lab: &Lab) -> Result<usize> {
     Ok(found)
 }
 
+/// Checks the files of a host that Muster has given back to its earlier tool. Later checks leave that host out.
+///
+/// # Errors
+/// A file is lost.
+pub fn verify_and_release(host: &Host) -> Result<()> {
+    let Some(text) = host.read(RECEIPT) else { return Ok(()) };
+    verify_files(host, &serde_json::from_slice(&text)?)?;
+    host.shell(&format!("rm {RECEIPT}")).map(drop)
+}
+
 /// Deletes k3s's data directory on a host that is off. The belongings in it are no longer expected.
 ///
 /// # Errors

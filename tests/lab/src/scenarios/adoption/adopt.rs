@@ -475,7 +475,7 @@ fn undo(ctx: &mut Context) -> Result<()> {
     lab.hosts[0].shell("systemctl restart k3s")?;
     lab.hosts[3].shell("systemctl restart k3s-agent")?;
     ensure!(pods(&lab.hosts[0])? == running, "a pod has restarted");
-    Ok(())
+    lab.hosts.iter().try_for_each(crate::belongings::verify_and_release)
 }
 
 fn survives(ctx: &mut Context, tool: Tool) -> Result<()> {
