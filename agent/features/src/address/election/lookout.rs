@@ -129,8 +129,12 @@ impl Lookout {
             if self.peer.is_some() || self.card_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
                 return;
             }
+            // Without an earlier card to mislead them, the checks that have failed went to this one.
+            let has_had_its_time = self.card.is_none() && self.failing_since.is_some();
+            if !has_had_its_time {
+                self.alive_at = Some(now);
+            }
             self.card = Some(card);
-            self.alive_at = Some(now);
             self.looked_up_at = None;
         }
         self.card_shown_at = Some(now);
