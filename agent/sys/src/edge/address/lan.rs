@@ -124,7 +124,9 @@ impl Lan {
 
     fn find_gateway(&self) -> Option<IpAddr> {
         let table = if self.address.is_ipv4() { RouteTable::V4 } else { RouteTable::V6 };
-        let routes = table.parse(fs::known_text(Path::new(table.path())).yes()?).ok()?;
+        let text =
+            fs::known_text(Path::new(table.path())).assume_absent("the election works without a gateway")?;
+        let routes = table.parse(&text).ok()?;
 
         routes.iter().find(|route| route.is_default() && route.interface == self.card.name)?.gateway
     }
