@@ -234,6 +234,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::StoreLimited, Outside("there are no backups in the simulator")),
     (Rule::BackupFailed, Outside("there are no backups in the simulator")),
     (Rule::BackupNotShared, Outside("there are no backups in the simulator")),
+    (Rule::UpgradePlans, Outside("no other tool upgrades k3s in the simulator")),
     (Rule::FloatingAddressTaken, LAN),
     (Rule::FloatingAddressOutside, LAN),
     (Rule::FloatingAddressUnreachable, LAN),
