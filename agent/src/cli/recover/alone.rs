@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_client::cli::context::{Invocation, require_root, unconfirmed};
 use muster_client::cli::runtime;
+use muster_client::cli::status::is_old;
 use muster_config::Flags;
 use muster_core::backup::HEARTBEAT_SILENCE;
 use muster_core::config::Settings;
@@ -23,6 +24,7 @@ use muster_core::gossip::Role;
 use muster_core::identity::BackupKey;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::OrderKind;
+use muster_core::status::Status;
 use muster_core::types::{CaHash, Phase, server_url};
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::verify::verify_database;
@@ -88,11 +90,13 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     if let Some(setup) = &preparation.setup {
         setup.install(here)?;
         println!("Muster runs, and looks for machines of the cluster.");
-        let runs = wait_until(START_TIMEOUT, || here.status().is_ok() && here.record().is_ok())?;
+        let runs = wait_until(START_TIMEOUT, || read_current_status(here).is_ok() && here.record().is_ok())?;
         ensure!(runs, "Muster has not started, so nothing was restored. See: muster why");
         wait_until(LISTEN_PERIOD, || here.record().is_ok_and(|record| record.certificate.is_some()))?;
-        refuse_live_server(here)?;
     }
+    let status =
+        read_current_status(here).context("nothing was restored, because a server may still answer")?;
+    refuse_live_server(&status)?;
     let era = order(here, &preparation.about, file)?;
     println!("This machine restores the cluster. To follow it: muster why");
     follow_founding(here, OrderKind::Recover, era, args.wait)
@@ -131,9 +135,16 @@ fn check(
         .filter(|record| !is_own && (record.certificate.is_some() || record.cluster != cluster));
     match other {
         Some(record) if record.data != Data::None => {
-            other_cluster::check(here, record, args.give_up_cluster)?
+            let status = read_current_status(here)
+                .context("this machine has another cluster, whose other servers are unknown")?;
+            other_cluster::check(here, record, &status, args.give_up_cluster)?;
         }
-        _ => refuse_live_server(here)?,
+        // Muster may have yet to start here. The check before the order needs a status.
+        _ => {
+            if let Ok(status) = read_current_status(here) {
+                refuse_live_server(&status)?;
+            }
+        }
     }
 
     let backup = Unpacked { about: &about, manifest: &manifest, root: &room.path().join("files"), machines };
@@ -168,9 +179,19 @@ async fn find_server(machines: &BTreeSet<IpAddr>, ca: &CaHash) -> Option<IpAddr>
     probes.join_all().await.into_iter().flatten().min()
 }
 
-fn refuse_live_server(ctx: &Invocation) -> anyhow::Result<()> {
-    let mut peers = ctx.status().into_iter().flat_map(|status| status.peers);
-    match peers.find(|peer| peer.live && peer.role == Role::Server && peer.phase != Phase::Joining) {
+/// The file of the status stays when Muster stops, and an old one may lack a server.
+fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
+    let status = ctx.status()?;
+    ensure!(!is_old(&status), "Muster has stopped here, or hangs: restart its service");
+    Ok(status)
+}
+
+fn refuse_live_server(status: &Status) -> anyhow::Result<()> {
+    match status
+        .peers
+        .iter()
+        .find(|peer| peer.live && peer.role == Role::Server && peer.phase != Phase::Joining)
+    {
         Some(server) => bail!(
             "the server {} still answers, so nothing is restored here. Run this command there",
             server.name

@@ -8,6 +8,7 @@ use muster_client::cli::runtime;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
+use muster_core::status::Status;
 use muster_core::types::SUPERVISOR_PORT;
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
@@ -24,10 +25,14 @@ const IN_NEW_CLUSTER: [(&str, &str, usize); 6] = [
     ("ConfigMaps", "/api/v1/namespaces/default/configmaps", 1),
 ];
 
-pub(super) fn check(ctx: &Invocation, record: &Record, is_given_up: bool) -> anyhow::Result<()> {
-    let peers = ctx.status().into_iter().flat_map(|status| status.peers);
-    let servers: Vec<String> =
-        peers.filter(|peer| peer.live && peer.role == Role::Server).map(|peer| peer.name).collect();
+pub(super) fn check(
+    ctx: &Invocation,
+    record: &Record,
+    status: &Status,
+    is_given_up: bool,
+) -> anyhow::Result<()> {
+    let servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
+    let servers: Vec<&str> = servers.map(|peer| peer.name.as_str()).collect();
     ensure!(
         servers.is_empty(),
         "the backup is of another cluster, and this machine's cluster also runs on {}. Only if nobody needs it, \

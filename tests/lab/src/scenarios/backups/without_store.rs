@@ -146,6 +146,15 @@ fn over_empty_cluster(ctx: &mut Context) -> Result<()> {
     expect_refusal(new, "may be in use")?;
 
     run(new, "k3s kubectl delete secret work")?;
+    // With an old status or none, the empty cluster may have other servers.
+    run(new, "systemctl stop muster")?;
+    for spoil in [r#"sed -Ei 's/("written_unix": ?)[0-9]+/\1 1/'"#, "rm"] {
+        run(new, &format!("{spoil} /run/muster/status.json"))?;
+        expect_refusal(new, "other servers are unknown")?;
+    }
+    run(new, "systemctl start muster")?;
+    wait_for(ctx, new, "muster health", 60)?;
+
     ctx.fact("output", run(new, RESTORE)?);
     await_label(ctx, new, "saved")?;
 
