@@ -45,20 +45,25 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("only-exec", "five hosts find each other by a program", exec),
 ];
 
-/// The setting that every host gets in addition to its discovery source.
 const NEVER: &str = "founding = \"never\"\n";
 
 /// Hosts without seeds, each with this drop-in; they are not powered on.
+///
+/// They wait for more founders than exist, so all of them gossip. With `founding = "never"`, a slow host would only
+/// poll, and members do not list every poller to another one.
 fn lab(ctx: &mut Context, hosts: u8, told: &str) -> Result<Lab> {
     let lab = ctx
         .cluster()
         .servers(3)
         .agents(hosts - 3)
         .default_waits()
-        .configure(|conf| conf.seeds = Vec::new())
+        .configure(|conf| {
+            conf.seeds = Vec::new();
+            conf.founders = Some(7);
+        })
         .off()?;
     for host in &lab.hosts {
-        host.write(conf::DROP_IN, format!("{NEVER}{told}"))?;
+        host.write(conf::DROP_IN, told)?;
     }
     Ok(lab)
 }
