@@ -28,9 +28,16 @@ impl Sensor for OriginSensor {
     /// The last answer stays while the API is down, because that is when it is needed.
     async fn read(&mut self, output: &Output<Option<Origin>>) -> Duration {
         let Known::Yes(api) = self.0.kube() else { return RETRY_INTERVAL };
-        let Ok(origin) = api.read_origin().await else { return RETRY_INTERVAL };
-        output.publish(Some(origin));
-        ORIGIN_INTERVAL
+        match api.read_origin().await {
+            Ok(origin) => {
+                output.publish(Some(origin));
+                ORIGIN_INTERVAL
+            }
+            Err(error) => {
+                tracing::debug!(error = %chain(&error), "the cluster's default for fast failover was not read");
+                RETRY_INTERVAL
+            }
+        }
     }
 }
 
