@@ -115,8 +115,12 @@ impl Real {
 
     /// Keeps k3s on the settings of the backup that this machine has restored, until Muster restarts with them.
     pub(crate) fn follow_restored_settings(&mut self) -> anyhow::Result<()> {
-        let (paths, flags) = (&self.k3s.paths, &self.reset.flags);
-        let checker = Checker { paths, env: Env::of_process(), flags, address: None };
+        let checker = Checker {
+            paths: &self.k3s.paths,
+            env: Env::of_process(),
+            flags: &self.reset.flags,
+            address: None,
+        };
 
         let data = lock(&self.ledger).record().data.clone();
         match data {

@@ -22,7 +22,7 @@ const MAX_MAPPINGS: usize = 100_000;
 /// The most bytes of one file that [`standardise`] reads again.
 const MAX_READ_AGAIN: usize = 4 << 20;
 
-/// What all documents of a file have used.
+/// The share of the limits that all documents of a file have used.
 #[derive(Default)]
 struct Spent {
     repeated: usize,

@@ -104,7 +104,7 @@ pub enum Occasion<'a> {
     Begin(HealerSeen<'a>),
 }
 
-/// What only the healer knows about the other machines.
+/// Facts about the other machines that only the healer has.
 #[derive(Debug, Clone, Copy)]
 pub struct HealerSeen<'a> {
     pub unhealthy_server: Option<&'a str>,

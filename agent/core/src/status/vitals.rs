@@ -39,7 +39,7 @@ pub struct StatusVitals {
     pub upgrade_plans: Option<UpgradePlans>,
 }
 
-/// Who writes the cluster's plans for system-upgrade-controller.
+/// The author of the cluster's plans for system-upgrade-controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UpgradePlans {

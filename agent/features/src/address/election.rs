@@ -39,7 +39,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a rival that answers only ARP keeps the address. By then, its answers may come from a cache.
 const MAX_DEFERRAL: Duration = Duration::from_secs(600);
 
-/// What a machine knows without the election.
+/// The facts that a machine has from outside the election.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Conditions {
     /// `None` while this machine only watches.

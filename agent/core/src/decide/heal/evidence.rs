@@ -88,7 +88,7 @@ pub struct Evidence {
     pub replaced: Option<String>,
 }
 
-/// What a server's own Muster reports about its k3s.
+/// The state of a server's k3s, as its own Muster reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnReport {
     Serves,

@@ -40,7 +40,7 @@ pub enum Answer {
     Missing,
 }
 
-/// Who has the address, as far as one machine knows.
+/// The holder of the address, as far as one machine knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Holder {
     This,

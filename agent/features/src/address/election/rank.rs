@@ -10,7 +10,7 @@ const API_GRACE: Duration = Duration::from_secs(8);
 const FIRST_DEMOTION: Duration = Duration::from_secs(60);
 const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
 
-/// What a machine offers, the most important fact first.
+/// A machine's fitness to hold the address, with the most important fact first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fitness {
     /// Whether it is a balancer that reaches an API.

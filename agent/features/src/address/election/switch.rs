@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::*;
 
-const STEP: Duration = Duration::from_millis(10);
+const TICK_INTERVAL: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 const ROUTER: Hardware = [4; 6];
 pub const SERVING: Fitness =
@@ -127,15 +127,15 @@ impl Switch {
 
     pub fn run_steps(&mut self, steps: u32) -> Watched {
         for _ in 0..steps {
-            self.now += STEP;
+            self.now += TICK_INTERVAL;
             (0..self.machines.len()).for_each(|index| self.run_round(index));
 
             let serves = |one: &Machine| one.is_held && matches!(one.port, Port::Works | Port::Split);
             if !self.announced.is_some_and(|index| serves(&self.machines[index])) {
-                self.watched.outage += STEP;
+                self.watched.outage += TICK_INTERVAL;
             }
             if self.holders().len() > 1 {
-                self.watched.with_two_holders += STEP;
+                self.watched.with_two_holders += TICK_INTERVAL;
             }
         }
         std::mem::take(&mut self.watched)
