@@ -3,7 +3,7 @@
 //! k3s copies them at every start, and never deletes anything. So a copy would stay in force after its flag or its
 //! source has gone.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use muster_sys::edge::fs;
 
@@ -52,13 +52,30 @@ pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
         }
 
         let aside = directory.with_file_name(format!("muster-unused-{name}"));
-        if fs::known_directory(&aside).into_result()?.is_some() {
-            fs::remove_tree(&aside)?;
-        }
-        fs::rename(&copy, &aside)?;
+        move_aside(&copy, &aside)?;
         if source.is_none() {
             unused.push(aside);
         }
     }
     Ok(unused)
+}
+
+/// Files from earlier starts stay there, unless a newer one has their name.
+fn move_aside(from: &Path, to: &Path) -> anyhow::Result<()> {
+    match (is_directory(from)?, is_directory(to)?) {
+        (true, true) => {
+            for name in fs::known_names(from).into_result()?.unwrap_or_default() {
+                move_aside(&from.join(&name), &to.join(&name))?;
+            }
+            return Ok(fs::remove_tree(from)?);
+        }
+        (false, true) => fs::remove_tree(to)?,
+        (_, false) => fs::remove(to)?,
+    }
+    Ok(fs::rename(from, to)?)
+}
+
+/// A link is moved itself, and not followed.
+fn is_directory(path: &Path) -> anyhow::Result<bool> {
+    Ok(fs::known_entry(path).into_result()?.is_some_and(|entry| entry.is_dir()))
 }

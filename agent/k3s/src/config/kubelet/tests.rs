@@ -73,3 +73,19 @@ fn a_copy_goes_with_its_flag_or_its_source_and_the_owners_files_stay() {
         assert_eq!(aside.iter().filter(|path| path.exists()).count(), unused, "{flags:?}");
     }
 }
+
+#[test]
+fn a_file_that_was_moved_aside_outlasts_later_starts() {
+    let (_root, paths) = machine(&["config-dir=/own"], &[("20-cli-config-dir/by-hand.conf", "maxPods: 1")]);
+    let copy = directory(&paths).join("20-cli-config-dir");
+
+    for _ in 0..3 {
+        remove_stale_copies(&paths).unwrap();
+        assert!(!copy.exists());
+        fs::create_directory(&copy, 0o700).unwrap();
+        fs::write_atomic(&copy.join("copied.conf"), b"", 0o600).unwrap();
+    }
+
+    let aside = directory(&paths).with_file_name("muster-unused-20-cli-config-dir");
+    assert_eq!(fs::known_names(&aside).required("").unwrap(), ["by-hand.conf", "copied.conf"]);
+}
