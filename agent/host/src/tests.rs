@@ -435,10 +435,12 @@ fn a_long_list_is_counted() {
 #[test]
 fn a_machine_of_somebody_elses_k3s_is_named_as_one_and_not_changed() {
     let tree = copy_of(VM);
+    put(tree.path(), "/proc/45/comm", "k3s\n");
     put(tree.path(), "/proc/46/comm", "k3s\n");
     put(tree.path(), "/proc/46/cmdline", "k3s\0--version\0");
     assert!(super::probe::k3s_process(&Tree::new(tree.path())).is_absent());
     put(tree.path(), "/proc/47/comm", "k3s-server\n");
+    put(tree.path(), "/proc/47/cmdline", "k3s server\0");
     put(tree.path(), "/proc/net/tcp", "sl\n 0: 00000000:192B 00000000:0000 0A 0:0 0:0 0 0 0 77 1\n");
     let judged = plan_of(tree.path());
     assert_eq!(judged.steps, vec![]);

@@ -231,9 +231,11 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
             continue;
         };
         // Muster itself runs a new binary to read its release. A process that has just ended has no
-        // arguments.
+        // arguments, and then no files.
         let arguments = tree.text(&format!("/proc/{pid}/cmdline"));
-        if arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0")) {
+        if arguments.is_absent()
+            || arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0"))
+        {
             continue;
         }
         let status = tree.text(&format!("/proc/{pid}/status"));
