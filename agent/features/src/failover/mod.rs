@@ -41,6 +41,8 @@ pub struct Failover {
     pub setting: Option<bool>,
     /// `None` until a server has read it.
     pub origin: Option<Origin>,
+    /// Whether this machine has noted that it created a cluster. An older Muster notes nothing. `None` if unknown.
+    pub is_creator: Option<bool>,
     /// On a server: the Nodes whose kubelet has missed a renewal of its Lease.
     pub overdue: BTreeSet<String>,
     /// On an agent: the API servers that have stopped acknowledging its packets.
@@ -79,6 +81,9 @@ impl Feature for Failover {
 
     /// In any phase, because no machine is Ready while etcd elects a leader.
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FailoverStep> {
+        if seen.own.is_creator == Some(false) && is_creating(seen) {
+            return Work::of([FailoverStep::NoteCreation]);
+        }
         if seen.kernel.is_paused() || !seen.record.is_member() {
             return Work::default();
         }
@@ -87,7 +92,8 @@ impl Feature for Failover {
             Some(true) => Work::of(plan_disconnect(seen)),
             Some(false) | None => Work::default(),
         };
-        if seen.own.origin == Some(Origin::Young) && seen.record.adoption.is_none() && seen.kernel.serves() {
+        if seen.own.origin == Some(Origin::Young) && seen.own.is_creator == Some(true) && seen.kernel.serves()
+        {
             work.steps.push(FailoverStep::MarkAsNew);
         }
         work
@@ -106,6 +112,11 @@ impl Feature for Failover {
     }
 }
 
+fn is_creating(seen: View<'_, Failover>) -> bool {
+    let Some(certificate) = &seen.record.certificate else { return false };
+    certificate.first_servers.contains(&seen.node.id) && !seen.record.served && seen.record.adoption.is_none()
+}
+
 /// `None` while that is unknown.
 pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     if !seen.record.is_member() || seen.record.adopting().is_some() {
@@ -120,7 +131,7 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     }
     match seen.own.origin? {
         Origin::Marked => Some(true),
-        Origin::Young => Some(seen.record.adoption.is_none()),
+        Origin::Young => seen.own.is_creator,
         Origin::Older => Some(false),
     }
 }

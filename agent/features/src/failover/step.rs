@@ -36,6 +36,8 @@ const MOST_NAMED_PODS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverStep {
+    /// Remembers on this disk that the cluster is new, until its API can take the mark.
+    NoteCreation,
     MarkAsNew,
     /// Sets pods and endpoints to not ready.
     Mark {
@@ -58,6 +60,14 @@ impl Step for FailoverStep {
     fn declare(&self) -> Declaration {
         let failure = Rule::FailoverFailed;
         match self {
+            Self::NoteCreation => Declaration {
+                admission: None,
+                guard: Guard::Managed,
+                log: None,
+                failure,
+                retry: Retry::NextTick,
+                writes: &[],
+            },
             Self::MarkAsNew => Declaration {
                 admission: None,
                 guard: Guard::Server,

@@ -84,6 +84,13 @@ fn each_doubt_leaves_the_machine_to_kubernetes() {
 fn a_young_cluster_is_marked_and_the_setting_switches_an_older_one_on() {
     let mut seen = after_power_cut();
     facts(&mut seen).origin = Some(Origin::Young);
+    record(&mut seen).served = true;
+    facts(&mut seen).is_creator = Some(false);
+    assert_eq!(steps(&seen), [], "an older Muster has created it");
+
+    record(&mut seen).served = false;
+    assert_eq!(steps(&seen), [FailoverStep::NoteCreation]);
+    facts(&mut seen).is_creator = Some(true);
     assert!(matches!(steps(&seen)[..], [FailoverStep::Mark { .. }, FailoverStep::MarkAsNew]));
 
     facts(&mut seen).origin = Some(Origin::Older);

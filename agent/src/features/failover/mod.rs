@@ -14,8 +14,8 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_features::failover::{Failover, FailoverStep, Origin, Targets, is_on, list_targets};
 use muster_kube::failover::BackendObjects;
-use muster_sys::edge::clock;
 use muster_sys::edge::net::sockets;
+use muster_sys::edge::{clock, fs};
 use tokio::sync::watch;
 
 use self::prober::{API_PORT, Prober};
@@ -28,6 +28,8 @@ use crate::engine::tasks::Probe;
 /// k3s dials the same server again until its next check, a second later. Each such attempt would wait for 10 s.
 const ABORT_ROUNDS: u32 = 6;
 const ABORT_INTERVAL: Duration = Duration::from_millis(250);
+/// An empty file in the state directory.
+const CREATOR_FILE: &str = "created-cluster";
 const NO_ADMIN: &str = "there is no admin certificate";
 
 pub(super) struct FailoverDriver {
@@ -67,10 +69,12 @@ impl Driver for FailoverDriver {
         let reading =
             self.backends.get(tick.now).filter(|reading| is_complete && reading.began >= self.valid_from);
         self.found = reading.map(|reading| reading.objects);
+        let creator_file = fs::known_there(&context.settings.state_dir.join(CREATOR_FILE));
 
         Failover {
             setting: context.settings.healing.fast_failover,
             origin: self.origin.get(tick.now),
+            is_creator: creator_file.into_result().ok().map(|file| file.is_some()),
             overdue: self.overdue.get(tick.now),
             stalled: probed.stalled,
             unreachable: probed.unreachable,
@@ -113,6 +117,10 @@ impl Driver for FailoverDriver {
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         match step.get().clone() {
+            FailoverStep::NoteCreation => {
+                fs::write_atomic(&controls.settings.state_dir.join(CREATOR_FILE), b"", 0o600)?;
+                Ok(Outcome::Done)
+            }
             FailoverStep::MarkAsNew => {
                 let writer = controls.reader().into_writer(&step)?;
                 writer.kube().required(NO_ADMIN)?.mark_origin().await?;

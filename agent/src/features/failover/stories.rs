@@ -41,6 +41,7 @@ fn is_endpoint_ready(outside: &Outside, index: usize) -> bool {
 impl Story for World {
     type Driver = super::FailoverDriver;
     const STEPS: &[Expected] = &[
+        Expected::new("NoteCreation", &[]).also_in_pause(),
         Expected::new("MarkAsNew", &[]),
         Expected::new("Mark {", &[Own("probes")]),
         Expected::new("Disconnect", &[Own("probes")]),
@@ -93,7 +94,11 @@ impl Story for World {
         self.is_dead = self.is_hidden;
     }
 
-    fn edit_readings(&mut self, _: &Outside, readings: &mut Readings) {
+    fn edit_readings(&mut self, outside: &Outside, readings: &mut Readings) {
+        // The first start of k3s takes longer than any fault here.
+        if !self.is_agent && !outside.has(outside.paths.state_dir.join(super::CREATOR_FILE)) {
+            Arc::make_mut(&mut readings.record).served = false;
+        }
         for claim in claims_of(readings) {
             claim.failover = Some(Box::new(FailoverClaim { unreachable: vec![address(3)] }));
         }
@@ -142,5 +147,5 @@ fn the_silence_of_a_machine_that_never_answered_means_nothing() {
     for _ in 0..20 {
         machine.tick();
     }
-    assert_eq!(machine.effects(), [format!("PATCH {NAMESPACE}")]);
+    assert_eq!(machine.effects()[1..], [format!("PATCH {NAMESPACE}")]);
 }

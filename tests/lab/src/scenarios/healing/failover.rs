@@ -7,15 +7,26 @@ use serde_json::{Value, json};
 use crate::false_alarms::{FalseAlarm, count_marks};
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::scenarios::upgrades::mixed::find_released;
 use crate::scenarios::{Context, Scenario};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "failover",
-    "no false alarm marks a pod; the pods of a dead worker and of a dead server leave their Service",
-    mark,
-)
-.stand_in_only("it creates the pods and their endpoints itself")
-.long()];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "failover",
+        "no false alarm marks a pod; the pods of a dead worker and of a dead server leave their Service",
+        mark,
+    )
+    .stand_in_only("it creates the pods and their endpoints itself")
+    .long(),
+    Scenario::new(
+        "failover-older",
+        "a cluster of 0.6.0 gets fast failover only with the command that the doctor names",
+        keep_older_behaviour,
+    )
+    .with_released(RELEASE_WITHOUT_FAILOVER),
+];
+
+const RELEASE_WITHOUT_FAILOVER: &str = "ff47d47";
 
 fn create(server: &Host, object: &Value) -> Result<()> {
     server.write("/root/object.json", object.to_string())?;
@@ -88,4 +99,28 @@ fn mark(ctx: &mut Context) -> Result<()> {
         let events = server.shell("kubectl get --raw /api/v1/events").unwrap_or_default();
         Ok(events.contains(&format!("leave their Services: default/{}", victim.name)).then_some(()))
     })
+}
+
+fn keep_older_behaviour(ctx: &mut Context) -> Result<()> {
+    const PROGRAM: &str = "/usr/local/bin/muster";
+    const COMMAND: &str = "muster config set healing.fast-failover on";
+    let old = std::fs::read(find_released(RELEASE_WITHOUT_FAILOVER)?)?;
+    let lab = ctx.cluster().each(|host| host.write_mode(PROGRAM, &old, 0o755)).up()?;
+    let server = &lab.hosts[0];
+    server.write_mode(PROGRAM, std::fs::read(&ctx.binaries.muster)?, 0o755)?;
+    server.shell("systemctl restart muster")?;
+
+    let await_state = |is_on: bool| {
+        ctx.until(&format!("fast failover is on: {is_on}"), 60, || {
+            let status: Value =
+                serde_json::from_str(&server.status_text().unwrap_or_default()).unwrap_or_default();
+            Ok((status["fast_failover"] == is_on).then_some(()))
+        })?;
+        let said = Vec::from_iter(server.shell("muster doctor; true")?.split_whitespace()).join(" ");
+        ensure!(said.contains(COMMAND) != is_on, "the doctor says: {said}");
+        Ok(())
+    };
+    await_state(false)?;
+    ctx.until(COMMAND, 60, || Ok(server.shell(&format!("{COMMAND} --yes --no-wait")).ok()))?;
+    await_state(true)
 }
