@@ -37,8 +37,9 @@ impl FalseAlarm {
         let seconds = LENGTH.as_secs();
         match self {
             Self::BusyProcessors => {
+                // Programs that the lab starts have SIGTERM blocked.
                 let loops = format!(
-                    "for _ in $(seq 16); do timeout {seconds} sh -c 'while :; do :; done' & done; wait"
+                    "for _ in $(seq 16); do timeout -s KILL {seconds} sh -c 'while :; do :; done' & done; wait"
                 );
                 victim.shell(&loops).map(drop)
             }
