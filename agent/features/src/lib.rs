@@ -13,6 +13,7 @@ pub mod etcd_space;
 pub mod failover;
 pub mod host_upkeep;
 pub mod k3s_upgrade;
+pub mod leftovers;
 pub mod local_volumes;
 pub mod muster_upgrade;
 pub mod passwords;
@@ -50,4 +51,5 @@ pub fn list() -> Features {
         .with::<stranded_pods::StrandedPods>()
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()
+        .with::<leftovers::Leftovers>()
 }

@@ -12,6 +12,7 @@ pub mod drain;
 pub mod failover;
 pub mod former_server;
 pub mod heal;
+pub mod leftovers;
 pub mod local_volumes;
 pub mod network_targets;
 pub mod objects;
@@ -78,6 +79,7 @@ pub struct NodeInfo {
     pub name: String,
     /// The uid, which distinguishes a node from another one that later took its name.
     pub uid: String,
+    pub resource_version: String,
     /// The Ready condition; absent when no kubelet has written one.
     pub ready: Known<NodeReady>,
     /// Roles from its labels, sorted: `control-plane`, `etcd`, ...
@@ -148,6 +150,7 @@ impl From<Node> for NodeInfo {
         Self {
             name: node.metadata.name,
             uid: node.metadata.uid,
+            resource_version: node.metadata.resource_version,
             ready,
             roles: labels.keys().filter_map(|key| key.strip_prefix(ROLE_PREFIX).map(str::to_owned)).collect(),
             addresses: internal.map(|address| address.address).collect(),

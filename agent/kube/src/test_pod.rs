@@ -14,6 +14,8 @@ use super::objects::pod::{Pod, PodStatus};
 use super::objects::{Condition, Event, List};
 use super::{KubeApi, KubeError, refused};
 
+/// The name of the tested machine follows.
+pub(crate) const TEST_POD_PREFIX: &str = "muster-test-";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 const MOST_BYTES: usize = 16 << 20;
@@ -123,7 +125,7 @@ pub struct TestPod<'a> {
 
 impl TestPod<'_> {
     fn name(&self) -> String {
-        format!("muster-test-{}", self.assignment.node)
+        format!("{TEST_POD_PREFIX}{}", self.assignment.node)
     }
 
     fn pod_path(&self) -> String {

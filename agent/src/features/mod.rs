@@ -8,6 +8,7 @@ mod etcd_space;
 mod failover;
 mod host_upkeep;
 mod k3s_upgrade;
+mod leftovers;
 mod local_volumes;
 pub(crate) mod muster_upgrade;
 mod passwords;
@@ -40,6 +41,7 @@ pub fn list() -> DriverList {
         .with::<stranded_pods::StrandedPodDriver>()
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()
+        .with::<leftovers::LeftoverDriver>()
 }
 
 #[cfg(test)]

@@ -76,9 +76,10 @@ fn a_driver_reaches_neither_the_kernel_nor_another_feature() {
 
 #[test]
 fn only_the_requests_of_a_feature_import_it_into_a_client() {
-    const REQUESTS: [&str; 6] = [
+    const REQUESTS: [&str; 7] = [
         "kube/src/add_ons",
         "kube/src/failover",
+        "kube/src/leftovers",
         "kube/src/local_volumes",
         "kube/src/network_targets",
         "kube/src/test_pod",

@@ -113,7 +113,7 @@ const WRITES: &[Write] = &[
         purpose: Purpose {
             why: "They carry the requests of `muster remove` and `muster reboot`",
             stopped_by: "Only those commands write them",
-            undone: "`muster reboot --cancel`. Each names one boot or one machine, and has no effect afterwards",
+            undone: "`muster reboot --cancel`. They go after the reboot, or with their Node",
         },
     },
     Write {

@@ -112,12 +112,16 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             [
                 "They keep [a site](api-address.md#web-traffic) reachable while Muster is stopped",
                 "Off without a floating address and a balancer",
-                "`muster uninstall`",
+                "They go with the floating address, and after an hour without a balancer's check",
             ],
         ),
         row(
             "`/etc/haproxy/haproxy.cfg`, `/etc/keepalived/keepalived.conf`",
-            ["A balancer uses these programs", "Off without `balancer.engine`", "Delete them"],
+            [
+                "A balancer uses these programs",
+                "Off without `balancer.engine`",
+                "Remove that setting. The earlier files come back",
+            ],
         ),
     ]
 }

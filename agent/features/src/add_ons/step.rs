@@ -54,7 +54,7 @@ const SHORT_PINGS: Write = Write {
     purpose: Purpose {
         why: "Two variables make CoreDNS and Traefik leave a dead API server within seconds",
         stopped_by: "`healing.fast-failover = \"off\"`",
-        undone: "By that setting",
+        undone: "By that setting. A Deployment that you take over stays as it is",
     },
 };
 

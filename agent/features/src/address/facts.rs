@@ -1,5 +1,8 @@
 //! This machine's part in the floating address, and the state of its web ports.
 
+use std::collections::BTreeSet;
+use std::time::Duration;
+
 use super::election::Hardware;
 use super::step::Duty;
 
@@ -9,7 +12,11 @@ pub struct Address {
     pub floating: Option<AddressSeen>,
     pub traffic: TrafficSeen,
     /// The duties that the init system was not given yet.
-    pub open_duties: Vec<Duty>,
+    pub open_duties: BTreeSet<Duty>,
+    /// The duties whose files are on this machine, also from an earlier run.
+    pub given_duties: BTreeSet<Duty>,
+    /// For how long this run has had no check from a load balancer.
+    pub unchecked_for: Duration,
 }
 
 /// This machine's part in holding the floating address.

@@ -7,6 +7,7 @@ pub mod traffic;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use election::{Conditions, Fitness};
 pub use facts::{Address, AddressSeen, TrafficSeen};
@@ -19,14 +20,16 @@ use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
 pub use step::{AddressStep, Duty};
 
+/// After this time without a check, a load balancer counts as removed.
+const BALANCER_GONE_AFTER: Duration = Duration::from_secs(3_600);
+
 impl Feature for Address {
     const NAME: &str = "address";
     type Step = AddressStep;
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
-        let duties =
-            seen.own.open_duties.iter().copied().filter(|duty| needs_fallback(seen, settings, *duty));
-        Work::of(next_step(seen, settings).into_iter().chain(duties.map(AddressStep::ArrangeFallback)))
+        let fallbacks = Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty));
+        Work::of(next_step(seen, settings).into_iter().chain(fallbacks))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -49,6 +52,19 @@ fn next_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep
     let address = seen.own.floating?;
     let may = takes_part(seen, address, settings);
     (may != address.works).then_some(AddressStep::Hold { may })
+}
+
+fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> Option<AddressStep> {
+    if needs_fallback(seen, settings, duty) {
+        return seen.own.open_duties.contains(&duty).then_some(AddressStep::ArrangeFallback(duty));
+    }
+
+    // A server is no member during a restore, and a balancer has not checked yet just after a start.
+    let is_over = match duty {
+        Duty::KeepAddress => settings.floating_address.is_none() || seen.record.role() == Some(Role::Agent),
+        Duty::AnswerChecks => seen.own.unchecked_for >= BALANCER_GONE_AFTER,
+    };
+    (is_over && seen.own.given_duties.contains(&duty)).then_some(AddressStep::RemoveFallback(duty))
 }
 
 fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use muster_core::types::Known;
+use muster_kube::leftovers::REPAIR_SECRET_PREFIX;
 use muster_kube::{KubeApi, refused};
 use muster_sys::edge::http::WriteMode;
 use muster_sys::edge::{clock, fs};
@@ -57,10 +58,10 @@ impl KeyRepair<'_> {
         say("Waiting up to a minute until this server writes Secrets unencrypted.");
         self.await_reload().await?;
         say("Rewriting the Secrets that this server can read.");
-        for secret in self.encrypted(SECRETS).await? {
+        for secret in self.encrypted().await? {
             self.rewrite(&secret).await?;
         }
-        let left = self.encrypted(SECRETS).await?;
+        let left = self.encrypted().await?;
         if !left.is_empty() {
             return Ok(Repaired::Partly(left));
         }
@@ -89,7 +90,8 @@ impl KeyRepair<'_> {
 
     /// Writes a Secret until etcd has it unencrypted.
     async fn await_reload(&self) -> anyhow::Result<()> {
-        let (name, all) = (format!("muster-repair-{}", self.node), "/api/v1/namespaces/kube-system/secrets");
+        let name = format!("{REPAIR_SECRET_PREFIX}{}", self.node);
+        let all = "/api/v1/namespaces/kube-system/secrets";
         let key = format!("{}kube-system/{name}", SECRETS.0);
         let secret =
             json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
@@ -99,9 +101,13 @@ impl KeyRepair<'_> {
                 self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
             // 409: an interrupted repair left it behind.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
-            let is_plain = self.encrypted((&key, &format!("{key}\0"))).await?.is_empty();
+            // The healer may have removed it as a leftover, so its absence proves nothing.
+            let plain = self
+                .etcd
+                .keys_where(&key, &format!("{key}\0"), |value| !value.starts_with(ENCRYPTED))
+                .await?;
             self.api.send_delete(&format!("{all}/{name}"), &json!({}), SECRET_BYTES).await?;
-            if is_plain && answer.status == 201 {
+            if !plain.is_empty() && answer.status == 201 {
                 return Ok(());
             }
             ensure!(clock::since_boot() < until, "k3s does not load its key file. See journalctl -u k3s");
@@ -109,9 +115,9 @@ impl KeyRepair<'_> {
         }
     }
 
-    /// The encrypted Secrets in a range of etcd's keys. The API cannot list Secrets while one is unreadable.
-    async fn encrypted(&self, (from, to): (&str, &str)) -> anyhow::Result<Vec<String>> {
-        let keys = self.etcd.keys_where(from, to, |value| value.starts_with(ENCRYPTED)).await?;
+    /// The encrypted Secrets in etcd. The API cannot list Secrets while one is unreadable.
+    async fn encrypted(&self) -> anyhow::Result<Vec<String>> {
+        let keys = self.etcd.keys_where(SECRETS.0, SECRETS.1, |value| value.starts_with(ENCRYPTED)).await?;
         Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS.0)).map(str::to_owned).collect())
     }
 

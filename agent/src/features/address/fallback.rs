@@ -74,6 +74,25 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output =
     }
 }
 
+pub(super) fn is_given(duty: Duty, context: &Context<'_>) -> bool {
+    build_file(duty, context).is_some_and(|file| !fs::known_there(&file.path).is_absent())
+}
+
+/// The job that takes a duty from the init system.
+pub(super) fn withdraw(
+    duty: Duty,
+    context: &Context<'_>,
+) -> impl Future<Output = anyhow::Result<()>> + use<> {
+    let file = build_file(duty, context);
+    let init = Arc::clone(&context.k3s().init);
+
+    async move {
+        let Some(file) = file else { return Ok(()) };
+        fs::remove(&file.path)?;
+        Ok(init.reload().await?)
+    }
+}
+
 /// Answers the checks of the web ports by the ports alone. `own` is the node's address with the gossip port.
 pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
     serve_checks(SocketAddr::new(any_address(own.ip()), own.port()), own.ip())

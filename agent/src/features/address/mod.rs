@@ -55,7 +55,10 @@ pub(super) struct AddressDriver {
     floating: Floating,
     web_ports: Probe<WebPortCheck>,
     network: NetworkCheck,
-    open_duties: Vec<Duty>,
+    open_duties: BTreeSet<Duty>,
+    given_duties: BTreeSet<Duty>,
+    /// When a load balancer last checked this machine, or else when Muster started.
+    last_checked: Duration,
 }
 
 impl Driver for AddressDriver {
@@ -71,7 +74,9 @@ impl Driver for AddressDriver {
             floating: Floating::new(settings, init, endpoint, server_list, context.mailbox()),
             web_ports: Probe::new(context.wake),
             network: NetworkCheck::default(),
-            open_duties: vec![Duty::KeepAddress, Duty::AnswerChecks],
+            open_duties: Duty::ALL.into(),
+            given_duties: Duty::ALL.into_iter().filter(|duty| fallback::is_given(*duty, context)).collect(),
+            last_checked: clock::since_boot(),
         }
     }
 
@@ -79,15 +84,21 @@ impl Driver for AddressDriver {
         let (settings, listener) = (context.settings, context.listener());
         let balances = settings.balances && tick.record.data == Data::None;
         let is_leaving = context.claim().is_some_and(|claim| claim.asks() == Some(Ask::Leaving));
+        let is_balanced = listener.ready.is_web_balanced();
+        if is_balanced {
+            self.last_checked = tick.now;
+        }
 
         Address {
             floating: (settings.floating_address.is_some() || balances).then(|| self.floating.seen()),
             traffic: TrafficSeen {
                 is_web_open: self.web_ports.get(tick.now),
-                is_balanced: listener.ready.is_web_balanced(),
+                is_balanced,
                 is_stopping: is_leaving || listener.is_rebooting() || listener.ready.is_stop_announced(),
             },
             open_duties: self.open_duties.clone(),
+            given_duties: self.given_duties.clone(),
+            unchecked_for: tick.now.saturating_sub(self.last_checked),
         }
     }
 
@@ -113,9 +124,17 @@ impl Driver for AddressDriver {
                 Ok(Outcome::Done)
             }
             AddressStep::ArrangeFallback(duty) => {
-                let work = fallback::arrange(duty, controls);
-                let close_duty = move |driver: &mut Self, ()| driver.open_duties.retain(|open| *open != duty);
-                Ok(controls.begin_job(work, close_duty))
+                // Even an attempt that fails may have written the file.
+                self.given_duties.insert(duty);
+                Ok(controls.begin_job(fallback::arrange(duty, controls), move |driver: &mut Self, ()| {
+                    driver.open_duties.remove(&duty);
+                }))
+            }
+            AddressStep::RemoveFallback(duty) => {
+                self.open_duties.insert(duty);
+                Ok(controls.begin_job(fallback::withdraw(duty, controls), move |driver: &mut Self, ()| {
+                    driver.given_duties.remove(&duty);
+                }))
             }
         }
     }

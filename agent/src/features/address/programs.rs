@@ -48,23 +48,39 @@ pub(crate) async fn stop_unwanted(settings: &Settings, init: &Arc<dyn Init>) {
     stop(unwanted.into_iter().filter(|(_, is)| *is).map(|(program, _)| program), init).await;
 }
 
-/// Stops programs whose files are Muster's.
+/// Stops programs whose files are Muster's. The file of one that does not stop stays, as the mark for the next start.
 async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
-    for Program { name, file, .. } in programs {
-        let text = fs::known_text(&fs::on_host(file)).assume_absent("the program may be somebody else's");
-        if !text.is_some_and(|text| text.starts_with(KEPT.trim_end())) {
-            continue;
-        }
-        // One whose state is unknown may still hold the address.
-        let state = init.state(name).await;
-        if !state.is_absent() && state.yes().is_none_or(|state| state.enabled || state.is_up()) {
-            for outcome in [init.disable(name).await, init.stop(name, PROGRAM_TIMEOUT).await] {
-                if let Err(error) = outcome {
-                    tracing::warn!(program = name, "{}", chain(&error));
-                }
-            }
+    for program in programs {
+        if let Err(error) = give_back(program, init).await {
+            tracing::warn!(program = program.name, "{error:#}");
         }
     }
+}
+
+async fn give_back(Program { name, file, .. }: Program, init: &Arc<dyn Init>) -> anyhow::Result<()> {
+    let path = fs::on_host(file);
+    let text = fs::known_text(&path).assume_absent("the program may be somebody else's");
+    if !text.is_some_and(|text| text.starts_with(KEPT.trim_end())) {
+        return Ok(());
+    }
+
+    // One whose state is unknown may still hold the address.
+    let state = init.state(name).await;
+    if !state.is_absent() && state.yes().is_none_or(|state| state.enabled || state.is_up()) {
+        let disabled = init.disable(name).await;
+        init.stop(name, PROGRAM_TIMEOUT).await?;
+        disabled?;
+    }
+
+    let earlier = locate_earlier(file);
+    if fs::known_there(&earlier).is_absent() {
+        return Ok(fs::remove(&path)?);
+    }
+    Ok(fs::rename(&earlier, &path)?)
+}
+
+fn locate_earlier(file: &str) -> PathBuf {
+    fs::on_host(&format!("{file}.before-muster"))
 }
 
 /// The file which records that another machine has the floating address.
@@ -224,8 +240,7 @@ impl ProgramWorker {
             return Err(failed(chain(&error)));
         }
         if !there.is_empty() && !there.starts_with(KEPT.trim_end()) {
-            let before = format!("{file}.before-muster");
-            fs::rename(path, Path::new(&before)).map_err(|error| failed(chain(&error)))?;
+            fs::rename(path, &locate_earlier(file)).map_err(|error| failed(chain(&error)))?;
         }
         fs::rename(Path::new(&new), path).map_err(|error| failed(chain(&error)))
     }

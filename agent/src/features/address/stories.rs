@@ -2,6 +2,7 @@
 //! The election itself needs a network card, so only the lab runs it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::{Observed, Readings, UnitSeen};
@@ -33,6 +34,7 @@ impl Story for World {
     type Driver = super::AddressDriver;
     const STEPS: &[Expected] = &[
         Expected::new("ArrangeFallback", &[]).also_in_pause(),
+        Expected::new("RemoveFallback", &[]).also_in_pause(),
         Expected::new("may: true", &[]).also_in_pause(),
         Expected::new("may: false", &[]).also_in_pause(),
     ];
@@ -47,6 +49,9 @@ impl Story for World {
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
         outside.has_balancer = !self.becomes_agent;
+        if self.becomes_agent {
+            outside.write(DROP_INS[1], "from an earlier run");
+        }
     }
 
     fn configure(&mut self, _: &Outside, settings: &mut Settings) {
@@ -57,6 +62,7 @@ impl Story for World {
         if self.is_agent {
             Arc::make_mut(&mut readings.record).data = Data::member(Role::Agent, &certificate(2));
             readings.k3s.agent_unit = Known::Yes(UnitSeen::Active);
+            readings.features.get_mut::<Address>().unchecked_for += Duration::from_secs(3_600);
         }
     }
 
@@ -81,16 +87,17 @@ impl Story for World {
         self.is_agent |= self.becomes_agent && takes_part && self.loaded[0];
     }
 
-    fn is_at_goal(&self, _: &Outside) -> bool {
+    fn is_at_goal(&self, outside: &Outside) -> bool {
         if self.becomes_agent {
-            self.is_agent && !self.takes_part
+            self.is_agent && !self.takes_part && !DROP_INS.iter().any(|file| outside.has(file))
         } else {
             self.takes_part && self.loaded == [true; 2]
         }
     }
 
-    fn is_safe(&self, _: &Outside) -> bool {
-        !self.has_entered_as_agent
+    fn is_safe(&self, outside: &Outside) -> bool {
+        let is_removed_early = self.becomes_agent && !self.is_agent && !outside.has(DROP_INS[1]);
+        !self.has_entered_as_agent && !is_removed_early
     }
 }
 

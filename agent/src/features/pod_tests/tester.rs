@@ -23,7 +23,6 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 const FAST_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(20);
-const CLEANUP_ATTEMPTS: usize = 12;
 
 pub(super) struct Tester {
     pub(super) writer: Writer,
@@ -43,22 +42,10 @@ impl Tester {
             result = self.test_and_answer() => result,
         };
         let node = &self.assignment.node;
-        let cleaned = self.clean_up_patiently().await;
+        let cleaned = self.clean_up().await;
 
         result.with_context(|| format!("the pod test of {node} could not run"))?;
-        cleaned.with_context(|| format!("a test pod may stay until the next test of {node}"))
-    }
-
-    /// Once the request is withdrawn, no plan has this step, so the runner would not try again.
-    async fn clean_up_patiently(&self) -> anyhow::Result<()> {
-        for _ in 1..CLEANUP_ATTEMPTS {
-            let result = self.clean_up().await;
-            if result.is_ok() || !self.answers.is_closed() {
-                return result;
-            }
-            sleep(SLOW_INTERVAL).await;
-        }
-        self.clean_up().await
+        cleaned.with_context(|| format!("the test pod of {node} may stay for a few minutes"))
     }
 
     fn connect(&self) -> anyhow::Result<TestPod<'_>> {

@@ -31,7 +31,7 @@ const COVERED: &[(&str, &[&str])] = &[
     ("healing", &["heal.", "heal/", "hand_over", "recover", "drill", "leave", "voters", "parked", "loss"]),
     ("install", &["cloud-init", "image", "user_data"]),
     ("life", &["group", "cloud/", "new_settings"]),
-    ("machine", &["host", "firewall", "memory", "provider_id", "service"]),
+    ("machine", &["host", "firewall", "memory", "provider_id", "service", "leftovers", "footprint"]),
     ("pods", &["pod", "add_ons", "local_volumes", "stranded_pods", "drain", "workloads"]),
     ("repair", &["damage", "unreadable", "late_disk", "state_files"]),
     ("reports", &["report", "status", "health", "vitals"]),

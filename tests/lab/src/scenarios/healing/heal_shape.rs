@@ -52,6 +52,14 @@ pub(super) fn surplus(ctx: &mut Context) -> Result<()> {
     ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
     let cordoned = kubectl(&lab.hosts, "kubectl get nodes -o json")?.contains("muster.internal/cordoned");
     ensure!(!cordoned, "a machine was left cordoned");
+
+    for agent in lab.hosts.iter().filter(|host| role(host) == "agent") {
+        ctx.until("a former server's Node has no mark of a server", 60, || {
+            let node = kubectl(&lab.hosts, &format!("kubectl get node {} -o json", agent.name))?;
+            let marks = ["scale-down-disabled", "node-role.kubernetes.io/", "etcd.k3s.cattle.io/node-"];
+            Ok((!marks.iter().any(|mark| node.contains(mark))).then_some(()))
+        })?;
+    }
     Ok(())
 }
 

@@ -3,10 +3,10 @@
 mod bad_host;
 mod bad_input;
 pub(super) mod firewall;
+mod footprint;
 mod host;
 mod kubelet;
 pub(super) mod memory;
-mod modes;
 mod provider_id;
 
 use super::Scenario;
@@ -15,7 +15,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     host::SCENARIOS,
     firewall::SCENARIOS,
     kubelet::SCENARIOS,
-    modes::SCENARIOS,
+    footprint::SCENARIOS,
     memory::SCENARIOS,
     provider_id::SCENARIOS,
     bad_host::SCENARIOS,

@@ -100,7 +100,20 @@ fn configure(ctx: &mut Context) -> Result<()> {
         read(server, "helmchartconfigs traefik")?["spec"] == own["spec"],
         "the user's values were changed"
     );
+    switch_pings_off(ctx, server)?;
     remove_strays(ctx, server)
+}
+
+fn switch_pings_off(ctx: &Context, server: &Host) -> Result<()> {
+    let is_marked = || -> Result<bool> {
+        Ok(read(server, "deploy coredns")?["metadata"]["annotations"]["muster.internal/fast-failover"]
+            .is_string())
+    };
+    ctx.until("CoreDNS has shorter pings", 70, || Ok(is_marked()?.then_some(())))?;
+    ctx.until("the setting is accepted", 70, || {
+        Ok(server.shell("muster config set healing.fast-failover off --yes --no-wait").ok())
+    })?;
+    ctx.until("CoreDNS has its own pings", 90, || Ok((!is_marked()?).then_some(())))
 }
 
 /// Muster's objects are left, and no Deployment is k3s's any more.

@@ -146,9 +146,12 @@ fn upgrade(ctx: &mut Context, case: Case) -> Result<()> {
         server.write(&format!("{LOCAL_SOURCE}/{}", k3s_names().1), &sums)?;
         write_release(ctx, &server.path(LOCAL_SOURCE))?;
     }
+    let outdated = format!("{IMAGES}/muster-v1.30.0+k3s1-{archive}");
+    server.write(&outdated, "images of an earlier upgrade")?;
     let rehearsal = if case == Case::Mixed { "" } else { "--no-rehearsal" };
     server.shell(&format!("muster upgrade k3s {release} {rehearsal}"))?;
     reaches(ctx, &lab, &release, 400)?;
+    ensure!(server.read(&outdated).is_none(), "an archive that no release needs has stayed");
 
     let newcomer = add(ctx, &mut lab, 5)?;
     prepare(&newcomer, &sums)?;

@@ -2,35 +2,25 @@
 
 use anyhow::{Result, ensure};
 
-use super::memory::has_reserve;
+use super::rows::ROWS;
 use crate::host::Host;
 use crate::net;
+use crate::scenarios::Context;
+use crate::scenarios::machine::memory::has_reserve;
+use crate::scenarios::settings::revisions::wait_for;
 use crate::scenarios::upgrades::mixed::find_released;
-use crate::scenarios::{Context, Scenario};
 
-const RELEASE_WITH_UMASK: &str = "ff47d47";
+pub(super) const RELEASE_WITH_UMASK: &str = "ff47d47";
 const PROGRAM: &str = "/usr/local/bin/muster";
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "file-modes",
-    "files and directories have their modes on a new and an upgraded machine, and a group reads the kubeconfig",
-    check_modes,
-).long().with_released(RELEASE_WITH_UMASK)];
-
-/// Patterns for a shell. Each must match.
-const MODES: [(&str, &str); 5] = [
-    ("755", "/usr/local/bin/muster /usr/local/bin/k3s"),
-    ("755", "/etc/rancher /etc/rancher/k3s /etc/systemd/logind.conf.d /run/muster"),
-    ("700", "/var/lib/muster /var/lib/rancher/k3s/agent /var/lib/rancher/k3s/agent/etc/kubelet.conf.d"),
-    ("644", "/etc/systemd/system/k3s*.service /etc/systemd/logind.conf.d/*muster*"),
-    (
-        "600",
-        "/etc/rancher/k3s/config.yaml /etc/rancher/k3s/muster-* /var/lib/rancher/k3s/agent/etc/*/*muster*",
-    ),
+/// Directories that no row has.
+const DIRECTORIES: &[(&str, &str)] = &[
+    ("755", "/etc/systemd/logind.conf.d /run/muster"),
+    ("700", "/var/lib/muster /var/lib/rancher/k3s/agent"),
 ];
 
 fn verify_modes(host: &Host) -> Result<()> {
-    for (mode, patterns) in MODES {
+    for (mode, patterns) in ROWS.iter().flat_map(|row| row.modes).chain(DIRECTORIES) {
         for line in host.shell(&format!("stat -c '%a %U:%G %n' {patterns}"))?.lines() {
             ensure!(
                 line.starts_with(&format!("{mode} root:root ")),
@@ -42,7 +32,7 @@ fn verify_modes(host: &Host) -> Result<()> {
     Ok(())
 }
 
-fn check_modes(ctx: &mut Context) -> Result<()> {
+pub(super) fn check_modes(ctx: &mut Context) -> Result<()> {
     const KUBECONFIG: &str = "/etc/rancher/k3s/k3s.yaml";
     let old = std::fs::read(find_released(RELEASE_WITH_UMASK)?)?;
     let plan = ctx.cluster().configure(|conf| (conf.founders, conf.listed) = (None, vec![net::address(1)]));
@@ -71,5 +61,19 @@ fn check_modes(ctx: &mut Context) -> Result<()> {
 
     server.shell(&format!("runuser -u member -- test -r {KUBECONFIG}"))?;
     server.shell(&format!("runuser -u other -- test ! -r {KUBECONFIG}"))?;
-    verify_modes(&server)
+    verify_modes(&server)?;
+    put_and_undo(ctx, &server)
+}
+
+fn put_and_undo(ctx: &Context, server: &Host) -> Result<()> {
+    const PLACED: &str = "stat -c '%a %U:%G' /var/lib/rancher/k3s/server/manifests/*carried.yaml";
+    server.write(
+        "/root/carried.yaml",
+        "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, namespace: default}\n",
+    )?;
+    wait_for(ctx, server, "muster config put /root/carried.yaml --yes --no-wait", 120)?;
+    wait_for(ctx, server, &format!("{PLACED} | grep -x '600 root:root'"), 60)?;
+
+    wait_for(ctx, server, "muster config undo --yes --no-wait", 60)?;
+    wait_for(ctx, server, &format!("! {PLACED}"), 60)
 }

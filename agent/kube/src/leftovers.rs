@@ -1,0 +1,93 @@
+//! Finds Muster's short-lived objects by their marks, and removes them.
+
+use muster_core::types::labels::POD_TEST;
+use muster_core::types::url_encoded;
+use muster_features::leftovers::{Leftover, LeftoverKind};
+use muster_sys::edge::http::{HttpError, HttpResponse, WriteMode};
+use serde_json::json;
+
+use crate::add_ons::NAMESPACE;
+use crate::objects::Object;
+use crate::orders::{REBOOT, has_open_reboot};
+use crate::test_pod::TEST_POD_PREFIX;
+use crate::{KubeApi, KubeError, KubeReader, NodeInfo, PAGE_BYTES, refused};
+
+/// The name of a server follows.
+pub const REPAIR_SECRET_PREFIX: &str = "muster-repair-";
+
+fn locate_secret(node: &str) -> String {
+    format!("{NAMESPACE}/secrets/{REPAIR_SECRET_PREFIX}{node}")
+}
+
+fn list_annotations(node: &NodeInfo) -> Vec<LeftoverKind> {
+    let mut kinds = Vec::new();
+    if node.annotations.contains_key(POD_TEST) {
+        kinds.push(LeftoverKind::TestAnswer);
+    }
+    if node.annotations.contains_key(REBOOT) && node.boot_id.is_some() && !has_open_reboot(node) {
+        kinds.push(LeftoverKind::RebootOrder);
+    }
+    kinds
+}
+
+impl KubeReader<'_> {
+    pub async fn find_leftovers(&self) -> Result<Vec<Leftover>, KubeError> {
+        let mut found = Vec::new();
+        let mut add = |kind, node: &str, version: &str| {
+            found.push(Leftover { kind, node: node.to_owned(), version: version.to_owned() });
+        };
+
+        let marked = format!("{NAMESPACE}/pods?labelSelector={}", url_encoded(POD_TEST));
+        for pod in self.read_items::<Object>(&marked).await? {
+            if let Some(node) = pod.metadata.name.strip_prefix(TEST_POD_PREFIX) {
+                add(LeftoverKind::TestPod, node, &pod.metadata.resource_version);
+            }
+        }
+
+        for node in self.nodes("").await? {
+            for kind in list_annotations(&node) {
+                add(kind, &node.name, &node.resource_version);
+            }
+            // A list would carry everybody's Secrets. One that this server cannot decrypt waits for its repair.
+            if node.is_server()
+                && let Ok(secret) = self.read_object::<Object>(&locate_secret(&node.name)).await
+            {
+                add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version);
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl KubeApi<'_> {
+    /// It is no error if the object has gone, or has changed since it was read.
+    pub async fn remove_leftover(&self, leftover: &Leftover) -> Result<(), KubeError> {
+        let node = &leftover.node;
+        let options = json!({
+            "kind": "DeleteOptions", "apiVersion": "v1", "preconditions": { "resourceVersion": leftover.version },
+        });
+        let answer = match leftover.kind {
+            LeftoverKind::TestPod => {
+                let path = format!("{NAMESPACE}/pods/{TEST_POD_PREFIX}{node}");
+                self.send_delete(&path, &options, PAGE_BYTES).await?
+            }
+            LeftoverKind::RepairSecret => {
+                self.send_delete(&locate_secret(node), &options, PAGE_BYTES).await?
+            }
+            LeftoverKind::TestAnswer => self.remove_annotation(leftover, POD_TEST).await?,
+            LeftoverKind::RebootOrder => self.remove_annotation(leftover, REBOOT).await?,
+        };
+
+        match answer.status {
+            200 | 202 | 404 | 409 => Ok(()),
+            _ => Err(refused(&format!("the removal of what Muster had made for {node}"), &answer)),
+        }
+    }
+
+    async fn remove_annotation(&self, leftover: &Leftover, key: &str) -> Result<HttpResponse, HttpError> {
+        let patch =
+            json!({ "metadata": { "resourceVersion": leftover.version, "annotations": { key: null } } });
+        let path = format!("/api/v1/nodes/{}/status", leftover.node);
+        self.write(WriteMode::Merge, &path, patch.to_string().into_bytes(), PAGE_BYTES).await
+    }
+}

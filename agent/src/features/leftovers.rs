@@ -1,0 +1,89 @@
+//! Looks for Muster's short-lived objects in the background, and removes them.
+
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::leftovers::{Leftover, Leftovers, is_in_charge};
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
+/// A removal changes its Node, so another leftover there needs a new reading.
+const BUSY_INTERVAL: Duration = Duration::from_secs(15);
+const NO_ADMIN: &str = "there is no admin certificate";
+
+struct Search {
+    reader: Reader,
+}
+
+impl Search {
+    async fn find(&self) -> anyhow::Result<Vec<Leftover>> {
+        Ok(self.reader.kube().required(NO_ADMIN)?.find_leftovers().await?)
+    }
+}
+
+impl Sensor for Search {
+    type Reading = Vec<Leftover>;
+    /// A new healer has more urgent work, and may not have heard every machine's request yet.
+    const DELAY: Duration = Duration::from_secs(30);
+
+    async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
+        let found = match self.find().await {
+            Ok(found) => found,
+            Err(error) => {
+                tracing::warn!("Muster's leftovers in the API could not be listed: {error:#}");
+                return SEARCH_INTERVAL;
+            }
+        };
+        let has_changed = output.peek(|last| *last != found);
+        output.publish(found);
+        if has_changed { BUSY_INTERVAL } else { SEARCH_INTERVAL }
+    }
+}
+
+pub(super) struct LeftoverDriver {
+    search: Probe<Search>,
+}
+
+impl Driver for LeftoverDriver {
+    type Feature = Leftovers;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { search: Probe::new(context.wake) }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Leftovers {
+        let is_tested = context.claim().is_none_or(|claim| claim.restart.pod_test.is_some());
+        Leftovers { found: self.search.get(tick.now), is_tested }
+    }
+
+    fn steer(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {
+        self.search.run_if(is_in_charge(seen), || Search { reader: context.reader() });
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<Leftover>,
+        _: View<'_, Leftovers>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let writer = controls.reader().into_writer(&step)?;
+        let leftover = step.into_inner();
+        let removal = async move {
+            writer.kube().required(NO_ADMIN)?.remove_leftover(&leftover).await?;
+            Ok(leftover)
+        };
+
+        Ok(controls.begin_job(removal, |driver: &mut Self, removed: Leftover| {
+            driver.search.output.amend(|found| found.retain(|other| *other != removed));
+        }))
+    }
+}
+
+#[cfg(test)]
+mod stories;
