@@ -5,7 +5,7 @@ mod latest_backup;
 pub(super) mod snapshots;
 mod stores;
 mod switched_off;
-mod without_store;
+pub(super) mod without_store;
 
 use super::Scenario;
 

@@ -27,6 +27,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         over_empty_cluster,
     )
     .long(),
+    Scenario::new("restore-over-three", "three new machines have created an empty cluster from the same file; the advice leads to the saved one", over_three_servers).long(),
     Scenario::new(
         "restore-spare",
         "three servers are destroyed; the spare restores its copy, and new machines join",
@@ -72,7 +73,7 @@ impl Saved {
 }
 
 /// Boots a host that has only the program, and the settings that the lab itself needs.
-fn boot_bare(ctx: &Context, host: &Host) -> Result<()> {
+pub(crate) fn boot_bare(ctx: &Context, host: &Host) -> Result<()> {
     fs::remove_dir_all(host.path("/etc/muster"))?;
     fs::remove_file(host.path("/etc/systemd/system/muster.service"))?;
     let (_, sources) = crate::scenarios::upgrades::upgrade::sources(ctx);
@@ -163,6 +164,34 @@ fn over_empty_cluster(ctx: &mut Context) -> Result<()> {
     run(new, RESTORE)?;
     await_label(ctx, new, "saved")?;
     run(new, "muster discarded | grep etcd-old").map(drop)
+}
+
+fn over_three_servers(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).unwatched().up()?;
+    let (first, others) = lab.hosts.split_first().context("no hosts")?;
+    let saved = Saved::from(first)?;
+    lab.hosts.iter().try_for_each(Host::wipe)?;
+    lab.start(&lab.hosts)?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+
+    saved.put_on(first)?;
+    expect_refusal(first, "run muster uninstall --give-up-cluster there")?;
+    for host in others {
+        run(host, "muster uninstall --give-up-cluster --yes")?;
+    }
+    wait_for(
+        ctx,
+        first,
+        "cd /root; muster recover --from cluster.backup --give-up-cluster | grep 'add --yes'",
+        30,
+    )?;
+    run(first, &format!("{RESTORE} --give-up-cluster"))?;
+
+    for host in others {
+        join(ctx, first, "", host)?;
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 180)?;
+    await_label(ctx, &others[1], "saved")
 }
 
 /// An empty server of 2 GB has 1,257 MiB free. The command reads that from a file of its own.

@@ -4,6 +4,7 @@ mod first_year;
 pub(super) mod invite;
 pub(super) mod manual;
 pub(super) mod orders;
+mod readme;
 mod ssh;
 mod tutorial;
 mod up_again;
@@ -13,6 +14,7 @@ use super::Scenario;
 
 pub(super) const FILES: &[&[Scenario]] = &[
     manual::SCENARIOS,
+    readme::SCENARIOS,
     tutorial::SCENARIOS,
     invite::SCENARIOS,
     ssh::SCENARIOS,
