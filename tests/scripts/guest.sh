@@ -71,3 +71,71 @@ check() { # WORDS COMMAND…
     echo "FAIL $words"
   fi
 }
+
+# prepare_run NAME SUITE PACKAGES: makes the directory $run, with a copy of the guest's tree in $run/root. Its files are hard
+# links, so replace them and do not edit them. The guest itself is kept in $MUSTER_QEMU_DIR under NAME, and used again.
+# After each boot it runs the script whose name is the caller's with `-inside`.
+prepare_run() {
+  [ "$(id -u)" = 0 ] || give_up "a root file system is built: run this as root"
+  [ "$(uname -m)" = x86_64 ] || give_up "the guest is an x86-64 machine, and runs this machine's programs"
+  need qemu-system-x86_64:qemu-system-x86 mkfs.ext4:e2fsprogs mmdebstrap:mmdebstrap
+  work=${MUSTER_QEMU_DIR:-/var/tmp/muster-qemu}
+  base=$work/$1
+  run=$work/run.$$
+  guest=""
+  trap end_run EXIT
+  mkdir -p "$run"
+  if [ ! -e "$base" ]; then
+    build_guest "$run/new" "$2" "$3"
+    mv "$run/new" "$base"
+  fi
+  cp -al "$base/root" "$run/root"
+  rm -f "$run/root/etc/fstab"
+  install -m 755 "tests/scripts/${0##*/}-inside" "$run/root/usr/local/sbin/proof"
+  install -m 644 tests/scripts/inside.sh "$run/root/usr/local/lib/proof.sh"
+}
+
+end_run() {
+  if [ -n "$guest" ]; then kill "$guest" 2>/dev/null || true; fi
+  rm -rf --one-file-system "$run"
+}
+
+# With `restrict`, no packet leaves QEMU. The guest needs the package ifupdown.
+# shellcheck disable=SC2034 # the scripts pass it to play_guest
+ISOLATED_CARD=(-netdev "user,id=card,restrict=on,ipv6=off,net=192.0.2.0/24,host=192.0.2.1" -device "virtio-net-pci,netdev=card,romfile=")
+configure_card() {
+  printf 'auto eth0\niface eth0 inet static\n address 192.0.2.10/24\n gateway 192.0.2.1\n' >"$run/root/etc/network/interfaces.d/card"
+  rm -f "$run/root/etc/resolv.conf" "$run/root/etc/hosts"
+  echo "nameserver 192.0.2.1" >"$run/root/etc/resolv.conf"
+  printf '127.0.0.1 localhost\n127.0.1.1 guest\n' >"$run/root/etc/hosts"
+}
+
+# play_guest SECONDS KERNEL-ARGUMENTS QEMU-ARGUMENTS…: boots $run/root, shows its results, and ends with `N passed, N failed`.
+# Meanwhile `socat - UNIX:$run/shell` gives a shell in the guest.
+play_guest() {
+  local keep=$work/failed-${0##*/}
+  mkfs.ext4 -q -d "$run/root" "$run/guest.img" 16G >/dev/null
+  touch "$run/results"
+  # With -icount the guest's clock counts instructions, so its time limits hold however slow or busy this machine is.
+  timeout "$1" qemu-system-x86_64 -accel tcg -icount shift=0 -rtc clock=vm -machine pc -display none -nodefaults \
+    -uuid 6d757374-6572-4000-8000-000000000001 -kernel "$base/vmlinuz" -initrd "$base/initrd" \
+    -append "root=/dev/vda rw console=ttyS0 quiet panic=-1 mitigations=off net.ifnames=0 systemd.debug_shell=ttyS3 $2" \
+    -drive "file=$run/guest.img,if=virtio,format=raw,cache=unsafe" "${@:3}" \
+    -serial "file:$run/console" -serial "file:$run/results" -serial "file:$run/log" -serial "unix:$run/shell,server=on,wait=off" &
+  guest=$!
+  tail -n +1 -f --pid="$guest" "$run/results" &
+  wait
+  guest=""
+
+  passed=$(grep -c '^ok ' "$run/results" || true)
+  failed=$(grep -c '^FAIL ' "$run/results" || true)
+  check "the guest came to its end, after $SECONDS s" grep -q '^== end' "$run/log"
+  if [ "$failed" != 0 ]; then
+    mkdir -p "$keep"
+    cp "$run"/{console,results,log} "$keep"
+    tail -n 40 "$run/log"
+    echo "the guest's output is kept in $keep"
+  fi
+  echo "$passed passed, $failed failed"
+  [ "$failed" = 0 ]
+}

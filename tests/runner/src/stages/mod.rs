@@ -72,6 +72,10 @@ pub const STAGES: &[Stage] = &[
         .about("archives and packages, built twice to the same bytes; the packages on hosts; OpenRC; arm64"),
     Stage::new("cgroup2", When::Nightly, systems::cgroup2).needs(&[Need::Root])
         .about("the lab in a Debian 12 guest with cgroup v2: a formation, a reboot and a power cut"),
+    Stage::new("one-machine", When::Nightly, systems::one_machine).needs(&[Need::Root, Need::X86, Need::RealK3s, Need::Images])
+        .about("the README's one machine in a Debian 13 guest of 2 GB, through a reboot, a restore and the uninstall"),
+    Stage::new("selinux", When::Nightly, systems::selinux).needs(&[Need::Root, Need::X86])
+        .about("one server in a Debian 13 guest whose SELinux enforces"),
     Stage::new("qemu", When::Nightly, systems::qemu).needs(&[Need::Root])
         .about("the host on a real kernel, against the guide's script, with reboots"),
     Stage::new("golden", When::Nightly, systems::golden).needs(&[Need::Root])
@@ -153,6 +157,7 @@ pub enum Need {
     Root,
     X86,
     RealK3s,
+    Images,
     Micromamba,
     MdBook,
 }
@@ -163,6 +168,7 @@ impl Need {
             Self::Root => is_root(),
             Self::X86 => cfg!(target_arch = "x86_64"),
             Self::RealK3s => variable("MUSTER_LAB_K3S").is_some(),
+            Self::Images => variable("MUSTER_LAB_IMAGES").is_some(),
             Self::Micromamba => has_program("micromamba"),
             Self::MdBook => has_program("mdbook") || has_program("micromamba"),
         }
@@ -173,6 +179,7 @@ impl Need {
             Self::Root => "root",
             Self::X86 => "x86-64",
             Self::RealK3s => "a k3s: MUSTER_LAB_K3S=PATH",
+            Self::Images => "k3s's images: MUSTER_LAB_IMAGES=DIR",
             Self::Micromamba => "micromamba for its tools",
             Self::MdBook => "mdbook, or micromamba to install it",
         }

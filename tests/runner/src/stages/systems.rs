@@ -32,6 +32,17 @@ pub fn cgroup2(job: &Job) -> Result<()> {
     run_script(job, "tests/scripts/cgroup2", &[MUSTER, LAB, STAND_IN])
 }
 
+pub fn one_machine(job: &Job) -> Result<()> {
+    let out = job.run.target.join("one-machine");
+    job.execute(command("images/packages/build --arch amd64 --only tar --out").arg(&out))?;
+    let muster = out.join(format!("muster-{VERSION}-linux-amd64"));
+    job.execute(command("tests/scripts/one-machine --muster").arg(muster))
+}
+
+pub fn selinux(job: &Job) -> Result<()> {
+    run_script(job, "tests/scripts/selinux", &[MUSTER, STAND_IN])
+}
+
 pub fn qemu(job: &Job) -> Result<()> {
     run_script(job, "tests/scripts/qemu", &[MUSTER])
 }
