@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context;
 use muster_core::types::Known;
 use muster_sys::edge::clock::{Discipline, discipline};
-use muster_sys::edge::fs;
 use muster_sys::edge::systemd::transient;
+use muster_sys::edge::{exec, fs};
 
 /// Starting one small process through systemd takes a tenth of a second, but a machine that boots may be
 /// slow.
@@ -22,9 +22,34 @@ const CONFINED: [&str; 5] = [
     "ReadWritePaths=/run/muster",
 ];
 
-/// Queries the kernel. `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
-/// transient unit of this program makes it, without any capability.
 pub async fn clock() -> Known<Discipline> {
+    let of_kernel = ask_kernel().await;
+    if of_kernel.yes().is_none_or(|clock| clock.synchronised) {
+        return of_kernel;
+    }
+
+    // From an error of 16 s on, chrony tells the kernel that the clock is not synchronised.
+    match exec::run("chronyc", &["-c", "tracking"], QUERY_TIMEOUT).await {
+        Ok(output) => parse_tracking(&output.stdout).map_or(of_kernel, Known::Yes),
+        Err(_no_chrony) => of_kernel,
+    }
+}
+
+/// `None` unless chrony has a time source.
+fn parse_tracking(line: &str) -> Option<Discipline> {
+    let fields: Vec<&str> = line.trim().split(',').collect();
+    let [_, _, _, _, offset, .., leap_status] = fields[..] else { return None };
+    if leap_status == "Not synchronised" {
+        return None;
+    }
+
+    let seconds: f64 = offset.parse().ok()?;
+    Some(Discipline { synchronised: true, offset_micros: (seconds.abs() * 1e6) as u64 })
+}
+
+/// `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
+/// transient unit of this program makes it, without any capability.
+async fn ask_kernel() -> Known<Discipline> {
     let refused = match discipline() {
         Ok(discipline) => return Known::Yes(discipline),
         Err(error) => error.to_string(),
@@ -51,6 +76,19 @@ fn parse(text: &str) -> anyhow::Result<Discipline> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The lines are from chrony 4.3.
+    #[test]
+    fn chrony_knows_how_far_off_a_clock_is_while_it_has_a_source() {
+        let ahead = "7F000001,127.0.0.1,4,1798901747.469997560,-60.000003815,-0.000000033,0.000000264,0.079,\
+                     -0.001,0.247,0.000008426,0.000002292,0.3,Normal\n";
+        let alone = "00000000,,0,0.000000000,0.000000000,0.000000000,0.000000000,0.000,0.000,0.000,\
+                     1.000000000,1.000000000,0.0,Not synchronised\n";
+
+        assert_eq!(parse_tracking(ahead), Some(Discipline { synchronised: true, offset_micros: 60_000_003 }));
+        assert_eq!(parse_tracking(alone), None);
+        assert_eq!(parse_tracking(""), None);
+    }
 
     #[test]
     fn what_the_other_process_prints_is_what_was_asked() {
