@@ -21,6 +21,7 @@ const DELETION_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
+const LONGHORN: &str = "driver.longhorn.io";
 
 /// The claims that a Node names as those that would be lost with its machine.
 pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
@@ -44,7 +45,7 @@ impl KubeReader<'_> {
     /// The local claims of the whole cluster. Without any, this takes two small requests.
     pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
         let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        if !volumes.items.iter().any(|volume| list_pins(volume).next().is_some()) {
+        if !volumes.items.iter().any(|volume| list_pins(volume).next().is_some() || is_replicated(volume)) {
             return Ok(summarise(&volumes.items, &[], &[], &self.nodes(LOCAL_CLAIMS).await?));
         }
 
@@ -209,6 +210,10 @@ fn find_machine(volume: &Volume, nodes: &[NodeInfo]) -> Option<(String, bool)> {
     selected.next().is_none().then(|| (only.name.clone(), true))
 }
 
+fn is_replicated(volume: &Volume) -> bool {
+    volume.metadata.annotation(PROVISIONER) == Some(LONGHORN)
+}
+
 fn name_claim(volume: &Volume) -> Option<String> {
     volume.claim().map(|(namespace, name)| brief(&format!("{namespace}/{name}")))
 }
@@ -235,8 +240,11 @@ fn summarise(
         })
     };
     let named = nodes.iter().filter(|node| node.annotations.contains_key(LOCAL_CLAIMS));
+    let has_needed_replicas =
+        |volume: &&Volume| is_replicated(volume) && is_expendable(volume, claims, classes) == Some(false);
 
     ClaimList {
+        replicated: volumes.iter().filter(has_needed_replicas).filter_map(name_claim).collect(),
         claims: volumes.iter().filter_map(describe).collect(),
         named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
         is_recent: false,
@@ -315,6 +323,21 @@ mod tests {
         assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
         assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
         assert_eq!(find_machine(&stored(json!({})), &nodes), None);
+    }
+
+    #[test]
+    fn a_claim_of_longhorn_is_listed_until_it_is_expendable_and_holds_no_machine() {
+        for (provisioner, mark, listed) in
+            [(LONGHORN, "false", 1), (LONGHORN, "true", 0), ("other", "false", 0)]
+        {
+            let mut anywhere = volume(HOSTNAME, &[]);
+            anywhere["spec"]["nodeAffinity"] = Value::Null;
+            anywhere["metadata"] = json!({ "annotations": { PROVISIONER: provisioner } });
+            let claim = json!({ "metadata": { "uid": "u1", "annotations": { EXPENDABLE: mark } } });
+
+            let list = summarise(&[stored(anywhere)], &[stored(claim)], &[], &[]);
+            assert_eq!((list.replicated.len(), list.claims.len()), (listed, 0), "{provisioner} {mark}");
+        }
     }
 
     #[test]

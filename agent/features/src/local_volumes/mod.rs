@@ -108,6 +108,8 @@ impl LocalClaim {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClaimList {
     pub claims: Vec<LocalClaim>,
+    /// The claims that are not expendable, and whose replicas are all on the cluster's own disks.
+    pub replicated: Vec<String>,
     /// The claims that each Node names. An empty list confirms that a machine that ends has none.
     pub named: BTreeMap<String, Vec<String>>,
     /// Whether it was read while a machine ends, and so is only seconds old.
@@ -344,7 +346,21 @@ fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
     let lost: Vec<&LocalClaim> =
         list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()).collect();
 
-    warn_of_risk(&at_risk).into_iter().chain(report_loss(&lost)).collect()
+    let mut risk = warn_of_risk(&at_risk);
+    if risk.is_none() && is_in_group {
+        risk = warn_of_replicas(&list.replicated);
+    }
+    risk.into_iter().chain(report_loss(&lost)).collect()
+}
+
+fn warn_of_replicas(claims: &[String]) -> Option<Why> {
+    let subject = name_first(claims.iter().map(String::as_str))?;
+    let detail = format!("{subject} has all its replicas on machines that their group may delete together");
+    let next = format!(
+        "use a cloud's storage driver. If you have backups of the data: {}",
+        mark_command(claims.first()?)
+    );
+    Some(Why::new(Rule::VolumeLocal, detail, next))
 }
 
 fn warn_of_risk(claims: &[&LocalClaim]) -> Option<Why> {

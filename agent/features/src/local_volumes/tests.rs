@@ -227,7 +227,7 @@ fn any_server_confirms_from_a_recent_list_that_an_ending_machine_has_no_claim() 
 
         let named = named.iter().map(|node| ((*node).to_owned(), Vec::new())).collect();
         facts_of::<LocalVolumes>(&mut seen).list =
-            Some(Arc::new(ClaimList { claims: Vec::new(), named, is_recent }));
+            Some(Arc::new(ClaimList { named, is_recent, ..ClaimList::default() }));
         plan_step(&seen)
     };
     let name = |claims| Some(VolumeStep::Name { node: "node2".into(), claims });
@@ -297,4 +297,15 @@ fn a_healer_that_ends_names_claims_before_its_remedies_also_while_its_kubelet_sh
         let first = acts.iter().find(|act| matches!(act, Act::Feature(_) | Act::Heal { .. }));
         assert!(first.and_then(step_of::<VolumeStep>).is_some(), "{acts:?}");
     }
+}
+
+#[test]
+fn replicas_on_the_machines_of_a_group_get_a_warning() {
+    let mut seen = with_claim("node2", true, false);
+    let list = ClaimList { replicated: vec![CLAIM.into()], ..ClaimList::default() };
+    facts_of::<LocalVolumes>(&mut seen).list = Some(Arc::new(list));
+    assert_eq!(list_rules(&seen), ["volume-local"]);
+
+    seen.discovery.group.has_lifecycle = false;
+    assert!(list_rules(&seen).is_empty());
 }
