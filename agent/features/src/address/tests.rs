@@ -109,3 +109,15 @@ fn a_balancer_may_hold_it_while_it_knows_a_cluster_and_stays() {
     record(&mut seen).certificate = None;
     assert_eq!(next_step(view_of(&seen), &ours), None);
 }
+
+#[test]
+fn the_answers_for_a_balancer_go_after_an_hour_without_a_check() {
+    let ours = settings(&[]);
+    let mut seen = serving(&ours);
+    facts_of::<Address>(&mut seen).given_duties = [Duty::AnswerChecks].into();
+
+    for (minutes, step) in [(59, None), (60, Some(AddressStep::RemoveFallback(Duty::AnswerChecks)))] {
+        facts_of::<Address>(&mut seen).unchecked_for = Duration::from_secs(minutes * 60);
+        assert_eq!(choose_fallback_step(view_of(&seen), &ours, Duty::AnswerChecks), step);
+    }
+}

@@ -2,7 +2,6 @@
 //! The election itself needs a network card, so only the lab runs it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::{Observed, Readings, UnitSeen};
@@ -62,7 +61,6 @@ impl Story for World {
         if self.is_agent {
             Arc::make_mut(&mut readings.record).data = Data::member(Role::Agent, &certificate(2));
             readings.k3s.agent_unit = Known::Yes(UnitSeen::Active);
-            readings.features.get_mut::<Address>().unchecked_for += Duration::from_secs(3_600);
         }
     }
 
@@ -89,14 +87,14 @@ impl Story for World {
 
     fn is_at_goal(&self, outside: &Outside) -> bool {
         if self.becomes_agent {
-            self.is_agent && !self.takes_part && !DROP_INS.iter().any(|file| outside.has(file))
+            self.is_agent && !self.takes_part && !outside.has(DROP_INS[0])
         } else {
             self.takes_part && self.loaded == [true; 2]
         }
     }
 
     fn is_safe(&self, outside: &Outside) -> bool {
-        let is_removed_early = self.becomes_agent && !self.is_agent && !outside.has(DROP_INS[1]);
+        let is_removed_early = self.becomes_agent && !outside.has(DROP_INS[1]);
         !self.has_entered_as_agent && !is_removed_early
     }
 }
