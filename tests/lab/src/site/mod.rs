@@ -58,6 +58,23 @@ pub fn build_objects() -> [Value; 4] {
     [deployment, budget, service, ingress]
 }
 
+/// Whether the site, Traefik and CoreDNS each have several pods, which are all ready and up to date.
+///
+/// # Errors
+/// The API does not answer.
+pub fn is_redundant(server: &Host) -> Result<bool> {
+    let text = server.shell("k3s kubectl --request-timeout 10s get --raw /apis/apps/v1/deployments")?;
+    let list: Value = serde_json::from_str(&text)?;
+    let is_whole = |name: &str| {
+        let mut all = list["items"].as_array().into_iter().flatten();
+        let Some(deployment) = all.find(|one| one["metadata"]["name"] == name) else { return false };
+        let wanted = &deployment["spec"]["replicas"];
+        let counts = ["replicas", "readyReplicas", "updatedReplicas"];
+        wanted.as_u64() > Some(1) && counts.iter().all(|count| deployment["status"][count] == *wanted)
+    };
+    Ok(["site", "traefik", "coredns"].into_iter().all(is_whole))
+}
+
 /// The machines that run a pod of Traefik.
 ///
 /// # Errors

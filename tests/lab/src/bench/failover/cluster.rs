@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::bench::group::Side;
 use crate::bench::{boot, oracle};
@@ -76,21 +76,11 @@ impl Cluster {
     pub fn settle(&self) -> Result<()> {
         let mut whole_since = Instant::now();
         wait::until("all pods are ready, and the site answers", self.limit, POLL_INTERVAL, || {
-            if !self.is_whole().unwrap_or(false) {
+            if !site::is_redundant(&self.lab.hosts[0]).unwrap_or(false) {
                 whole_since = Instant::now();
             }
             Ok((whole_since.elapsed() > site::QUIET_TIME && self.visitor.is_served()).then_some(()))
         })
-    }
-
-    fn is_whole(&self) -> Result<bool> {
-        let list: Value = serde_json::from_str(&self.kubectl("get --raw /apis/apps/v1/deployments")?)?;
-        let is_whole = |deployment: &&Value| {
-            let wanted = &deployment["spec"]["replicas"];
-            let counts = ["replicas", "readyReplicas", "updatedReplicas"];
-            wanted.as_u64() > Some(1) && counts.iter().all(|count| deployment["status"][count] == *wanted)
-        };
-        Ok(list["items"].as_array().into_iter().flatten().filter(is_whole).count() == 3)
     }
 }
 

@@ -21,6 +21,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl Group<'_> {
     pub(super) fn stop_quorum(&mut self) -> Result<()> {
+        self.await_second_pods()?;
         let servers = Vec::from_iter(self.pick_servers(SERVERS - 1)?.into_iter().map(|machine| machine.host));
         self.interrupt(&servers, "k3s", |group| {
             group.check_gap(Kind::NoQuorum, MAX_GAP)?;

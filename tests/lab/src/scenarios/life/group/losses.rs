@@ -21,6 +21,7 @@ const FOUNDING_TIME: Duration = Duration::from_secs(90);
 impl Group<'_> {
     /// The cloud keeps listing the machine as running.
     pub(super) fn cut_power(&mut self) -> Result<()> {
+        self.await_second_pods()?;
         let victim = self.pick_busiest_host()?;
         self.print_visits();
         let cut = Instant::now();
@@ -31,6 +32,15 @@ impl Group<'_> {
         self.record_visits(Kind::PowerCut);
         victim.start()?;
         moved.and(back)
+    }
+
+    /// A new cluster serves the site before it has its second pod of Traefik.
+    pub(super) fn await_second_pods(&mut self) -> Result<()> {
+        if self.visitor.is_none() || self.fleet.has_plain_site {
+            return Ok(());
+        }
+        let server = self.pick_servers(1)?.remove(0).host;
+        self.until("the site can lose a machine", |_| Ok(site::is_redundant(&server).unwrap_or(false)))
     }
 
     /// A machine with a pod of the ingress, and if possible with the floating address. Without a site, a server.
