@@ -204,7 +204,12 @@ impl Spreader {
         let is_wanted = mandate.setting == Spreading::On || mandate.setting == Spreading::Auto && is_new;
         let fails_over = mandate.fast_failover.unwrap_or(cluster.is_marked_for_failover);
         let choose = |seen: &AddOnSeen| {
-            self.choose_step(mandate, is_wanted, seen).or_else(|| seen.choose_pings(mandate, fails_over))
+            let step = self.choose_step(mandate, is_wanted, seen);
+            // Helm has yet to apply Muster's values. A pod without them drops requests when it is replaced.
+            if cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS {
+                return step;
+            }
+            step.or_else(|| seen.choose_pings(mandate, fails_over))
         };
         let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
         steps.extend(cluster.add_ons.iter().filter_map(choose));

@@ -72,6 +72,17 @@ fn pings_follow_fast_failover_unless_a_user_has_set_them() {
 }
 
 #[test]
+fn a_new_cluster_gets_the_pings_after_the_second_pod() {
+    let waiting = AddOnSeen { author: Author::Muster, pings: Pings::Default, ..as_deployed("a b") };
+    let mut cluster = ClusterSeen { is_young: true, is_marked_for_failover: true, ..new_cluster(waiting) };
+    let steps = |cluster: &ClusterSeen| Spreader::default().list_steps(&mandate(Spreading::Auto), cluster);
+    assert_eq!(steps(&cluster), []);
+
+    cluster.add_ons = vec![AddOnSeen { pings: Pings::Default, ..doubled("a b", "a b") }];
+    assert_eq!(steps(&cluster), [AddOnStep::SetPings { add_on: CoreDns, are_short: true }]);
+}
+
+#[test]
 fn a_new_cluster_gets_a_second_pod_with_its_second_machine() {
     assert_eq!(steps_for(as_deployed("a")), []);
     assert_eq!(steps_for(as_deployed("a b")), [AddOnStep::Double(CoreDns)]);
