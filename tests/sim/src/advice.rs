@@ -385,6 +385,11 @@ impl Words {
         self.recover = Some((now, request));
     }
 
+    /// The backup that a person has told this machine to go back to.
+    pub fn ordered_backup(&self) -> Option<&str> {
+        self.recover.as_ref()?.1.restores.as_deref()
+    }
+
     /// Records a request to fold.
     pub fn fold(&mut self, now: Duration, request: FoldRequest) {
         self.fold = Some((now, request));

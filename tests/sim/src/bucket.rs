@@ -362,7 +362,13 @@ impl World {
 
     /// Checks a recovery that this machine begins without a person.
     pub fn check_survivor(&mut self, number: u8, next: &Record) {
-        let record = &self.machines[usize::from(number) - 1].record;
+        let machine = &self.machines[usize::from(number) - 1];
+        let restored = next.recovery.as_ref().and_then(|recovery| recovery.restores.as_deref());
+        if restored.is_some() && restored == machine.words.ordered_backup() {
+            return;
+        }
+
+        let record = &machine.record;
         let writes = self.log_end(number).map_or(0, |end| end.index);
         let newest = self.list_usable_backups(number).next().map(|one| one.info.clone());
 

@@ -25,7 +25,15 @@ impl Suite {
             Kind::Losses => Self {
                 name: "losses",
                 command: "cargo sim --losses",
-                failed_once: &[28, 69, 2_228_065_995, 432_188_918_951, 606_333_697_777, 708_200_895_385],
+                failed_once: &[
+                    28,
+                    69,
+                    2_228_065_995,
+                    432_188_918_951,
+                    606_333_697_777,
+                    708_200_895_385,
+                    852_259_154_002,
+                ],
                 ..UPGRADING
             },
             Kind::Upgrading => UPGRADING,
