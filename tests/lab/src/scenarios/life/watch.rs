@@ -10,7 +10,9 @@ use muster_core::types::lock;
 use serde::Deserialize;
 
 use super::client::{Client, in_parallel};
-use super::verdict::{self, Failure};
+use super::fault::Fault;
+use super::schedule::SERVERS;
+use super::verdict::{self, Failure, ServerView};
 use super::volumes::Volumes;
 use super::{Life, advice};
 use crate::host::Host;
@@ -140,6 +142,7 @@ impl Life<'_> {
         if !seen.servers.is_empty() {
             *lock(&self.shared.servers) = machines.iter().filter(is_server).cloned().collect();
         }
+        seen.not_ready.retain(|name| !self.is_replaced(name, &seen.servers));
         let failures = verdict::failures(&seen, &self.cluster);
         self.last = Look { failures, health: in_parallel(&machines, health).into_iter().collect() };
         if let Some(failure) = self.last.failures.iter().find(|failure| failure.is_final()) {
@@ -151,6 +154,17 @@ impl Life<'_> {
             Some(false_claim) => bail!(false_claim),
             None => Ok(()),
         }
+    }
+
+    /// Whether this machine still half lives, and a full set of servers votes without it. Its Node stays, and
+    /// the cluster counts as healthy.
+    fn is_replaced(&self, name: &str, servers: &[ServerView]) -> bool {
+        let is_ill = self
+            .faults
+            .iter()
+            .any(|(_, fault)| matches!(fault, Fault::HalfAlive(host, _) if host.name == name));
+        let without_it = servers.iter().filter(|server| server.name != name && !server.voters.contains(name));
+        is_ill && without_it.count() == usize::from(SERVERS)
     }
 
     /// The failures of the last observation, and Muster's reports.
