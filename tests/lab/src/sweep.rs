@@ -64,7 +64,7 @@ pub fn remove(lab: &str) -> Result<()> {
     let mut mounts: Vec<_> = host::mounts().into_iter().filter(is_ours).collect();
     mounts.sort();
     for mount in mounts.iter().rev() {
-        note("mount", Run::new("umount").arg(mount).ok().map(drop));
+        note("mount", unmount(mount));
     }
     match net::namespaces(&prefix) {
         Ok(names) => names.iter().for_each(|name| note("namespace", net::remove_namespace(name))),
@@ -91,4 +91,16 @@ fn remove_dir(dir: &Path) -> Result<()> {
         return Ok(());
     }
     fs::remove_dir_all(dir).with_context(|| format!("remove {}", dir.display()))
+}
+
+/// A mount can be busy for a moment: another scenario's new process has the lab's open files until its exec.
+fn unmount(mount: &Path) -> Result<()> {
+    let attempt = || Run::new("umount").arg(mount).ok().map(drop);
+    for _ in 0..20 {
+        if attempt().is_ok() {
+            return Ok(());
+        }
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    attempt()
 }
