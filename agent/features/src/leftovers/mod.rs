@@ -1,4 +1,4 @@
-//! Removes Muster's short-lived objects from the API once nothing needs them, whoever has made them.
+//! Removes Muster's short-lived objects from the API once nothing needs them.
 //!
 //! Their makers remove them, too. A crash, a lost machine or a restore can leave one behind.
 

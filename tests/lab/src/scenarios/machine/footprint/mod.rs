@@ -1,4 +1,4 @@
-//! What Muster has made goes when its reason goes, and its files have the right modes.
+//! Muster removes its objects when their reason goes, and its files have the right modes.
 
 mod modes;
 mod rows;
