@@ -48,11 +48,18 @@ impl KubeReader<'_> {
             for kind in list_annotations(&node) {
                 add(kind, &node.name, &node.resource_version);
             }
-            // A list would carry everybody's Secrets. One that this server cannot decrypt waits for its repair.
-            if node.is_server()
-                && let Ok(secret) = self.read_object::<Object>(&locate_secret(&node.name)).await
-            {
-                add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version);
+            if !node.is_server() {
+                continue;
+            }
+            // A list would carry everybody's Secrets.
+            match self.find_object::<Object>(&locate_secret(&node.name)).await {
+                Ok(Some(secret)) => {
+                    add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version)
+                }
+                Ok(None) => {}
+                // The API gives this answer if it cannot decrypt the Secret, which then waits for its repair.
+                Err(error @ KubeError::Status { status: 500, .. }) => tracing::warn!("{error}"),
+                Err(error) => return Err(error),
             }
         }
         Ok(found)

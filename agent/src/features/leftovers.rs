@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::leftovers::{Leftover, Leftovers, is_in_charge};
+use muster_features::leftovers::{Leftover, Leftovers};
 
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};
@@ -63,7 +63,7 @@ impl Driver for LeftoverDriver {
     }
 
     fn steer(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {
-        self.search.run_if(is_in_charge(seen), || Search { reader: context.reader() });
+        self.search.run_if(seen.tends_objects(), || Search { reader: context.reader() });
     }
 
     async fn perform(

@@ -116,6 +116,11 @@ impl<'a, F> View<'a, F> {
         self.with(&())
     }
 
+    /// Whether this server is the one that looks after Muster's objects in the API.
+    pub fn tends_objects(&self) -> bool {
+        self.kernel.serves() && self.kernel.is_healer() && self.record.adopting().is_none()
+    }
+
     /// How long ago something began; zero if it has not.
     pub fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
         since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))

@@ -57,9 +57,7 @@ pub struct Mandate {
 
 /// `None` unless this server holds the healer's Lease.
 pub fn find_mandate(seen: View<'_, AddOns>, settings: &Settings) -> Option<Mandate> {
-    let is_in_charge = seen.kernel.serves() && seen.kernel.is_healer() && seen.record.adopting().is_none();
-
-    is_in_charge.then(|| Mandate {
+    seen.tends_objects().then(|| Mandate {
         setting: settings.healing.spreading,
         fast_failover: settings.healing.fast_failover,
         was_adopted: seen.record.adoption.is_some(),

@@ -26,15 +26,11 @@ impl Feature for Leftovers {
     type Step = Leftover;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Leftover> {
-        if !is_in_charge(seen) || seen.kernel.waits(Operation::Heal).is_some() {
+        if !seen.tends_objects() || seen.kernel.waits(Operation::Heal).is_some() {
             return Work::default();
         }
         Work::of(seen.own.found.iter().filter(|found| !is_needed(seen, found)).cloned())
     }
-}
-
-pub fn is_in_charge(seen: View<'_, Leftovers>) -> bool {
-    seen.kernel.serves() && seen.kernel.is_healer() && seen.record.adopting().is_none()
 }
 
 /// A request may not have arrived yet. Its test then writes the pod or the answer again.
