@@ -369,7 +369,6 @@ impl State {
                 // Start timeouts are not modelled.
                 trying_for: Duration::ZERO,
                 gave_up: None,
-                serving_since: None,
                 store_read_since: None,
             },
             checks,

@@ -67,10 +67,6 @@ impl Kernel for Observed {
         self.age(self.watch.started)
     }
 
-    fn serving_for(&self) -> Duration {
-        self.age(self.watch.serving_since)
-    }
-
     fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str {
         Observed::zone(self, settings)
     }

@@ -233,8 +233,6 @@ pub struct Watch {
     pub failed_joins: u32,
     /// When it last moved its data aside.
     pub discarded_at: Duration,
-    /// Since when its member has voted and its API has been ready.
-    pub serving_since: Option<Duration>,
     /// Since when this agent has read the store without a failure.
     pub store_read_since: Option<Duration>,
 }

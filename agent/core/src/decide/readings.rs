@@ -123,7 +123,6 @@ pub struct Memory {
     since: Since,
     departures: Departures,
     terminated: TerminatedPollers,
-    serving_since: Option<Duration>,
     store_read_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
@@ -148,7 +147,6 @@ impl Memory {
             since,
             departures: Departures::default(),
             terminated: TerminatedPollers::default(),
-            serving_since: None,
             store_read_since: None,
             adopting: (None, now),
             pause: PauseTimer::default(),
@@ -210,9 +208,6 @@ impl Memory {
         if settings.k3s.datastore.is_some() {
             database::complete(&mut seen);
         }
-        // Not in the watcher: with a database, only the completed facts show whether a server serves.
-        self.serving_since = seen.serves().then(|| self.serving_since.unwrap_or(now));
-        seen.watch.serving_since = self.serving_since;
         self.store_read_since =
             seen.permission.store.yes().is_some().then(|| self.store_read_since.unwrap_or(now));
         seen.watch.store_read_since = self.store_read_since;

@@ -47,7 +47,6 @@ pub trait Kernel {
     fn is_healer(&self) -> bool;
     /// How long this Muster has run.
     fn running_for(&self) -> Duration;
-    fn serving_for(&self) -> Duration;
     fn zone<'a>(&'a self, settings: &'a Settings) -> &'a str;
     /// The healer's order on its Node. Unknown without a Node.
     fn order(&self) -> Known<Order>;

@@ -10,6 +10,8 @@ use muster_core::types::Rule;
 pub struct Backups {
     /// None if backups are off, and on a machine with a worker token.
     pub here: Option<BackupsSeen>,
+    /// Since when this server's member has voted and its API has been ready.
+    pub serving_since: Option<Duration>,
 }
 
 /// The local backups, and the results of the last steps.

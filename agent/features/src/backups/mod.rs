@@ -18,6 +18,10 @@ impl Feature for Backups {
     const NAME: &str = "backups";
     type Step = BackupStep;
 
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        self.serving_since = seen.kernel.serves().then(|| earlier.serving_since.unwrap_or(seen.now));
+    }
+
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<BackupStep> {
         let snapshot = if situation.remains_server { final_backup::store_snapshot(seen) } else { None };
         let routine = schedule::next_step(seen, settings, situation);

@@ -153,7 +153,7 @@ fn find_overdue(case: &Case<'_>) -> Option<Duration> {
     // Only a stored backup proves a store, and a restored cluster has data to lose.
     let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
     let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
-    let settled_for = seen.kernel.serving_for().checked_sub(first_delay);
+    let settled_for = seen.age(seen.own.serving_since).checked_sub(first_delay);
     let scheduled = match newest(all, here.now_unix).and_then(made_at) {
         None => settled_for,
         Some(made) => {

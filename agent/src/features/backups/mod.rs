@@ -78,7 +78,7 @@ impl Driver for BackupDriver {
         let running = || context.attempts::<BackupStep>().filter(|(_, attempt)| attempt.is_running());
         self.seen.busy = running().any(|(step, _)| matches!(step, BackupStep::Routine(_)));
         self.final_backup.seen.is_busy = running().any(|(step, _)| matches!(step, BackupStep::Final(_)));
-        Backups { here: self.read_directory(tick.record) }
+        Backups { here: self.read_directory(tick.record), ..Backups::default() }
     }
 
     fn steer(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {

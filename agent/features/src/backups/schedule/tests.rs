@@ -135,7 +135,7 @@ fn one_machine_tries_a_backup_every_week_and_the_next_one_steps_in() {
 fn serving(newest: Option<i64>) -> Observed {
     let mut seen = alone(&settings(&[]));
     seen.now = Duration::from_secs(10_000);
-    seen.watch.serving_since = Some(Duration::ZERO);
+    facts_of::<Backups>(&mut seen).serving_since = Some(Duration::ZERO);
     (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(true));
     record(&mut seen).certificate = Some(certificate(1));
     record(&mut seen).data = Data::Member { role: Role::Server, cluster: certificate(1).cluster_id.clone() };
@@ -166,7 +166,7 @@ fn step_with(seen: &Observed, settings: &Settings) -> Option<RoutineStep> {
 #[test]
 fn without_a_store_the_first_backup_waits_until_the_server_has_served_for_ten_minutes() {
     let mut seen = serving(None);
-    seen.watch.serving_since = Some(seen.now - FIRST_BACKUP_DELAY);
+    facts_of::<Backups>(&mut seen).serving_since = Some(seen.now - FIRST_BACKUP_DELAY);
     assert_eq!(step(&seen), Some(RoutineStep::Make));
     seen.now -= Duration::from_secs(1);
     assert_eq!(step(&seen), None);
@@ -177,7 +177,7 @@ fn with_a_store_the_first_backup_is_made_at_once() {
     let mut ours = settings(&[]);
     ours.backups.store = Some(StoreSettings { restores: false, ..restoring_store() });
     let mut seen = serving(None);
-    seen.watch.serving_since = Some(seen.now);
+    facts_of::<Backups>(&mut seen).serving_since = Some(seen.now);
     assert_eq!(step_with(&seen, &ours), Some(RoutineStep::Make));
 }
 
