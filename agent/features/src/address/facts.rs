@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::election::Hardware;
-use super::step::Duty;
+use super::step::{Duty, Program};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Address {
@@ -15,6 +15,8 @@ pub struct Address {
     pub open_duties: BTreeSet<Duty>,
     /// The duties whose files are on this machine, also from an earlier run.
     pub given_duties: BTreeSet<Duty>,
+    /// The programs whose files are Muster's, also from an earlier run.
+    pub taken_programs: BTreeSet<Program>,
     /// For how long this run has had no check from a load balancer.
     pub unchecked_for: Duration,
 }

@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use election::{Conditions, Fitness};
 pub use facts::{Address, AddressSeen, TrafficSeen};
-use muster_core::config::Settings;
+use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
 use muster_core::decide::heal::Off;
+use muster_core::decide::loss::yields_to_original;
 use muster_core::feature::{ClaimPart, Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
-pub use step::{AddressStep, Duty};
+pub use step::{AddressStep, Duty, Program};
 
 /// After this time without a check, a load balancer counts as removed.
 const BALANCER_GONE_AFTER: Duration = Duration::from_secs(3_600);
@@ -29,7 +30,17 @@ impl Feature for Address {
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddressStep> {
         let fallbacks = Duty::ALL.into_iter().filter_map(|duty| choose_fallback_step(seen, settings, duty));
-        Work::of(next_step(seen, settings).into_iter().chain(fallbacks))
+        let unwanted =
+            seen.own.taken_programs.iter().filter(|program| !needs_program(seen, settings, **program));
+        let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
+
+        match next_step(seen, settings) {
+            // Its task would start the programs again.
+            Some(end @ AddressStep::Hold { may: false }) => steps.insert(0, end),
+            // A program would keep the API's port or the address.
+            begin => steps.extend(begin),
+        }
+        Work::of(steps.into_iter().chain(fallbacks))
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -75,24 +86,38 @@ fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> b
     }
 }
 
+/// A balancer that does not know its cluster leaves its programs running, because clients may use them.
+fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program) -> bool {
+    let is_chosen = match program {
+        Program::Keepalived => settings.engine == Engine::HaproxyKeepalived,
+        Program::Haproxy => settings.engine != Engine::Muster,
+    };
+    is_chosen && is_balancer(seen, settings) && !has_resigned(seen)
+}
+
+/// Whether a balancer must carry no more traffic.
+fn has_resigned(seen: View<'_, Address>) -> bool {
+    seen.requests.leave.is_some()
+        || seen.discovery.ending.is_some()
+        || yields_to_original(seen.record, seen.peers)
+}
+
 fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
     settings.balances && seen.record.data == Data::None
 }
 
 fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings) -> bool {
-    if muster_core::decide::loss::yields_to_original(seen.record, seen.peers) {
-        return false;
-    }
-
-    let is_leaving = seen.requests.leave.is_some();
     if is_balancer(seen, settings) {
-        return !is_leaving && seen.discovery.ending.is_none() && seen.record.certificate.is_some();
+        return !has_resigned(seen) && seen.record.certificate.is_some();
+    }
+    if yields_to_original(seen.record, seen.peers) {
+        return false;
     }
 
     // A server is no member during a restore or a recovery, but its pods keep serving.
     let may_serve_site =
         seen.own.traffic.is_web_open != Some(false) && seen.record.role() != Some(Role::Agent);
-    seen.record.is_member_server() || address.works && may_serve_site && !is_leaving
+    seen.record.is_member_server() || address.works && may_serve_site && seen.requests.leave.is_none()
 }
 
 /// The election's task adds whether the card has a carrier.

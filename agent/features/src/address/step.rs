@@ -1,5 +1,7 @@
 //! The steps for the floating address.
 
+use std::time::Duration;
+
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::types::Rule;
 
@@ -12,6 +14,16 @@ pub enum AddressStep {
     /// Leave a duty to the init system, for the time after Muster has ended.
     ArrangeFallback(Duty),
     RemoveFallback(Duty),
+    /// Stop a balancer's program, and give it the file that it had before Muster.
+    GiveBack(Program),
+}
+
+/// A program that a balancer may run with a file of Muster's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Program {
+    /// It comes first, so that the address leaves before its proxy stops.
+    Keepalived,
+    Haproxy,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,18 +39,14 @@ impl Duty {
 
 impl Step for AddressStep {
     fn declare(&self) -> Declaration {
-        let guard = match self {
-            Self::Hold { may: false } | Self::ArrangeFallback(_) | Self::RemoveFallback(_) => Guard::None,
-            Self::Hold { may: true } => Guard::Managed,
+        let guard = if *self == (Self::Hold { may: true }) { Guard::Managed } else { Guard::None };
+        let (failure, retry) = match self {
+            Self::GiveBack(_) => (Rule::BalancerProgramFailed, Retry::After(Duration::from_secs(10))),
+            Self::Hold { .. } | Self::ArrangeFallback(_) | Self::RemoveFallback(_) => {
+                (Rule::FloatingAddressFailed, Retry::NextTick)
+            }
         };
-        Declaration {
-            admission: None,
-            guard,
-            log: None,
-            failure: Rule::FloatingAddressFailed,
-            retry: Retry::NextTick,
-            writes: &[],
-        }
+        Declaration { admission: None, guard, log: None, failure, retry, writes: &[] }
     }
 
     fn is_same_work(&self, other: &Self) -> bool {

@@ -162,7 +162,6 @@ impl Floating {
                     );
                     self.own = Some(LocalProxy::Others(programs));
                 }
-                (Some(LocalProxy::Others(programs)), false) => programs.end(),
                 (_, false) => {}
                 (own, true) => self.own = own,
             }

@@ -66,8 +66,6 @@ impl Driver for AddressDriver {
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let (settings, init) = (context.settings, &context.k3s().init);
-        programs::stop_unwanted(settings, init).await;
-
         let endpoint = Arc::new(ServerListEndpoint::new(settings));
         let server_list = ServerListClient::new(settings, context.http, Arc::clone(&launch.signer));
         Self {
@@ -98,6 +96,7 @@ impl Driver for AddressDriver {
             },
             open_duties: self.open_duties.clone(),
             given_duties: self.given_duties.clone(),
+            taken_programs: programs::list_taken(),
             unchecked_for: tick.now.saturating_sub(self.last_checked),
         }
     }
@@ -121,6 +120,11 @@ impl Driver for AddressDriver {
         match step.into_inner() {
             AddressStep::Hold { may } => {
                 self.hold_address(may, controls);
+                Ok(Outcome::Done)
+            }
+            // It is no job, because the next steps need the program's port.
+            AddressStep::GiveBack(program) => {
+                programs::give_back(program, &*controls.k3s().init).await?;
                 Ok(Outcome::Done)
             }
             AddressStep::ArrangeFallback(duty) => {

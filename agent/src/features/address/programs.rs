@@ -1,15 +1,15 @@
 //! Runs HAProxy, and optionally Keepalived, on a balancer, and keeps their files in step with the cluster's
 //! servers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_core::config::{Engine, Settings};
 use muster_core::decide::Fault;
 use muster_core::types::{chain, lock};
+use muster_features::address::Program;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::systemd::Init;
 use muster_sys::edge::task::{Task, spawn};
@@ -27,42 +27,39 @@ const NOTE_LIFETIME_SECONDS: u64 = 10;
 /// How long a program may take to check its file, and to stop.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A program whose file Muster keeps.
-#[derive(Clone, Copy)]
-struct Program {
+/// A program's service, and the file that Muster keeps for it.
+struct Service {
     name: &'static str,
     file: &'static str,
     /// The arguments that validate a file; its path follows.
     checks: &'static [&'static str],
 }
 
-const HAPROXY: Program = Program { name: "haproxy", file: "/etc/haproxy/haproxy.cfg", checks: &["-c", "-f"] };
-const KEEPALIVED: Program =
-    Program { name: "keepalived", file: "/etc/keepalived/keepalived.conf", checks: &["-t", "-f"] };
-
-/// Stops programs from an earlier run that the settings no longer want. They would keep the API's port or the
-/// address.
-pub(crate) async fn stop_unwanted(settings: &Settings, init: &Arc<dyn Init>) {
-    let engine = if settings.balances { settings.engine } else { Engine::Muster };
-    let unwanted = [(KEEPALIVED, engine != Engine::HaproxyKeepalived), (HAPROXY, engine == Engine::Muster)];
-    stop(unwanted.into_iter().filter(|(_, is)| *is).map(|(program, _)| program), init).await;
-}
-
-/// Stops programs whose files are Muster's. The file of one that does not stop stays, as the mark for the next start.
-async fn stop(programs: impl Iterator<Item = Program>, init: &Arc<dyn Init>) {
-    for program in programs {
-        if let Err(error) = give_back(program, init).await {
-            tracing::warn!(program = program.name, "{error:#}");
+fn describe(program: Program) -> Service {
+    match program {
+        Program::Haproxy => {
+            Service { name: "haproxy", file: "/etc/haproxy/haproxy.cfg", checks: &["-c", "-f"] }
+        }
+        Program::Keepalived => {
+            Service { name: "keepalived", file: "/etc/keepalived/keepalived.conf", checks: &["-t", "-f"] }
         }
     }
 }
 
-async fn give_back(Program { name, file, .. }: Program, init: &Arc<dyn Init>) -> anyhow::Result<()> {
+/// The programs whose files are Muster's.
+pub(super) fn list_taken() -> BTreeSet<Program> {
+    let is_taken = |program: &Program| {
+        let text = fs::known_text(&fs::on_host(describe(*program).file));
+        text.assume_absent("the program may be somebody else's")
+            .is_some_and(|text| text.starts_with(KEPT.trim_end()))
+    };
+    [Program::Keepalived, Program::Haproxy].into_iter().filter(is_taken).collect()
+}
+
+/// The file goes last, so that it marks a program that has not stopped.
+pub(super) async fn give_back(program: Program, init: &dyn Init) -> anyhow::Result<()> {
+    let Service { name, file, .. } = describe(program);
     let path = fs::on_host(file);
-    let text = fs::known_text(&path).assume_absent("the program may be somebody else's");
-    if !text.is_some_and(|text| text.starts_with(KEPT.trim_end())) {
-        return Ok(());
-    }
 
     // One whose state is unknown may still hold the address.
     let state = init.state(name).await;
@@ -108,8 +105,7 @@ pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
 /// Maintains the programs' files until it is dropped. The programs keep running.
 pub(crate) struct Programs {
     fault: Arc<Mutex<Option<Fault>>>,
-    init: Arc<dyn Init>,
-    task: Task,
+    _task: Task,
 }
 
 impl Programs {
@@ -133,18 +129,11 @@ impl Programs {
             muster,
         };
         let task = Task(spawn(keeper.run(checker, server_list, floating)));
-        Self { fault, init: Arc::clone(init), task }
+        Self { fault, _task: task }
     }
 
     pub(crate) fn fault(&self) -> Arc<Mutex<Option<Fault>>> {
         Arc::clone(&self.fault)
-    }
-
-    /// Stops the programs, too: this machine is no balancer any more.
-    pub(crate) fn end(self) {
-        drop(self.task);
-        let init = self.init;
-        spawn(async move { stop([KEEPALIVED, HAPROXY].into_iter(), &init).await });
     }
 }
 
@@ -163,11 +152,10 @@ impl ProgramWorker {
             let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
                 let own = checker.who.own;
-                let mut texts = vec![(HAPROXY, haproxy_of_balancer(&servers, own, checker.page))];
-                texts.extend(
-                    floating
-                        .and_then(|at| Some((KEEPALIVED, keepalived(at, own, &server_list, &self.muster)?))),
-                );
+                let mut texts = vec![(Program::Haproxy, haproxy_of_balancer(&servers, own, checker.page))];
+                texts.extend(floating.and_then(|at| {
+                    Some((Program::Keepalived, keepalived(at, own, &server_list, &self.muster)?))
+                }));
                 let looks = look % CHECK_INTERVAL.1 == 0;
                 let mut fault = lock(&self.fault).clone().filter(|_| !looks);
                 if fault.is_none() {
@@ -189,11 +177,11 @@ impl ProgramWorker {
 
     /// Makes a program run with this file.
     async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Fault> {
-        let same = self.runs.get(program.name).is_some_and(|runs| runs == text);
+        let Service { name, file, .. } = describe(program);
+        let same = self.runs.get(name).is_some_and(|runs| runs == text);
         if same && !looks {
             return Ok(());
         }
-        let Program { name, file, .. } = program;
         let failed = |cause| Fault::ProgramFailed { name, cause };
         self.write(program, text).await?;
         let state = self.init.state(name).await;
@@ -219,7 +207,7 @@ impl ProgramWorker {
 
     /// Replaces the file after the program has validated the new one.
     async fn write(&self, program: Program, text: &str) -> Result<(), Fault> {
-        let Program { name, file, checks } = program;
+        let Service { name, file, checks } = describe(program);
         let failed = Fault::ProgramFileNotWritten;
         let path = Path::new(file);
         let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();

@@ -1,6 +1,7 @@
 //! A server enters the election and arranges for its absence. One that has become an agent leaves it.
 //! The election itself needs a network card, so only the lab runs it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_core::config::Settings;
@@ -11,6 +12,7 @@ use muster_core::ledger::{Data, Record};
 use muster_core::types::Known;
 use muster_features::address::Address;
 
+use crate::balance::config::KEPT;
 use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
 
 const DROP_INS: [&str; 2] = [
@@ -102,4 +104,59 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+const HAPROXY_FILE: &str = "etc/haproxy/haproxy.cfg";
+const KEEPALIVED_FILE: &str = "etc/keepalived/keepalived.conf";
+const OWNERS_TEXT: &str = "the package's example";
+
+/// A server that was a balancer with HAProxy and Keepalived.
+struct FormerBalancer {
+    running: BTreeSet<String>,
+    enabled: BTreeSet<String>,
+}
+
+impl Story for FormerBalancer {
+    type Driver = super::AddressDriver;
+    const STEPS: &[Expected] = &[Expected::new("GiveBack", &[]).also_in_pause()];
+
+    fn list() -> Vec<Self> {
+        let both = BTreeSet::from(["haproxy.service", "keepalived.service"].map(str::to_owned));
+        vec![Self { running: both.clone(), enabled: both }]
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
+        outside.write(HAPROXY_FILE, KEPT);
+        outside.write(format!("{HAPROXY_FILE}.before-muster"), OWNERS_TEXT);
+        outside.write(KEEPALIVED_FILE, KEPT);
+    }
+
+    fn run_command(&mut self, _: &mut Outside, line: &str) -> Option<String> {
+        let (verb, unit) = line.strip_prefix("systemctl ")?.rsplit_once(' ')?;
+        match verb {
+            "stop" => self.running.retain(|other| other != unit),
+            "disable" => self.enabled.retain(|other| other != unit),
+            _ => return None,
+        }
+        Some(String::new())
+    }
+
+    fn is_at_goal(&self, outside: &Outside) -> bool {
+        outside.read(HAPROXY_FILE).as_deref() == Some(OWNERS_TEXT) && !outside.has(KEEPALIVED_FILE)
+    }
+
+    /// Muster's file is the only mark of a program that it has started.
+    fn is_safe(&self, outside: &Outside) -> bool {
+        [("haproxy.service", HAPROXY_FILE), ("keepalived.service", KEEPALIVED_FILE)].iter().all(
+            |(unit, file)| {
+                let is_off = !self.running.contains(*unit) && !self.enabled.contains(*unit);
+                is_off || outside.read(file).as_deref() == Some(KEPT)
+            },
+        )
+    }
+}
+
+#[test]
+fn a_former_balancers_programs_are_given_back_after_every_fault() {
+    survives_every_fault::<FormerBalancer>();
 }
