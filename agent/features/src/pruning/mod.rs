@@ -1,28 +1,40 @@
 //! Deletes old data that was moved aside, **only while the cluster that also holds it serves without a recovery in
-//! between.** The kernel marks such data when it moves it.
+//! between.** The kernel marks such data when it moves it. Also deletes the programs of k3s's earlier releases.
 
 mod step;
 
+use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
-use muster_core::feature::{Feature, View, Work};
+use muster_core::feature::{Feature, Situation, View, Work};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Lineage};
 
-pub use step::Prune;
+pub use step::{Prune, PruneStep};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruning {
     /// The redundant data on this disk that is due for deletion.
     pub due: Option<Prune>,
+    pub has_unused_programs: bool,
 }
 
 impl Feature for Pruning {
     const NAME: &str = "pruning";
-    type Step = Prune;
+    type Step = PruneStep;
 
-    fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<Prune> {
-        Work::of(seen.own.due.clone().filter(|data| find_deletable(seen).as_ref() == Some(&data.lineage)))
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PruneStep> {
+        Work::of((seen.own.has_unused_programs && tends_programs(seen)).then_some(PruneStep::DeletePrograms))
     }
+
+    fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PruneStep> {
+        let due = seen.own.due.clone().filter(|data| find_deletable(seen).as_ref() == Some(&data.lineage));
+        Work::of(due.map(PruneStep::DeleteData))
+    }
+}
+
+/// Whether k3s's programs on this machine are Muster's to delete.
+pub fn tends_programs(seen: View<'_, Pruning>) -> bool {
+    seen.record.is_member() && seen.record.adopting().is_none()
 }
 
 /// The lineage whose redundant data may be deleted now.

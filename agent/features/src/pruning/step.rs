@@ -1,5 +1,6 @@
-//! The deletion of redundant data.
+//! The deletion of redundant data and programs.
 
+use std::mem::discriminant;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,27 +10,41 @@ use muster_core::ledger::Lineage;
 use muster_core::types::Rule;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PruneStep {
+    DeleteData(Prune),
+    /// Delete the programs that k3s has unpacked for earlier releases.
+    DeletePrograms,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prune {
     /// The lineage that also holds the data.
     pub lineage: Lineage,
     pub paths: Vec<PathBuf>,
 }
 
-impl Step for Prune {
-    fn declare(&self) -> Declaration {
+impl Prune {
+    fn describe(&self) -> LogEntry {
         let paths = Vec::from_iter(self.paths.iter().map(|path| path.display().to_string()));
         let detail = format!("delete what the cluster also holds: {}", paths.join(", "));
-        Declaration {
-            admission: Some(Operation::Heal),
-            guard: Guard::MemberOf(self.lineage.clone()),
-            log: Some(LogEntry::new("old data", "prune", detail)),
-            failure: Rule::DiscardFailed,
-            retry: Retry::After(Duration::from_secs(300)),
-            writes: &[],
-        }
+        LogEntry::new("old data", "prune", detail)
+    }
+}
+
+impl Step for PruneStep {
+    fn declare(&self) -> Declaration {
+        let (admission, guard, log) = match self {
+            Self::DeleteData(data) => {
+                (Some(Operation::Heal), Guard::MemberOf(data.lineage.clone()), Some(data.describe()))
+            }
+            // k3s unpacks them again if it needs them.
+            Self::DeletePrograms => (None, Guard::Managed, None),
+        };
+        let retry = Retry::After(Duration::from_secs(300));
+        Declaration { admission, guard, log, failure: Rule::DiscardFailed, retry, writes: &[] }
     }
 
-    fn is_same_work(&self, _: &Self) -> bool {
-        true
+    fn is_same_work(&self, other: &Self) -> bool {
+        discriminant(self) == discriminant(other)
     }
 }

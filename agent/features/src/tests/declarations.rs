@@ -20,7 +20,7 @@ use crate::local_volumes::VolumeStep;
 use crate::muster_upgrade::MusterStep;
 use crate::muster_upgrade::tests::muster;
 use crate::passwords::{PasswordStep, Passwords, PasswordsSeen};
-use crate::pruning::Prune;
+use crate::pruning::{Prune, PruneStep};
 use crate::reboots::Reboot;
 use crate::secrets_key::{KeysSeen, KeysStep, SecretsKey};
 use crate::stranded_pods::RestartPods;
@@ -53,7 +53,9 @@ fn each_step_that_can_do_harm_names_its_row_and_its_guard() {
     let by = GoneProof::of_deleted_node();
     expect(VolumeStep::Free { claim: "a/b".into(), volume: "c".into(), by }, Some(Heal), Guard::Healer);
     let lineage = in_its_turn().record.lineage().unwrap();
-    expect(Prune { lineage: lineage.clone(), paths: Vec::new() }, Some(Heal), Guard::MemberOf(lineage));
+    let data = Prune { lineage: lineage.clone(), paths: Vec::new() };
+    expect(PruneStep::DeleteData(data), Some(Heal), Guard::MemberOf(lineage));
+    expect(PruneStep::DeletePrograms, None, Guard::Managed);
 }
 
 #[test]

@@ -39,25 +39,33 @@ pub async fn unpack_first(paths: Paths) {
     }
 }
 
-/// Deletes the unused directories, and returns their names. It keeps the current one, the previous one, and
-/// any from which a process runs. It deletes only if k3s last changed before `settled_unix`.
+/// The names of the unused directories. The current one, the previous one, and any from which a process runs are
+/// in use. So are all others, unless k3s last changed before `settled_unix`.
+pub fn list_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Vec<String> {
+    let data = data_dir.join("data");
+    let Known::Yes(mut names) = fs::known_names(&data) else { return Vec::new() };
+    let needed = needed(&data, processes, settled_unix);
+
+    names.retain(|name| {
+        let is_release = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let is_needed = needed.as_ref().is_none_or(|needed| needed.contains(&OsString::from(name)));
+        name.starts_with(GOING) || is_release && !is_needed
+    });
+    names
+}
+
+/// Deletes the unused directories, and returns their names.
 pub fn remove_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Result<Vec<String>, FsError> {
     let data = data_dir.join("data");
-    let Known::Yes(names) = fs::known_names(&data) else { return Ok(Vec::new()) };
-    for name in names.iter().filter(|name| name.starts_with(GOING)) {
-        fs::remove_tree(&data.join(name))?;
-    }
-    let Some(needed) = needed(&data, processes, settled_unix) else { return Ok(Vec::new()) };
-    let is_release = |name: &&String| name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let unused: Vec<String> = names
-        .iter()
-        .filter(is_release)
-        .filter(|name| !needed.contains(&OsString::from(name)))
-        .cloned()
-        .collect();
+    let mut unused = list_unused(data_dir, processes, settled_unix);
+    // A half-deleted directory may have the name that another one is about to get.
+    unused.sort_by_key(|name| !name.starts_with(GOING));
+
     for name in &unused {
-        let going = data.join(format!("{GOING}{name}"));
-        fs::rename(&data.join(name), &going)?;
+        let going = data.join(format!("{GOING}{}", name.trim_start_matches(GOING)));
+        if !name.starts_with(GOING) {
+            fs::rename(&data.join(name), &going)?;
+        }
         fs::remove_tree(&going)?;
     }
     Ok(unused)
@@ -128,7 +136,7 @@ mod tests {
             symlink(program, processes.join(pid.to_string()).join("exe")).unwrap();
         };
         fs::create_directory(&processes.join("7"), 0o755).unwrap();
-        assert_eq!(remove(later), Vec::<String>::new(), "k3s does not run, and may start from any");
+        assert_eq!(remove(later), ["muster-removed-x"], "k3s does not run, and may start from any");
         runs(8, data.join(name(5)).join("bin/k3s"));
         runs(9, data.join(name(2)).join("bin/containerd-shim-runc-v2"));
         assert_eq!(remove(later - 1), Vec::<String>::new(), "k3s has changed too recently");

@@ -9,9 +9,8 @@ use muster_core::decide::shortcoming::{latency, offset};
 use muster_core::decide::{ClosedPort, Obstacle};
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{Known, chain};
+use muster_core::types::Known;
 use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
-use muster_k3s::upgrade::unpacked;
 use muster_sys::edge::clock::{self, Discipline};
 use muster_sys::ledger;
 use tokio::sync::watch;
@@ -150,7 +149,7 @@ impl Sensor for ClockSensor {
     }
 }
 
-/// Checks the disk, and deletes the programs of old k3s releases.
+/// Checks the disk's space and speed.
 #[derive(Clone)]
 pub(super) struct DiskSensor {
     data_dir: PathBuf,
@@ -180,13 +179,6 @@ impl DiskSensor {
     }
 
     fn check(mut self) -> Examined {
-        let settle_time = clock::since_boot().min(unpacked::SETTLE_TIME);
-        let settled = clock::wall_seconds().saturating_sub_unsigned(settle_time.as_secs());
-        match unpacked::remove_unused(&self.data_dir, Path::new("/proc"), settled) {
-            Ok(removed) if removed.is_empty() => {}
-            Ok(removed) => tracing::info!(?removed, "programs of old releases of k3s were deleted"),
-            Err(error) => tracing::warn!(error = %chain(&error), "old programs of k3s could not be deleted"),
-        }
         // The first measurement may have fallen into a busy boot.
         if let Known::Yes(disk) = &self.examined.measured
             && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()

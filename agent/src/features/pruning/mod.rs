@@ -1,6 +1,8 @@
 //! Bounds the data that rejoins, repairs and recoveries leave on the disk. `decide/redundant.rs` says which of it
 //! may go, and a mark in each such directory remembers that. A directory without the mark stays.
 
+mod programs;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Lineage;
 use muster_core::types::Known;
-use muster_features::pruning::{Prune, Pruning, find_deletable};
+use muster_features::pruning::{Prune, PruneStep, Pruning, find_deletable, tends_programs};
 use muster_k3s::Paths;
 use muster_k3s::data::discard::resolved;
 use muster_k3s::data::reset::kept_snapshots;
@@ -18,6 +20,7 @@ use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::{clock, fs};
 use tokio::task::spawn_blocking;
 
+use self::programs::ProgramSearch;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::marker::{MARK, Mark, list_discarded};
@@ -179,20 +182,24 @@ pub(super) struct PruningDriver {
     probe: Probe<Pruner>,
     /// The lineage for which the probe runs.
     lineage: Option<Lineage>,
+    programs: Probe<ProgramSearch>,
 }
 
 impl Driver for PruningDriver {
     type Feature = Pruning;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { probe: Probe::new(context.wake), lineage: None }
+        Self { probe: Probe::new(context.wake), lineage: None, programs: Probe::new(context.wake) }
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Pruning {
-        Pruning { due: self.probe.get(tick.now) }
+        Pruning { due: self.probe.get(tick.now), has_unused_programs: self.programs.get(tick.now) }
     }
 
     fn steer(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {
+        let search = || ProgramSearch { data_dir: context.k3s().paths.data_dir.clone() };
+        self.programs.run_if(tends_programs(seen), search);
+
         let lineage = find_deletable(seen);
         if lineage != self.lineage {
             self.probe.stop();
@@ -205,11 +212,17 @@ impl Driver for PruningDriver {
 
     async fn perform(
         &mut self,
-        step: Admitted<Prune>,
+        step: Admitted<PruneStep>,
         _: View<'_, Pruning>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        let data = step.into_inner();
+        let PruneStep::DeleteData(data) = step.into_inner() else {
+            let deletion = programs::delete_unused(controls.k3s().paths.data_dir.clone());
+            let forget =
+                |driver: &mut Self, ()| driver.programs.output.amend(|has_unused| *has_unused = false);
+            return Ok(controls.begin_job(deletion, forget));
+        };
+
         let pruner = Pruner { paths: controls.k3s().paths.clone(), lineage: data.lineage };
         let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
         let deletion = async { spawn_blocking(delete).await?.context("old data could not be deleted") };

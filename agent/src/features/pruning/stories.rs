@@ -1,9 +1,13 @@
 //! The disk has old data of this cluster, and of another one.
 
+use std::os::unix::fs::symlink;
+
 use muster_core::founding::testing::certificate;
 use muster_core::ledger::Lineage;
 use muster_core::ledger::Record;
 use muster_features::pruning::Pruning;
+use nix::sys::stat::lutimes;
+use nix::sys::time::TimeVal;
 use serde_json::json;
 
 use crate::engine::marker::{MARK, Mark};
@@ -18,7 +22,7 @@ struct World;
 
 impl Story for World {
     type Driver = super::PruningDriver;
-    const STEPS: &[Expected] = &[Expected::new("Prune", &[Own("scan")])];
+    const STEPS: &[Expected] = &[Expected::new("DeleteData", &[Own("scan")])];
     const FACTS: &[OwnFact] = &[OwnFact {
         name: "scan",
         make_unknown: |readings| readings.features.get_mut::<Pruning>().due = None,
@@ -51,4 +55,46 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+/// k3s has unpacked three releases. It runs the last, and a pod still runs from the first.
+struct Releases;
+
+fn locate_release(number: u8) -> String {
+    format!("var/lib/rancher/k3s/data/{}", number.to_string().repeat(64))
+}
+
+impl Story for Releases {
+    type Driver = super::PruningDriver;
+    const STEPS: &[Expected] = &[Expected::new("DeletePrograms", &[]).also_in_pause()];
+
+    fn list() -> Vec<Self> {
+        vec![Self]
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
+        let root = &outside.paths.root;
+        for number in 1..=3 {
+            outside.write(format!("{}/bin/k3s", locate_release(number)), "");
+        }
+        outside.write("proc/7/comm", "");
+        symlink(root.join(locate_release(1)).join("bin/k3s"), root.join("proc/7/exe")).unwrap();
+
+        let current = outside.paths.data_dir.join("data/current");
+        symlink(root.join(locate_release(3)), &current).unwrap();
+        lutimes(&current, &TimeVal::new(0, 0), &TimeVal::new(0, 0)).unwrap();
+    }
+
+    fn is_at_goal(&self, outside: &Outside) -> bool {
+        std::fs::read_dir(outside.paths.data_dir.join("data")).unwrap().count() == 3
+    }
+
+    fn is_safe(&self, outside: &Outside) -> bool {
+        [1, 3].iter().all(|number| outside.has(format!("{}/bin/k3s", locate_release(*number))))
+    }
+}
+
+#[test]
+fn only_an_unused_release_goes_after_every_fault() {
+    survives_every_fault::<Releases>();
 }

@@ -573,8 +573,8 @@ rules! {
             | "continues, also after a crash"
             | "nothing. `muster discarded` lists the data";
         DiscardFailed "discard-failed" Either:
-            "data could not be moved aside"
-            | "retries, with a back-off of up to 2 minutes"
+            "data could not be moved aside, or old data or programs could not be deleted"
+            | "retries within 5 minutes"
             | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or Muster has no access";
     }
     "Joining" STEPS {
@@ -1524,7 +1524,7 @@ rules! {
             | "leaves it alone"
             | r#"move what it serves to another machine, and remove the file. Or set `balancer.engine = "muster"`, and stop that program"#;
         BalancerProgramFailed "balancer-program-failed" Either [Alert]:
-            "HAProxy or Keepalived is not installed, or does not start; `muster why` names the cause"
+            "HAProxy or Keepalived is not installed, or does not start or stop; `muster why` names the cause"
             | "tries again every 10 seconds"
             | "fix the cause. `journalctl -u haproxy` and `-u keepalived` say more";
         BalancerRunsK3s "balancer-runs-k3s" Either:

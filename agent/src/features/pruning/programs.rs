@@ -1,0 +1,46 @@
+//! Finds and deletes the programs of k3s's earlier releases.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use muster_k3s::upgrade::unpacked::{SETTLE_TIME, list_unused, remove_unused};
+use muster_sys::edge::{clock, fs};
+use tokio::task::spawn_blocking;
+
+use crate::engine::tasks::{Output, Sensor};
+
+const INTERVAL: Duration = Duration::from_secs(600);
+
+/// A change of k3s before this moment has settled.
+fn compute_settled_unix() -> i64 {
+    let settle_time = clock::since_boot().min(SETTLE_TIME);
+    clock::wall_seconds().saturating_sub_unsigned(settle_time.as_secs())
+}
+
+pub(super) struct ProgramSearch {
+    pub(super) data_dir: PathBuf,
+}
+
+impl Sensor for ProgramSearch {
+    /// Whether some are unused.
+    type Reading = bool;
+    const DELAY: Duration = INTERVAL;
+
+    async fn read(&mut self, output: &Output<bool>) -> Duration {
+        let data_dir = self.data_dir.clone();
+        let search = move || list_unused(&data_dir, &fs::on_host("/proc"), compute_settled_unix());
+        if let Ok(unused) = spawn_blocking(search).await {
+            output.publish(!unused.is_empty());
+        }
+        INTERVAL
+    }
+}
+
+/// It looks again for those that are unused.
+pub(super) async fn delete_unused(data_dir: PathBuf) -> anyhow::Result<()> {
+    let deletion = move || remove_unused(&data_dir, &fs::on_host("/proc"), compute_settled_unix());
+    let removed = spawn_blocking(deletion).await?.context("old programs of k3s could not be deleted")?;
+    tracing::info!(?removed, "programs of old releases of k3s were deleted");
+    Ok(())
+}
