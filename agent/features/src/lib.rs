@@ -9,6 +9,7 @@
 pub mod add_ons;
 pub mod address;
 pub mod backups;
+pub mod consent;
 pub mod etcd_space;
 pub mod failover;
 pub mod host_upkeep;
@@ -52,4 +53,5 @@ pub fn list() -> Features {
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()
         .with::<leftovers::Leftovers>()
+        .with::<consent::Consents>()
 }

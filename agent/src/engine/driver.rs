@@ -2,7 +2,7 @@
 //!
 //! **Only [`Driver::perform`] changes anything.** Everything else gets a client that cannot write. The exceptions
 //! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, the
-//! answers to a cloud's hooks, and the election of the floating address.
+//! heartbeats of a cloud's hooks, and the election of the floating address.
 
 use std::sync::Arc;
 use std::time::Duration;

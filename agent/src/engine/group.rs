@@ -1,4 +1,5 @@
-//! Passes this machine's answers to its autoscaling group: through the cloud's API, and at `GET /arrived`.
+//! Watches this machine's autoscaling group, asks it for time, and answers `GET /arrived`. The feature `consent`
+//! completes the hooks.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -154,7 +155,7 @@ impl Sensor for CloudLink {
         }
 
         let answers = *self.answers.borrow_and_update();
-        if let Ok(group) = cloud.answer_group(answers, Instant::now()).await {
+        if let Ok(group) = cloud.watch_group(answers, Instant::now()).await {
             output.publish(CloudReading { provider_id: self.provider_id.clone(), group: Some(group) });
         }
 

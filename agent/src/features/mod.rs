@@ -4,6 +4,7 @@
 mod add_ons;
 pub(crate) mod address;
 mod backups;
+mod consent;
 mod etcd_space;
 mod failover;
 mod host_upkeep;
@@ -42,6 +43,7 @@ pub fn list() -> DriverList {
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()
         .with::<leftovers::LeftoverDriver>()
+        .with::<consent::ConsentDriver>()
 }
 
 #[cfg(test)]

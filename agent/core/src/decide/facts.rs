@@ -34,6 +34,8 @@ pub struct GroupSeen {
     pub notice_period: Option<Duration>,
     /// How long the cloud lets a shutdown take, if it has a fixed limit.
     pub shutdown_period: Option<Duration>,
+    /// Set while the group waits for a consent that this machine can give.
+    pub due_consent: Option<Consent>,
     pub failure: Option<GroupFailure>,
     /// Whether this machine has never arrived.
     pub is_new: bool,
@@ -79,6 +81,15 @@ impl Neighbours {
             Self::Silent(silent)
         }
     }
+}
+
+/// Lets a group put this machine in service, or end it. It cannot be taken back.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Consent {
+    /// Completes a lifecycle hook on AWS. In a warm pool, the same hook waits again for another `target` state.
+    CompleteHook { group: String, hook: &'static str, target: String },
+    /// Approves a termination on Azure.
+    ApproveEvent { id: String },
 }
 
 /// Why the group gets no answer.

@@ -16,7 +16,7 @@ use crate::k3s::facts::digest_of;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
-pub use super::facts::{GroupFailure, GroupSeen, Neighbours};
+pub use super::facts::{Consent, GroupFailure, GroupSeen, Neighbours};
 
 /// How long a new machine waits for its metadata service before it continues without it.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(20);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_core::config::discovery::{CloudSettings, Find};
-use muster_core::decide::group::{Answers, GroupSeen};
+use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen};
 use muster_core::types::{Fate, Instance, Secret, url_encoded};
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::http::aws::{AccessKey, aws_domain};
@@ -283,13 +283,14 @@ impl Provider for Aws {
         Ok(format!("aws:///{zone}/{instance}"))
     }
 
-    async fn answer_group(
-        &mut self,
-        api: &Api,
-        answers: Answers,
-        now: Instant,
-    ) -> Result<GroupSeen, Failure> {
-        self.answer_hooks(api, answers, now).await
+    async fn watch_group(&mut self, api: &Api, answers: Answers, now: Instant) -> Result<GroupSeen, Failure> {
+        self.watch_hooks(api, answers, now).await
+    }
+
+    async fn give_consent(&mut self, api: &Api, consent: &Consent) -> Result<bool, GroupFailure> {
+        let Consent::CompleteHook { group, hook, .. } = consent else { return Ok(false) };
+        self.complete_hook(api, group, hook).await?;
+        Ok(true)
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
 use muster_core::config::discovery::{CloudSettings, Find};
-use muster_core::decide::group::{Answers, GroupSeen, identify_group};
+use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen, identify_group};
 use muster_core::types::{Fate, Instance, Secret, url_encoded};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
@@ -47,6 +47,16 @@ struct AzureInstance {
 struct ScaleSet {
     name: String,
     is_flexible: bool,
+}
+
+/// An approval counts for all machines of its event, and the others may not have left.
+fn find_own_termination(name: &str, events: &Value) -> Option<Consent> {
+    let own = items(events, "/Events").find(|event| {
+        event["EventType"] == "Terminate"
+            && event["EventStatus"] == "Scheduled"
+            && event["Resources"] == json!([name])
+    })?;
+    Some(Consent::ApproveEvent { id: text(own, "/EventId")?.to_owned() })
 }
 
 /// The time until an event ends its machines; `None` if they survive it.
@@ -227,17 +237,9 @@ impl Azure {
     }
 
     /// Lets Azure delete this machine before its notice has run out.
-    async fn approve_termination(&self, api: &Api, name: &str, events: &Value) -> Result<(), Failure> {
-        // An approval counts for all machines of the event, and the others may not have left.
-        let own = items(events, "/Events").find(|event| {
-            event["EventType"] == "Terminate"
-                && event["EventStatus"] == "Scheduled"
-                && event["Resources"] == json!([name])
-        });
-        let Some(event) = own else { return Ok(()) };
-
+    async fn approve_event(&self, api: &Api, id: &str) -> Result<(), Failure> {
         let url = format!("{}/metadata/{EVENTS}", base(&self.settings.metadata, METADATA));
-        let approval = json!({ "StartRequests": [{ "EventId": event["EventId"] }] });
+        let approval = json!({ "StartRequests": [{ "EventId": id }] });
         let request = CloudRequest {
             method: Method::POST,
             headers: vec![("metadata", "true"), ("content-type", "application/json")],
@@ -283,7 +285,7 @@ impl Provider for Azure {
         }
     }
 
-    async fn answer_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+    async fn watch_group(&mut self, api: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
         let mut seen = GroupSeen { id: self.group_id.clone(), ..GroupSeen::default() };
         if !answers.is_ending {
             return Ok(seen);
@@ -297,9 +299,15 @@ impl Provider for Azure {
         seen.notice_period = Some(periods.min().unwrap_or(TERMINATION_NOTICE));
 
         if answers.may_go {
-            seen.failure = self.approve_termination(api, &name, &events).await.err().map(Into::into);
+            seen.due_consent = find_own_termination(&name, &events);
         }
         Ok(seen)
+    }
+
+    async fn give_consent(&mut self, api: &Api, consent: &Consent) -> Result<bool, GroupFailure> {
+        let Consent::ApproveEvent { id } = consent else { return Ok(false) };
+        self.approve_event(api, id).await?;
+        Ok(true)
     }
 
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure> {

@@ -123,7 +123,7 @@ impl Provider for Gcp {
         Ok(format!("gce://{project}/{}/{}", last(field("/zone")?), field("/name")?))
     }
 
-    async fn answer_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
+    async fn watch_group(&mut self, _: &Api, answers: Answers, _: Instant) -> Result<GroupSeen, Failure> {
         Ok(GroupSeen {
             id: self.group_id.clone(),
             notice_period: answers.is_ending.then_some(PREEMPTION_NOTICE),

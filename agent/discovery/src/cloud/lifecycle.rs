@@ -1,7 +1,7 @@
 //! The requests that the agent makes for its own machine. They are no part of a lookup, because they change
 //! the group, and because a slow list must not delay a heartbeat.
 
-use muster_core::decide::group::{Answers, GroupFailure, GroupSeen};
+use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen};
 use tokio::time::Instant;
 
 use super::{Cloud, Failure};
@@ -21,9 +21,14 @@ impl Cloud {
         Ok(id)
     }
 
-    /// Gives the group the answers that it waits for.
-    pub async fn answer_group(&mut self, answers: Answers, now: Instant) -> Result<GroupSeen, Failure> {
-        self.provider.answer_group(&self.api.clone()?, answers, now).await
+    /// Reads what the group waits for. While this machine needs time, it also renews a hook's heartbeat.
+    pub async fn watch_group(&mut self, answers: Answers, now: Instant) -> Result<GroupSeen, Failure> {
+        self.provider.watch_group(&self.api.clone()?, answers, now).await
+    }
+
+    /// False if the consent is for another cloud. It is no error if the group has stopped waiting.
+    pub async fn give_consent(&mut self, consent: &Consent) -> Result<bool, GroupFailure> {
+        self.provider.give_consent(&self.api.clone()?, consent).await
     }
 }
 

@@ -27,7 +27,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_core::config::Settings;
 use muster_core::config::discovery::{CloudKind, CloudSettings, Find};
-use muster_core::decide::group::{Answers, GroupSeen};
+use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen};
 use muster_core::discovery::pace::Pace;
 use muster_sys::edge::http::web::Web;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -116,9 +116,13 @@ impl Listing {
 trait Provider: Send {
     /// This machine's provider ID, from the metadata service. It is read before the group is answered.
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
-    /// Answers this machine's group, in a cloud whose groups wait for that.
-    async fn answer_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
+    /// Reads what this machine's group waits for, in a cloud whose groups wait.
+    async fn watch_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
         Ok(GroupSeen::default())
+    }
+    /// False if the consent is for another cloud.
+    async fn give_consent(&mut self, _: &Api, _: &Consent) -> Result<bool, GroupFailure> {
+        Ok(false)
     }
     /// Zone and notices, from the metadata service.
     async fn own_instance(&mut self, api: &Api) -> Result<OwnInstance, Failure>;

@@ -689,3 +689,15 @@ async fn a_list_without_end_is_given_up_and_bad_answers_are_no_peers() {
     };
     assert!(lookup(&mut cloud(dead)).await.unwrap_err().cause.starts_with("servers: nothing listens at"));
 }
+
+/// Watches the group and gives a consent that is due, as the agent does.
+async fn answer_group_at(cloud: &mut Cloud, answers: Answers, now: Instant) -> GroupSeen {
+    let mut seen = cloud.watch_group(answers, now).await.unwrap();
+    if let Some(consent) = seen.due_consent.take() {
+        match cloud.give_consent(&consent).await {
+            Ok(is_given) => assert!(is_given),
+            Err(failure) => seen.failure = Some(failure),
+        }
+    }
+    seen
+}

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_core::config::discovery::Find;
-use muster_core::decide::group::{Answers, GroupFailure, GroupSeen, identify_group};
+use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen, identify_group};
 use muster_core::decide::hand_over::HOOK_PERIOD;
 use muster_sys::edge::clock;
 use tokio::time::Instant;
@@ -72,12 +72,13 @@ pub(super) struct Transition {
     target: String,
     began: Instant,
     answers: Answers,
-    /// Muster's hooks that are not completed yet; `None` until the group has listed them.
+    /// Muster's hooks; `None` until the group has listed them.
     hooks: Option<Vec<Hook>>,
     /// When to call the API again; `None` once nothing is left to answer.
     due: Option<Instant>,
     back_off: Duration,
     awaits_arrival: bool,
+    due_consent: Option<Consent>,
     /// When the termination hook runs out without another heartbeat.
     held_until: Option<Instant>,
     failure: Option<GroupFailure>,
@@ -93,6 +94,7 @@ impl Transition {
             due: Some(now),
             back_off: POLL_INTERVAL,
             awaits_arrival: false,
+            due_consent: None,
             held_until: None,
             failure: None,
         }
@@ -126,7 +128,7 @@ impl SpotNotice {
 
 impl Aws {
     /// Fails only if the metadata service does. A failure of the API is part of the result.
-    pub(super) async fn answer_hooks(
+    pub(super) async fn watch_hooks(
         &mut self,
         api: &Api,
         answers: Answers,
@@ -151,6 +153,10 @@ impl Aws {
         let ongoing = self.transition.take().filter(|transition| transition.target == target);
         let mut transition = ongoing.unwrap_or_else(|| Transition::begin(target, now));
         if transition.due.is_some_and(|due| now >= due || answers != transition.answers) {
+            // A consent rests on the earlier answers, even if the API now fails.
+            if answers != transition.answers {
+                transition.due_consent = None;
+            }
             transition.answers = answers;
             let outcome = self.advance(api, &mut transition, now).await;
             transition.schedule(outcome, now);
@@ -158,6 +164,7 @@ impl Aws {
 
         seen.id.clone_from(&self.group_id);
         seen.awaits_arrival = transition.awaits_arrival;
+        seen.due_consent.clone_from(&transition.due_consent);
         seen.hook_holds = !is_reclaimed && transition.held_until.is_some_and(|until| now < until);
         seen.failure.clone_from(&transition.failure);
         if seen.hook_holds && seen.failure.is_some() {
@@ -168,7 +175,7 @@ impl Aws {
         Ok(seen)
     }
 
-    /// Answers the hooks that wait. Returns the pause until the next call, if one is needed.
+    /// Looks after the hooks that wait. Returns the pause until the next call, if one is needed.
     async fn advance(
         &mut self,
         api: &Api,
@@ -186,6 +193,7 @@ impl Aws {
             None => transition.hooks.insert(self.describe_hooks(api, &member.group).await?).clone(),
         };
         transition.awaits_arrival = false;
+        transition.due_consent = None;
         if hooks.is_empty() || member.state == transition.target {
             return Ok(None);
         }
@@ -193,7 +201,7 @@ impl Aws {
         let mut pause = POLL_INTERVAL;
         for hook in hooks {
             if hook.kind.may_wait_in(&member.state) {
-                self.answer_hook(api, &member, hook, transition, now).await?;
+                self.tend_hook(api, &member, hook, transition, now).await?;
                 pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
             } else if hook.kind == HookKind::Terminate {
                 // The group takes an instance out of its balancers before the hook begins.
@@ -203,7 +211,7 @@ impl Aws {
         Ok(Some(pause))
     }
 
-    async fn answer_hook(
+    async fn tend_hook(
         &mut self,
         api: &Api,
         member: &Membership,
@@ -213,19 +221,15 @@ impl Aws {
     ) -> Result<(), GroupFailure> {
         let answers = transition.answers;
         let is_launch = hook.kind == HookKind::Launch;
-        let mut parameters = vec![
-            ("AutoScalingGroupName", member.group.clone()),
-            ("LifecycleHookName", hook.kind.name().to_owned()),
-            ("InstanceId", member.instance.clone()),
-        ];
 
         let is_done = if is_launch { answers.has_arrived } else { answers.may_go };
         if is_done {
-            parameters.push(("LifecycleActionResult", "CONTINUE".to_owned()));
-            if self.call_group(api, "CompleteLifecycleAction", &parameters).await?.is_some() {
-                tracing::info!(hook = hook.kind.name(), "the lifecycle hook is completed");
-                transition.hooks.get_or_insert_default().retain(|other| other.kind != hook.kind);
-            }
+            let consent = Consent::CompleteHook {
+                group: member.group.clone(),
+                hook: hook.kind.name(),
+                target: transition.target.clone(),
+            };
+            transition.due_consent = Some(consent);
             return Ok(());
         }
 
@@ -233,10 +237,26 @@ impl Aws {
         let is_leaving = answers.is_ending && now < transition.began + HOOK_PERIOD;
         let needs_time = if is_launch { answers.needs_time } else { is_leaving };
         if needs_time {
+            let parameters = name_action(&member.group, hook.kind.name(), member.instance.clone());
             let accepted = self.call_group(api, "RecordLifecycleActionHeartbeat", &parameters).await?;
             if !is_launch {
                 transition.held_until = accepted.map(|_| now + hook.timeout);
             }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn complete_hook(
+        &mut self,
+        api: &Api,
+        group: &str,
+        hook: &str,
+    ) -> Result<(), GroupFailure> {
+        let mut parameters = name_action(group, hook, self.identity(api).await?.instance);
+        parameters.push(("LifecycleActionResult", "CONTINUE".to_owned()));
+
+        if self.call_group(api, "CompleteLifecycleAction", &parameters).await?.is_some() {
+            tracing::info!(hook, "the lifecycle hook is completed");
         }
         Ok(())
     }
@@ -280,6 +300,14 @@ impl Aws {
         accept(action, reply)?;
         Ok(Some(body))
     }
+}
+
+fn name_action(group: &str, hook: &str, instance: String) -> Vec<(&'static str, String)> {
+    vec![
+        ("AutoScalingGroupName", group.to_owned()),
+        ("LifecycleHookName", hook.to_owned()),
+        ("InstanceId", instance),
+    ]
 }
 
 fn read_own_hook(node: roxmltree::Node<'_, '_>) -> Option<Hook> {

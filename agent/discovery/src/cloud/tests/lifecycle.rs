@@ -88,7 +88,7 @@ impl Instance {
     }
 
     async fn answer_at(&mut self, second: u64, answers: Answers) -> GroupSeen {
-        self.cloud.answer_group(answers, self.began + Duration::from_secs(second)).await.unwrap()
+        answer_group_at(&mut self.cloud, answers, self.began + Duration::from_secs(second)).await
     }
 
     fn take_answers(&self) -> Vec<String> {
@@ -108,9 +108,7 @@ async fn the_launch_hook_gets_heartbeats_until_the_machine_has_arrived() {
     assert!(instance.take_answers().is_empty(), "a machine that is stuck lets the hook run out");
 
     // The other tool's hook still waits.
-    for second in [61, 100] {
-        instance.answer_at(second, ARRIVED).await;
-    }
+    instance.answer_at(61, ARRIVED).await;
     assert_eq!(instance.take_answers(), [format!("{COMPLETE} muster-launch")]);
 
     lock(&instance.group).state = "InService";
@@ -131,6 +129,16 @@ async fn the_termination_hook_holds_the_machine_until_it_may_go() {
     }
     instance.answer_at(21, LEFT).await;
     assert_eq!(instance.take_answers(), [HEARTBEAT, COMPLETE].map(|call| format!("{call} muster-terminate")));
+}
+
+#[tokio::test]
+async fn watching_completes_no_hook_and_a_consent_ends_with_its_reason() {
+    let mut instance = Instance::start("Terminating:Wait", "Terminated").await;
+    let seen = instance.cloud.watch_group(LEFT, instance.began).await.unwrap();
+    assert!(seen.due_consent.is_some() && instance.take_answers().is_empty());
+
+    lock(&instance.group).is_down = true;
+    assert_eq!(instance.cloud.watch_group(LEAVING, instance.began).await.unwrap().due_consent, None);
 }
 
 #[tokio::test]
@@ -233,7 +241,7 @@ async fn azure_gets_approval_only_for_the_termination_of_this_machine_alone() {
     let mut cloud = cloud(settings(CloudKind::Azure, Find::Metadata, &server));
 
     for answers in [LEAVING, LEFT] {
-        assert_eq!(cloud.answer_group(answers, Instant::now()).await.unwrap().failure, None);
+        assert_eq!(answer_group_at(&mut cloud, answers, Instant::now()).await.failure, None);
     }
     let seen = lock(&server.seen);
     let approvals = Vec::from_iter(seen.iter().filter(|one| one.method == "POST").map(|one| &*one.body));
@@ -299,7 +307,7 @@ async fn google_and_azure_name_a_machines_group_in_their_metadata() {
         let mut cloud = cloud(settings(kind, Find::Metadata, &server));
         cloud.read_provider_id().await.unwrap();
 
-        let seen = cloud.answer_group(Answers::default(), Instant::now()).await.unwrap();
+        let seen = answer_group_at(&mut cloud, Answers::default(), Instant::now()).await;
         assert_eq!(seen.id, Some(identify_group(name)));
     }
 }
@@ -369,7 +377,7 @@ async fn aws_calls_work_against_moto() {
 
     // The server ends the instance as soon as it is in service.
     for answers in [COMING, ARRIVED, LEAVING, LEFT] {
-        let seen = cloud.answer_group(answers, Instant::now()).await.unwrap();
+        let seen = answer_group_at(&mut cloud, answers, Instant::now()).await;
         assert_eq!(seen.failure, None);
         assert_eq!(seen.awaits_arrival, answers == COMING);
         assert_eq!(seen.hook_holds, answers.is_ending);

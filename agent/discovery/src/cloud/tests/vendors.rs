@@ -32,7 +32,7 @@ async fn look_up_instance(settings: CloudSettings, instance: &str) {
 }
 
 async fn answer_group(cloud: &mut Cloud, answers: Answers) {
-    assert_eq!(cloud.answer_group(answers, Instant::now()).await.unwrap().failure, None);
+    assert_eq!(answer_group_at(cloud, answers, Instant::now()).await.failure, None);
 }
 
 #[tokio::test]

@@ -1,0 +1,47 @@
+//! Tells an autoscaling group that this machine has arrived, or may go. The kernel decides both.
+
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::decide::group::Consent;
+use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
+use muster_core::types::Rule;
+
+/// AWS's shortest hook runs out after 30 seconds.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Consents {
+    /// The group keeps waiting after it while another tool's hook is open.
+    pub given: Option<Consent>,
+}
+
+impl Feature for Consents {
+    const NAME: &str = "consent";
+    type Step = GiveConsent;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<GiveConsent> {
+        let due = &seen.discovery.group.due_consent;
+        if *due == seen.own.given {
+            return Work::default();
+        }
+        Work::of(due.clone().map(GiveConsent))
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GiveConsent(pub Consent);
+
+impl Step for GiveConsent {
+    fn declare(&self) -> Declaration {
+        Declaration {
+            admission: None,
+            // A balancer runs no k3s, and a machine whose disk has failed must still be able to go.
+            guard: Guard::None,
+            log: None,
+            failure: Rule::GroupUnanswered,
+            retry: Retry::After(RETRY_DELAY),
+            writes: &[],
+        }
+    }
+}

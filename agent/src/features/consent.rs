@@ -1,0 +1,59 @@
+//! Sends this machine's consent to its cloud.
+
+use anyhow::{Context as _, bail};
+use muster_core::decide::admission::Admitted;
+use muster_core::decide::group::Consent;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_discovery::cloud::Cloud;
+use muster_features::consent::{Consents, GiveConsent};
+
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+
+#[derive(Default)]
+pub(super) struct ConsentDriver {
+    given: Option<Consent>,
+}
+
+impl Driver for ConsentDriver {
+    type Feature = Consents;
+
+    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self::default()
+    }
+
+    async fn read(&mut self, _: Tick<'_>, _: &Context<'_>) -> Consents {
+        Consents { given: self.given.clone() }
+    }
+
+    fn steer(&mut self, seen: View<'_, Consents>, _: &Context<'_>) {
+        // The group may wait for the same consent again, after a stay in its warm pool.
+        if seen.discovery.group.due_consent.is_none() {
+            self.given = None;
+        }
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<GiveConsent>,
+        _: View<'_, Consents>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let clouds = Cloud::all(controls.settings, controls.settings.gossip_port);
+        let job = send(step.into_inner().0, clouds);
+        Ok(controls.begin_job(job, |driver: &mut Self, given| driver.given = Some(given)))
+    }
+}
+
+async fn send(consent: Consent, clouds: Vec<Cloud>) -> anyhow::Result<Consent> {
+    for mut cloud in clouds {
+        if cloud.give_consent(&consent).await.context("this machine cannot answer its group")? {
+            return Ok(consent);
+        }
+    }
+    bail!("the cloud of this machine's group is not configured")
+}
+
+#[cfg(test)]
+mod stories;
