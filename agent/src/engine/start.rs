@@ -25,7 +25,8 @@ use muster_report::decisions::derive::of_start;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::net::netif::AddressError;
-use muster_sys::edge::{clock, fs, systemd};
+use muster_sys::edge::systemd::{self, Init};
+use muster_sys::edge::{clock, fs};
 use muster_sys::ledger::{Ledger, LedgerError};
 use ring::signature::Ed25519KeyPair;
 use tokio::sync::Notify;
@@ -77,12 +78,35 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let chosen = choose_address(settings, &peers, clock::since_boot() < INTERFACE_TIMEOUT);
     let chosen = chosen.map_err(|error| no_address(&error))?;
     tracing::info!(address = %chosen, "node address");
-    let address = chosen.ip;
     let init = match systemd::detect() {
         Known::Yes(init) => init,
         Known::Absent => return Err(Standstill::NoInitSystem.why("neither systemd nor OpenRC runs here")),
         Known::Unknown(unread) => return Err(Standstill::InitSystemUnknown.why(unread)),
     };
+
+    let place = Place { name, network: network(chosen.ip), chosen, peers, init };
+    let (mut real, routes) = assemble(loaded, flags, list, place).await?;
+    real.peers.listener.begin(settings.gossip_port, real.node.address, routes);
+    Ok(real)
+}
+
+/// This machine's name and address, and its ways to the system.
+pub(super) struct Place {
+    pub(super) name: String,
+    pub(super) chosen: netif::Choice,
+    pub(super) peers: netif::PeerHints,
+    pub(super) init: Arc<dyn Init>,
+    pub(super) network: Arc<dyn Network>,
+}
+
+/// Also returns the answers for the gossip port, on which nothing listens yet.
+pub(super) async fn assemble(
+    loaded: &Loaded,
+    flags: &Flags,
+    list: &DriverList,
+    Place { name, chosen, peers, init, network }: Place,
+) -> Result<(Real, Vec<Route>), Why> {
+    let (settings, address) = (&loaded.settings, chosen.ip);
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
     let gossip_signer = signer(&ledger)?;
@@ -90,7 +114,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
-    let gossip = start_gossip(settings, speaks, address, gossip_signer, &ledger).await?;
+    let gossip = start_gossip(settings, speaks, address, network, gossip_signer, &ledger).await?;
     // The listening time starts here, however long the rest takes.
     let started = clock::since_boot();
     let view = gossip.view();
@@ -142,8 +166,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let (drivers, context) = real.split_off_drivers();
     *drivers = Drivers::start(list, &context, &launch).await;
     routes.extend(drivers.list_routes(&context));
-    real.peers.listener.begin(settings.gossip_port, address, routes);
-    Ok(real)
+    Ok((real, routes))
 }
 
 fn list_own_routes(real: &Real, status: Arc<StatusEndpoint>) -> Vec<Route> {
@@ -368,6 +391,7 @@ async fn start_gossip(
     settings: &Settings,
     speaks: bool,
     address: IpAddr,
+    network: Arc<dyn Network>,
     signer: Signer,
     ledger: &SharedLedger,
 ) -> Result<Gossip, Why> {
@@ -388,7 +412,7 @@ async fn start_gossip(
         speaks,
         signer,
         interval: Duration::from_millis(settings.timing.gossip_interval_ms),
-        network: network(address),
+        network,
     };
     Gossip::start(config).await.map_err(|error| Standstill::GossipPortTaken.why(chain(&error)))
 }

@@ -280,3 +280,6 @@ fn done(result: anyhow::Result<bool>) -> Outcome {
         Err(error) => Outcome::failed(error),
     }
 }
+
+#[cfg(test)]
+mod tests;

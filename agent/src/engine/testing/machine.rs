@@ -2,19 +2,27 @@
 
 use std::sync::Arc;
 
+use muster_config::Flags;
 use muster_core::decide::testing::{healer, record, settings};
-use muster_core::decide::{Act, Report};
+use muster_core::decide::{Act, Observed, Report};
 use muster_core::engine::{self, World};
+use muster_core::feature::Features;
 use muster_core::k3s::K3sRole;
+use muster_gossip::MemoryNetwork;
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
+use muster_sys::edge::net::netif::{Choice, PeerHints};
 use muster_sys::edge::seam;
+use muster_sys::edge::systemd::Systemd;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
 
 use super::outside::Outside;
-use super::process::{Process, TICK, is_named};
+use super::process::{Process, TICK, is_named, load_settings};
 use super::script::{Fault, Script};
 use super::story::Story;
+use crate::engine::start::{Place, assemble};
+use crate::engine::{DriverList, Real};
 
 /// Twenty minutes.
 const MOST_TICKS: usize = 240;
@@ -86,6 +94,39 @@ impl<S: Story> Machine<S> {
         let paths = self.with_story(|_, outside| outside.paths.clone());
         let api = KubeApi::local(&http, K3sRole::Server, &paths, ([127, 0, 0, 1], 6443).into());
         self.runtime.block_on(work(api.yes().unwrap()))
+    }
+
+    /// Runs code of the real engine on this machine, next to the scene's peers. It has no feature.
+    pub fn call_engine<T>(&self, work: impl AsyncFnOnce(&mut Real, &Observed) -> T) -> T {
+        let scene = &self.process.scene;
+        let chosen = Choice {
+            ip: scene.node.address,
+            second: None,
+            interface: "eth0".into(),
+            because: Vec::new(),
+            passed_over: Vec::new(),
+        };
+        let place = Place {
+            name: scene.node.name.clone(),
+            chosen,
+            peers: PeerHints::default(),
+            init: Arc::new(Systemd),
+            network: Arc::new(MemoryNetwork::default()),
+        };
+
+        // Its tasks hold the ledger until their runtime ends.
+        build_runtime(&self.script).block_on(async {
+            self.script.set_clock(scene.now);
+            let (loaded, list) = (load_settings(&self.script), DriverList::new(Features::default()));
+            let (mut real, _) = assemble(&loaded, &Flags::default(), &list, place).await.unwrap();
+            real.peers.view = watch::channel(Arc::clone(&scene.peers)).1;
+            work(&mut real, scene).await
+        })
+    }
+
+    /// The facts that the next tick or call begins with.
+    pub fn scene(&mut self) -> &mut Observed {
+        &mut self.process.scene
     }
 
     pub fn with_story<T>(&self, work: impl FnOnce(&mut S, &mut Outside) -> T) -> T {

@@ -13,6 +13,7 @@ mod script;
 mod story;
 
 pub(crate) use api::{Request, relay, reply};
+pub(crate) use bystander::Bystander;
 pub(crate) use checks::survives_every_fault;
 pub(crate) use idle::Idle;
 pub(crate) use machine::Machine;

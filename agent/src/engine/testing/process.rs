@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_config::{Env, Flags};
+use muster_config::{Env, Flags, Loaded};
 use muster_core::config::Settings;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
@@ -75,15 +75,7 @@ impl<S: Story> Process<S> {
     pub async fn start(script: &Arc<Script<S>>, scene: Observed) -> Self {
         script.set_clock(scene.now);
         let flags = Flags::default();
-        let loaded = script.with_story(|story, outside| {
-            let paths = &outside.paths;
-            let mut loaded = muster_k3s::settings::load(&paths.root, &Env::of(&[]), &flags).unwrap();
-            loaded.settings.state_dir = paths.state_dir.clone();
-            loaded.settings.run_dir = paths.root.join("run/muster");
-            loaded.settings.k3s.data_dir = paths.data_dir.clone();
-            story.configure(outside, &mut loaded.settings);
-            loaded
-        });
+        let loaded = load_settings(script);
 
         let settings = &loaded.settings;
         let http = Arc::default();
@@ -188,6 +180,18 @@ impl<S: Story> Process<S> {
             heal,
         }
     }
+}
+
+pub(super) fn load_settings<S: Story>(script: &Script<S>) -> Loaded {
+    script.with_story(|story, outside| {
+        let paths = &outside.paths;
+        let mut loaded = muster_k3s::settings::load(&paths.root, &Env::of(&[]), &Flags::default()).unwrap();
+        loaded.settings.state_dir = paths.state_dir.clone();
+        loaded.settings.run_dir = paths.root.join("run/muster");
+        loaded.settings.k3s.data_dir = paths.data_dir.clone();
+        story.configure(outside, &mut loaded.settings);
+        loaded
+    })
 }
 
 /// No other machine is on its network, and its gossip ends at once.
