@@ -148,7 +148,8 @@ pub fn deny(job: &Job) -> Result<()> {
 
 pub fn mutants(job: &Job) -> Result<()> {
     let day = UNIX_EPOCH.elapsed()?.as_secs() / 86_400;
-    job.execute_line(&format!("tests/mutants/run --sample 12 --offset {day}"))
+    job.execute_line(&format!("tests/mutants/run --sample 12 --offset {day}"))?;
+    job.execute_line("tests/mutants/acting --guards")
 }
 
 pub fn fuzz(job: &Job) -> Result<()> {

@@ -57,7 +57,7 @@ pub const STAGES: &[Stage] = &[
     Stage::new("life", When::Nightly, lab::life).needs(&[Need::RealK3s])
         .about("an hour in the life of a cluster on a real k3s"),
     Stage::new("mutants", When::Nightly, code::mutants)
-        .about("twelve mutants, other ones each day"),
+        .about("twelve mutants, other ones each day, and those of every guard before a deletion"),
     Stage::new("fuzz", When::Nightly, code::fuzz)
         .about("the fuzzer is built, and runs each target for a minute"),
     Stage::new("sim-fresh", When::Nightly, simulator::fresh)
