@@ -437,8 +437,17 @@ fn a_machine_of_somebody_elses_k3s_is_named_as_one_and_not_changed() {
     let tree = copy_of(VM);
     put(tree.path(), "/proc/45/comm", "k3s\n");
     put(tree.path(), "/proc/46/comm", "k3s\n");
-    put(tree.path(), "/proc/46/cmdline", "k3s\0--version\0");
-    assert!(super::probe::k3s_process(&Tree::new(tree.path())).is_absent());
+    for (arguments, is_daemon) in [
+        ("/bin/k3s server\0", true),
+        ("k3s\0--debug\0agent\0", true),
+        ("k3s\0--version\0", false),
+        ("k3s\0kubectl\0get\0nodes\0", false),
+        ("", false),
+    ] {
+        put(tree.path(), "/proc/46/cmdline", arguments);
+        let found = super::probe::k3s_process(&Tree::new(tree.path()));
+        assert_eq!(found.yes().is_some(), is_daemon, "{arguments:?}");
+    }
     put(tree.path(), "/proc/47/comm", "k3s-server\n");
     put(tree.path(), "/proc/47/cmdline", "k3s server\0");
     put(tree.path(), "/proc/net/tcp", "sl\n 0: 00000000:192B 00000000:0000 0A 0:0 0:0 0 0 0 77 1\n");

@@ -221,6 +221,21 @@ fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
     })
 }
 
+/// Whether a process of k3s is a server or an agent. Muster and people run its other commands, too.
+fn is_daemon(tree: &Tree, pid: &str, name: &str) -> bool {
+    match tree.text(&format!("/proc/{pid}/cmdline")) {
+        // k3s replaces its arguments by a title with blanks.
+        Known::Yes(line) if name == "k3s" => {
+            line.split(['\0', ' ']).any(|word| matches!(word, "server" | "agent"))
+        }
+        // A process that has just ended has no arguments, and then no files.
+        Known::Yes(line) => !line.is_empty(),
+        Known::Absent => false,
+        // The reading also fails if the process ends meanwhile.
+        Known::Unknown(_) => !tree.text(&format!("/proc/{pid}/comm")).is_absent(),
+    }
+}
+
 /// A process of k3s on this machine. A process in a container has a second PID there, and does not count.
 pub fn k3s_process(tree: &Tree) -> Known<String> {
     let processes = try_yes!(tree.names("/proc"));
@@ -230,12 +245,7 @@ pub fn k3s_process(tree: &Tree) -> Known<String> {
         let Some(name @ ("k3s" | "k3s-server" | "k3s-agent")) = name.yes().map(|name| name.trim()) else {
             continue;
         };
-        // Muster itself runs a new binary to read its release. A process that has just ended has no
-        // arguments, and then no files.
-        let arguments = tree.text(&format!("/proc/{pid}/cmdline"));
-        if arguments.is_absent()
-            || arguments.yes().is_some_and(|line| line.is_empty() || line.ends_with("\0--version\0"))
-        {
+        if !is_daemon(tree, pid, name) {
             continue;
         }
         let status = tree.text(&format!("/proc/{pid}/status"));
