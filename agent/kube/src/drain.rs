@@ -318,6 +318,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_drain_waits_for_a_slow_pod_until_its_time_is_over() {
+        let began = Instant::now();
+        drained(&[pod("slow", true)]).await;
+        assert_eq!(began.elapsed(), Duration::from_secs(60));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_refused_eviction_or_a_pod_without_a_controller_holds_a_reboot() {
         let (held, _) = drained(&["web", "db-0", "db-1"].map(|name| pod(name, true))).await;
         assert_eq!(

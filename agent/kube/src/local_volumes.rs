@@ -320,6 +320,7 @@ mod tests {
         assert_eq!(find("topology.topolvm.io/node", &["node9"]), Some(("node9".to_owned(), false)));
 
         assert_eq!(find("example.com/node", &["web"]), None);
+        assert_eq!(find("example.com/rack", &["an-empty-one"]), None);
         assert_eq!(find(HOSTNAME, &["node3", "node4"]), None);
         assert_eq!(find("topology.kubernetes.io/zone", &["eu-west-1a"]), None);
         assert_eq!(find_machine(&stored(json!({})), &nodes), None);

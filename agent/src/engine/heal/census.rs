@@ -103,7 +103,26 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::types::labels::OUT_OF_SERVICE;
+
     use super::*;
+
+    #[test]
+    fn a_node_may_hold_volumes_until_its_pods_are_read_or_it_is_out_of_service() {
+        for (is_attached, is_out_of_service, may_hold) in
+            [(false, false, true), (false, true, false), (true, true, true)]
+        {
+            let taints = Vec::from_iter(is_out_of_service.then(|| OUT_OF_SERVICE.to_owned()));
+            let node = NodeInfo { volumes: is_attached, taints, ..NodeInfo::default() };
+            assert_eq!(node_seen(&node).held.volumes, may_hold, "{node:?}");
+        }
+    }
+
+    #[test]
+    fn only_the_role_etcd_marks_a_member() {
+        let has_role = |role: &str| NodeInfo { roles: vec![role.to_owned()], ..NodeInfo::default() };
+        assert_eq!(["etcd", "worker"].map(|role| node_seen(&has_role(role)).server), [true, false]);
+    }
 
     #[test]
     fn the_smaller_of_two_pod_networks_limits_the_nodes() {

@@ -41,8 +41,15 @@ pub struct Machine<S: Story> {
 fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
     let script = Arc::clone(script);
     let install = move || seam::install(Some(script.clone()));
+    let test = std::thread::current().name().unwrap_or_default().to_owned();
     // It has no driver for sockets, so a task that gets past the seam cannot use one.
-    Builder::new_current_thread().enable_time().start_paused(true).on_thread_start(install).build().unwrap()
+    Builder::new_current_thread()
+        .thread_name(test)
+        .enable_time()
+        .start_paused(true)
+        .on_thread_start(install)
+        .build()
+        .unwrap()
 }
 
 impl<S: Story> Machine<S> {

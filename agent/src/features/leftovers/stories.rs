@@ -7,10 +7,13 @@ use muster_core::types::labels::POD_TEST;
 use muster_features::leftovers::LeftoverKind::{self, RebootOrder, RepairSecret, TestAnswer, TestPod};
 use muster_kube::CONTROL_PLANE;
 use muster_kube::orders::REBOOT;
+use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
 
 use crate::engine::testing::Need::{Answers, Lease};
-use crate::engine::testing::{Expected, Machine, Outside, Story, claims_of, survives_every_fault};
+use crate::engine::testing::{
+    Expected, Idle, Machine, Outside, Request, Story, claims_of, reply, survives_every_fault,
+};
 
 const NODE: &str = "/api/v1/nodes/node2";
 const POD: &str = "/api/v1/namespaces/kube-system/pods/muster-test-node2";
@@ -84,4 +87,25 @@ fn an_order_that_was_given_after_the_reading_stays() {
 
     machine.call_api(async |api| api.remove_leftover(spent).await.unwrap());
     assert_eq!(machine.with_story(|_, outside| count_annotations(outside, NODE)), 1);
+}
+
+#[test]
+fn only_a_secret_that_cannot_be_decrypted_is_passed_over() {
+    let find = |world: Idle| Machine::new(world).call_api(async |api| api.find_leftovers().await.ok());
+    fn fail_secret(outside: &mut Outside, request: &Request, status: u16) -> Option<HttpResponse> {
+        outside.api.put(NODE, build_node(json!({})));
+        (request.uri().path() == SECRET).then(|| reply(status, "{}"))
+    }
+
+    assert_eq!(find(Idle(|outside, request| fail_secret(outside, request, 500))), Some(Vec::new()));
+    assert_eq!(find(Idle(|outside, request| fail_secret(outside, request, 503))), None);
+}
+
+#[test]
+fn an_order_stays_while_the_boot_of_its_machine_is_unknown() {
+    let machine = Machine::new(Idle(|_, _| None));
+    let node = json!({ "metadata": { "annotations": { REBOOT: "first" } } });
+    machine.with_story(|_, outside| outside.api.put(NODE, node));
+
+    assert_eq!(machine.call_api(async |api| api.find_leftovers().await.unwrap()), []);
 }

@@ -1,15 +1,21 @@
 //! The real engine of node 1 asks its guards' questions, and removes members and Nodes.
 
+use std::time::Duration;
+
 use muster_core::decide::heal::Reach;
 use muster_core::decide::testing::{address, etcd_voter, peer};
+use muster_core::ledger::Record;
 use muster_core::types::labels::OUT_OF_SERVICE;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
 
 use super::*;
-use crate::engine::testing::{Bystander, Expected, Machine, Outside, Request, Story, reply};
+use crate::engine::testing::{
+    Bystander, Expected, Fault, Idle, Machine, Outside, Request, Story, Target, reply,
+};
 
 const NODES: &str = "/api/v1/nodes";
+const PING: &str = "GET /ping";
 
 /// Three servers, of which node 1 leads etcd.
 struct Cluster {
@@ -56,7 +62,11 @@ impl Story for Cluster {
         Vec::new()
     }
 
-    fn prepare(&mut self, outside: &mut Outside, _: &mut muster_core::ledger::Record) {
+    fn is_effect(call: &str) -> bool {
+        call == PING
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
         let ca = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
         outside.write(outside.paths.data_dir.join("server/tls/server-ca.crt"), ca);
     }
@@ -142,6 +152,13 @@ fn the_lease_of_the_decision_is_not_enough_for_the_act() {
 }
 
 #[test]
+fn a_server_whose_etcd_answers_is_not_silent() {
+    let mut machine = Machine::new(Cluster::default());
+    machine.set_fault(Some(Fault::Fail(Target::Effect { call: PING.into(), earlier: 0 })));
+    assert_eq!(ask(&machine, Question::Reach(address(2))).reach, Known::Yes(Reach::Answers));
+}
+
+#[test]
 fn a_server_is_down_only_if_the_init_system_says_so() {
     for (unit, is_down) in [(Some("active"), Some(false)), (Some("inactive"), Some(true)), (None, None)] {
         let machine = Machine::new(Cluster { unit, ..Cluster::default() });
@@ -176,11 +193,13 @@ fn a_node_may_go_only_if_it_is_silent_and_no_volume_could_get_a_second_writer() 
         (json!({}), None, false),
         (silent.clone(), None, true),
         (silent.clone(), Some(json!({ "name": "cache", "emptyDir": {} })), true),
+        // A machine's pods may take megabytes.
+        (silent.clone(), Some(json!({ "name": "x".repeat(2 << 20), "emptyDir": {} })), true),
         (silent, Some(nfs.clone()), false),
         (attached, None, false),
         (freed, Some(nfs), true),
     ] {
-        assert_eq!(read_node(node.clone(), volume.clone()).is_safe_to_delete(), may_go, "{node} {volume:?}");
+        assert_eq!(read_node(node.clone(), volume).is_safe_to_delete(), may_go, "{node}");
     }
 }
 
@@ -209,7 +228,7 @@ fn remove(removal: Removal, number: u8, has_clients: bool, is_drained: bool) -> 
         let own = ClusterOps::node(real, "node1").await.yes().cloned().unwrap();
         if is_drained {
             assert_eq!(real.drain(&own, DrainFor::Change).await, Outcome::Begun);
-            tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+            tokio::time::sleep(Duration::from_secs(5)).await;
             real.survey.read_drains(clock::since_boot());
         }
         assert_eq!((real.is_drained("node1"), real.is_drained("node2")), (is_drained, false));
@@ -292,4 +311,44 @@ fn a_server_on_a_database_loses_only_its_label() {
         assert!(outside.api.get(&path)["metadata"]["labels"][CONTROL_PLANE].is_null());
         assert_eq!(cluster.members, [1, 2, 3]);
     });
+}
+
+#[test]
+fn a_proxys_not_found_is_no_deletion() {
+    let machine = Machine::new(Idle(|_, _| Some(reply(404, "no such page"))));
+    assert!(machine.call_api(async |api| api.delete_node("node2", "uid").await).is_err());
+}
+
+#[test]
+fn a_password_with_large_annotations_is_read_and_deleted() {
+    const PASSWORD: &str = "/api/v1/namespaces/kube-system/secrets/node2.node-password.k3s";
+    let machine = Machine::new(Idle(|_, _| None));
+    let large = json!({ "metadata": { "annotations": { "note": "x".repeat(100_000) } } });
+    machine.with_story(|_, outside| outside.api.put(PASSWORD, large));
+
+    machine.call_api(async |api| {
+        let uid = api.node_password("node2").await;
+        assert!(api.delete_node_password("node2", uid.yes().unwrap()).await.unwrap());
+    });
+}
+
+#[test]
+fn a_machine_is_not_cordoned_for_a_reboot_that_would_lose_a_pod() {
+    let owner = json!({ "ownerReferences": [{ "kind": "ReplicaSet", "name": "web", "controller": true }] });
+    let deleted = json!({ "deletionTimestamp": "2026-12-19T21:00:00Z" });
+
+    for (metadata, is_lost) in [(json!({}), true), (owner, false), (deleted, false)] {
+        let machine = Machine::new(Idle(|_, _| None));
+        let path = format!("{NODES}/node2");
+        let uid = machine.with_story(|_, outside| {
+            let pod = json!({ "metadata": metadata, "spec": { "nodeName": "node2" } });
+            outside.api.put("/api/v1/namespaces/shop/pods/web", pod);
+            outside.api.get(&path)["metadata"]["uid"].as_str().unwrap().to_owned()
+        });
+
+        let left = machine.call_api(async |api| api.drain_unless_lost("node2", &uid, Duration::ZERO).await);
+        let is_cordoned =
+            machine.with_story(|_, outside| outside.api.get(&path)["spec"]["unschedulable"] == true);
+        assert_eq!((left.unwrap().len(), is_cordoned), (1, !is_lost), "{metadata}");
+    }
 }

@@ -329,7 +329,7 @@ async fn exchange(
 ) -> Result<HttpResponse, HttpError> {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
-        return testing::ask_seam(&*seam, request, sink);
+        return testing::ask_seam(&*seam, request, most_bytes, sink);
     }
     let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
     let mut response = request.timeout(deadline).send().await.map_err(fail)?;

@@ -220,6 +220,7 @@ impl Authority {
 pub(super) fn ask_seam(
     seam: &dyn crate::edge::seam::Seam,
     request: reqwest::RequestBuilder,
+    most_bytes: usize,
     sink: Option<super::BodySink<'_>>,
 ) -> Result<super::HttpResponse, super::HttpError> {
     let request = request.build().expect("a valid request");
@@ -235,6 +236,9 @@ pub(super) fn ask_seam(
     let status = head.status.as_u16();
     if let Some(sink) = sink.filter(|_| status == 200) {
         sink(&std::mem::take(&mut body)).map_err(fail)?;
+    }
+    if body.len() > most_bytes {
+        return Err(super::HttpError::TooLong { url, most_bytes });
     }
     Ok(super::HttpResponse { status, headers: head.headers, body })
 }
