@@ -167,3 +167,13 @@ fn values_that_a_user_has_just_changed_are_not_deleted() {
     let result = machine.call_api(async |api| api.change_add_ons(&found, &AddOnStep::MoveValues).await);
     assert!(result.is_err() && machine.with_story(|_, outside| outside.api.has(OLD_CONFIG)));
 }
+
+#[test]
+fn a_deletion_that_succeeds_is_not_reported_as_a_failure() {
+    for world in World::list() {
+        Machine::new(world).run_until("the goal is reached", |machine| {
+            assert!(!machine.shows("the deletion of"));
+            machine.is_at_goal()
+        });
+    }
+}
