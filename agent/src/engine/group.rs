@@ -95,7 +95,9 @@ impl Group {
     /// Publishes the answers of this tick.
     pub(super) fn answer(&mut self, seen: &Observed, settings: &Settings, plan: &Plan) {
         let answers = group::answer(seen, settings, plan);
-        self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers);
+        if self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers) {
+            self.link.output.amend(CloudReading::withdraw_consent);
+        }
         self.link.run_if(self.has_cloud, || CloudLink {
             clouds: Cloud::all(settings, settings.gossip_port),
             provider_id: None,
@@ -130,6 +132,15 @@ struct CloudReading {
     group: Option<GroupSeen>,
 }
 
+impl CloudReading {
+    /// A consent cannot be taken back, so it must not outlast the answers or the reading that it rests on.
+    fn withdraw_consent(&mut self) {
+        if let Some(group) = &mut self.group {
+            group.due_consent = None;
+        }
+    }
+}
+
 struct CloudLink {
     /// The configured clouds. Once the provider ID is known, the first is the one that runs this machine.
     clouds: Vec<Cloud>,
@@ -157,6 +168,8 @@ impl Sensor for CloudLink {
         let answers = *self.answers.borrow_and_update();
         if let Ok(group) = cloud.watch_group(answers, Instant::now()).await {
             output.publish(CloudReading { provider_id: self.provider_id.clone(), group: Some(group) });
+        } else {
+            output.amend(CloudReading::withdraw_consent);
         }
 
         match timeout(POLL_INTERVAL, self.answers.changed()).await {
