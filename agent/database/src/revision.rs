@@ -29,7 +29,7 @@ pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
             Err(sql_error) if sql_error.why == SqlErrorKind::Denied => {
                 tracing::warn!(
                     cause = sql_error.text,
-                    "the revision of the restored database cannot be raised: restart k3s on every agent"
+                    "the counter of changes in the restored database cannot be raised: restart k3s on every agent"
                 );
                 Ok(())
             }

@@ -234,7 +234,7 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
             "The cluster is in the database. Back that up with its own tools, then: muster backup note"
         );
     } else {
-        println!("Backup {} was made and checked: etcd revision {}.", about.id, about.revision);
+        println!("Backup {} was made and checked.", about.id);
     }
     print_omitted(&LocalBackup::get(ctx, settings, &about.id)?.open(None)?.1);
     let has_peers = ctx.status()?.peers.iter().any(|peer| peer.live);
@@ -263,7 +263,7 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     if rows.is_empty() {
         println!("There is no backup on this machine.");
     } else {
-        let head = ["BACKUP", "AGE", "REVISION", "MIB", "MADE BY", "COPIES ON"].map(str::to_owned);
+        let head = ["BACKUP", "AGE", "DATA VERSION", "MIB", "MADE BY", "COPIES ON"].map(str::to_owned);
         let cells = rows.iter().map(|row| {
             [
                 row.about.id.clone(),
@@ -335,11 +335,11 @@ pub(super) fn age(taken_unix: i64) -> String {
 }
 
 pub(super) fn describe(about: &About, manifest: &Manifest) {
-    let About { id, cluster, by, k3s, revision, .. } = about;
+    let About { id, cluster, by, k3s, .. } = about;
     let made = format!("Backup {id} of cluster {cluster}: made {} ago by {by}", age(about.taken_unix));
     if manifest.has_cluster() {
         let objects: u64 = manifest.objects.values().sum();
-        paragraph!("{made}, k3s {k3s}, etcd revision {revision}, {objects} objects.");
+        paragraph!("{made}, k3s {k3s}, {objects} objects.");
     } else {
         let files = manifest.files.len();
         paragraph!("{made}. It holds {files} files of configuration; the cluster is in a database.");

@@ -80,7 +80,7 @@ impl DrillRecord {
             text.push_str(&seen.text());
         }
         if let Some(seconds) = self.well_after_seconds {
-            let _ = writeln!(text, "  The cluster was well again {seconds} s after the end of the outage.");
+            let _ = writeln!(text, "  The cluster was healthy again {seconds} s after the end of the outage.");
         }
         text
     }
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(
             last.text(1_060),
             "Drill server on node1, 60 s ago: not finished\n  k3s stops.\n  \
-             The cluster was well again 7 s after the end of the outage.\n"
+             The cluster was healthy again 7 s after the end of the outage.\n"
         );
     }
 }

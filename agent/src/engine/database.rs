@@ -199,7 +199,7 @@ impl Database {
         let known = lock(&self.revision).known;
         let now = muster_database::raise(&place, known)
             .await
-            .required("the database did not report its revision")?;
+            .required("the database did not report its counter of changes")?;
         lock(&self.revision).record(now);
         self.probe.output.amend(|last| {
             if let Some(Known::Yes(seen)) = last {

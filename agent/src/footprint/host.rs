@@ -142,7 +142,7 @@ pub(super) fn list_other_changes() -> Vec<(String, Purpose)> {
             ["The token or the key for Secrets changes", "Only your commands change them", ""],
         ),
         row(
-            "Muster's own rows in an external database, and its revision after a restore",
+            "Muster's own rows in an external database, and its counter of changes after a restore",
             ["One machine creates the cluster there", "", "They go with the database"],
         ),
         row(

@@ -40,8 +40,8 @@ impl Checker<'_> {
         let votes = match self.merged.get(Key::Founders) {
             None => servers?.max(least.unwrap_or_default()),
             Some(_) => self.whole(Key::Founders, |founders| match founders {
-                0 => bail!("at least 1 vote is needed for a birth certificate"),
-                1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one vote, every machine that sees no other one would create a cluster of its own"),
+                0 => bail!("at least 1 machine is needed to create the cluster"),
+                1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one founder, every machine that sees no other one would create a cluster of its own"),
                 n => match (usize::try_from(n), least) {
                     (Ok(n), Some(least)) if n < least => bail!(
                         "too small for machines = {}, which needs {least}. Remove founders: it follows from machines",

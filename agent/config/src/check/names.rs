@@ -191,7 +191,7 @@ pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
     }
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     if dns_name(host).is_ok() {
-        let reason = "a name may lead to another machine while the machines vote. Write the machine's own address, such as";
+        let reason = "a name may lead to another machine while the cluster is being created. Write the machine's own address, such as";
         bail!("{reason} \"10.0.0.11\"");
     }
     bail!("not an IPv4 or IPv6 address")

@@ -259,7 +259,7 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     let untold = scene
         .untold
         .as_ref()
-        .map(|server| format!("{server} has not reported which k3s it runs, or is not well with it"));
+        .map(|server| format!("{server} has not reported which k3s it runs, or is unhealthy with it"));
     let reason = untold.unwrap_or_else(|| format!("a server still has {lowest}"));
     let next = "an agent must not be newer than the servers: it follows by itself when all of them run it";
     Aim::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))

@@ -73,5 +73,5 @@ pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>
         _ => true,
     };
     let server = seen.other_servers().find(|claim| of(claim).is_some_and(is_behind))?;
-    Some(format!("waits until {} is well with revision {}", server.name, rolling.number).into())
+    Some(format!("waits until {} is healthy with revision {}", server.name, rolling.number).into())
 }

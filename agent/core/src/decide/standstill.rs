@@ -66,7 +66,7 @@ impl Standstill {
             Self::LedgerNewer => (
                 Rule::LedgerNewer,
                 "put the newer program back: it reads this file. Leave the state directory where it is, \
-                 because it holds this machine's votes. k3s keeps running",
+                 because it records this machine's cluster. k3s keeps running",
             ),
             Self::LedgerDamaged => (
                 Rule::LedgerUnreadable,

@@ -55,7 +55,7 @@ described! {
         MusterOnTrial "a new Muster is on trial here or on a server",
         KeyChanging "the key for Secrets is being changed",
         PasswordsChanging "k3s's passwords are being changed",
-        Unwell "another server or agent restarts or is not well",
+        Unwell "another server or agent restarts or is unhealthy",
         Budget "a disruption budget holds a pod of this machine. If the machine is being terminated, so do grace periods and local volumes",
     }
 }

@@ -23,8 +23,8 @@ impl Step for SpaceStep {
     fn declare(&self) -> Declaration {
         let entry = |name, detail: &str| Some(LogEntry::new("etcd", name, detail));
         let log = match self {
-            Self::Compact => entry("compact", "drop etcd's old revisions"),
-            Self::Defragment => entry("defragment", "drop etcd's old revisions, and shrink its file"),
+            Self::Compact => entry("compact", "compact etcd"),
+            Self::Defragment => entry("defragment", "compact etcd, and shrink its file"),
             Self::Disarm { member } => {
                 entry("clear-alarm", &format!("clear the alarm NOSPACE of member {member:x}"))
             }

@@ -250,7 +250,7 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
 fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
     if let Some((other, unwell)) = healer.unwell.iter().find(|(other, _)| *other != name) {
-        let next = format!("waits until {other} is well: {}", brief(&unwell.cause));
+        let next = format!("waits until {other} is healthy: {}", brief(&unwell.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));
     }
     match healer.unhealthy_server {

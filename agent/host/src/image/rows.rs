@@ -123,7 +123,7 @@ pub const ROWS: &[ImageRow] = &[
             ConfiguredState,
             Gone("/etc/systemd/system/muster.service.d/answer-checks.conf"),
         ],
-        "the node's key, votes and counters: two machines with one ledger are one node to the others, and park (identity-cloned)",
+        "the node's key, cluster and counters: two machines with one ledger are one node to the others, and park (identity-cloned)",
     ),
     row(
         "node-password",

@@ -43,7 +43,7 @@ pub(super) fn odd_servers(wanted: &HostWanted) -> Option<RowResult> {
     Some(RowResult::ok(format!(
         "{servers} wanted, of which {} may fail; {founders} {} to create the cluster",
         servers.saturating_sub(1) / 2,
-        if founders == 1 { "vote is needed" } else { "votes are needed" }
+        if founders == 1 { "machine is needed" } else { "machines are needed" }
     )))
 }
 

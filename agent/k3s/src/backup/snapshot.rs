@@ -370,7 +370,7 @@ pub fn raised(
                 })?;
                 revision = last.and_then(|last| last.checked_add(by)).unwrap_or_default();
                 if i64::try_from(revision).is_err() {
-                    return Err(SnapshotError::Foreign("its revision is too high"));
+                    return Err(SnapshotError::Foreign("its counter of changes is too high"));
                 }
                 let at = |place| revision_key(revision, place);
                 let wanted =

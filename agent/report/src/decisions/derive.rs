@@ -33,7 +33,7 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     if let Some(promised) =
         new.register.promised.as_ref().filter(|_| old.register.promised != new.register.promised)
     {
-        let detail = format!("this node votes for no lower ballot in era {}", new.era);
+        let detail = format!("this machine ignores earlier attempts in era {}", new.era);
         made.push(Decision::new(Kind::Vote, ballot(promised), "promised", detail));
     }
     if let Some(vote) =
@@ -45,7 +45,7 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     if let Some(proposal) = new.proposal.as_ref().filter(|_| old.proposal != new.proposal) {
         made.push(match &proposal.certificate {
             None => {
-                let detail = format!("this node asks for promises in era {}", new.era);
+                let detail = format!("this machine asks for a turn to create the cluster in era {}", new.era);
                 Decision::new(Kind::Vote, ballot(&proposal.ballot), "nominated", detail)
             }
             Some(proposed) => {
@@ -95,10 +95,10 @@ pub fn of_start(own: &NodeId, name: &str, record: &Record) -> Decision {
             .on(format!("era {}, generation {}", record.era, record.generation))
             .on(format!("k3s data: {data}"))
             .on(format!(
-                "promised: {}",
+                "agreed to: {}",
                 record.register.promised.as_ref().map_or("nothing".to_owned(), ballot)
             ))
-            .on(format!("voted: {}", vote.map_or("never".to_owned(), |vote| ballot(&vote.ballot))));
+            .on(format!("approved: {}", vote.map_or("nothing".to_owned(), |vote| ballot(&vote.ballot))));
     if let Some(known) = &record.certificate {
         line = line.on(format!("certificate: cluster {}", known.cluster_id));
     }
@@ -106,7 +106,7 @@ pub fn of_start(own: &NodeId, name: &str, record: &Record) -> Decision {
 }
 
 fn ballot(ballot: &Ballot) -> String {
-    format!("ballot {} of {}", ballot.counter, ballot.node.short())
+    format!("attempt {} of {}", ballot.counter, ballot.node.short())
 }
 
 fn certificate(kind: Kind, rule: &str, about: &Certificate) -> Decision {
@@ -348,7 +348,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("k3s data", "reset-etcd", &detail)
         }
         Act::Restore { backup, ballot, .. } => {
-            let detail = format!("begin a provisional cluster with backup {backup}, ballot {ballot}");
+            let detail = format!("begin a provisional cluster with backup {backup}, attempt {ballot}");
             step("k3s data", "restore", &detail)
         }
         Act::Restart { role, .. } => step(&k3s(role), "restart-k3s", "restart k3s, as muster why says"),
@@ -367,7 +367,7 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("k3s server", "halt-k3s", detail)
         }
         Act::RaiseDatabase => {
-            let detail = "raise the revision of the restored database, so that no client misses a change";
+            let detail = "raise the counter of changes in the restored database, so that no client misses a change";
             step("database", "raise-database", detail)
         }
         Act::HoldDatabase { .. } => {

@@ -425,7 +425,7 @@ pub(super) struct HostArgs {
 
 #[derive(Subcommand)]
 pub(super) enum FoundingCommand {
-    /// Show who created the cluster, and how this machine voted.
+    /// Show who created the cluster, and what this machine approved.
     Show,
     /// Create a new, empty cluster with an expired token. Only when every server of the old cluster is destroyed.
     #[command(

@@ -40,20 +40,20 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     let ballot =
         |ballot: &muster_core::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
-    println!("promised: {}", record.register.promised.as_ref().map_or_else(|| "nothing".to_owned(), ballot));
+    println!("agreed to attempt: {}", record.register.promised.as_ref().map_or_else(|| "none".to_owned(), ballot));
     match &record.register.accepted {
         Some(vote) => {
-            println!("voted: {} under ballot {}", vote.certificate.founder_name, ballot(&vote.ballot))
+            println!("approved: {}, in attempt {}", vote.certificate.founder_name, ballot(&vote.ballot))
         }
-        None => println!("voted: never"),
+        None => println!("approved: nothing"),
     }
     let heard: Vec<&str> = record.heard.iter().map(|id| id.short()).collect();
     match ctx.load() {
         Ok(loaded) => {
             let most = muster_core::founding::quorum::most_voters(loaded.settings.founders);
-            println!("voters heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
+            println!("founders heard: {} ({}), safe for at most {most}", heard.len(), heard.join(", "));
         }
-        Err(_) => println!("voters heard: {} ({})", heard.len(), heard.join(", ")),
+        Err(_) => println!("founders heard: {} ({})", heard.len(), heard.join(", ")),
     }
     if let Some(annulment) = &record.annulment {
         println!("era {} was annulled by {}: {}", annulment.era, annulment.by.short(), annulment.reason);

@@ -181,11 +181,10 @@ pub(super) fn all_lost(
         return restore_alone(&about.id);
     }
     paragraph!(
-        "Backup {} of cluster {}: made {} ago, etcd revision {}.",
+        "Backup {} of cluster {}: made {} ago.",
         about.id,
         settings.cluster,
-        age(about.taken_unix),
-        about.version.revision
+        age(about.taken_unix)
     );
     if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
         println!("A newer one is there: {}.", newer.id);

@@ -173,16 +173,16 @@ fn server_is_unwell(seen: &Observed) -> Option<Why> {
             _ if !is_up && quorum::lists(seen.own_members(), name) => {
                 format!("waits until {name} votes and is ready")
             }
-            unwell => format!("waits until {name} is well: {}", brief(&unwell.as_ref()?.cause)),
+            unwell => format!("waits until {name} is healthy: {}", brief(&unwell.as_ref()?.cause)),
         };
-        Some(Why::new(Rule::MachineUnwell, format!("{name} is not well"), next))
+        Some(Why::new(Rule::MachineUnwell, format!("{name} is unhealthy"), next))
     })
 }
 
 fn agent_is_unwell(seen: &Observed) -> Option<Cow<'static, str>> {
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
-    Some(format!("waits until {} is well after its restart", agent.name).into())
+    Some(format!("waits until {} is healthy after its restart", agent.name).into())
 }
 
 /// Every attempt evicts the other pods, so a held drain is repeated only after a while, and only while

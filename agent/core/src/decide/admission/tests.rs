@@ -52,7 +52,7 @@ fn a_server_does_not_leave_while_another_one_restarts() {
     assert!(stays(&down).unwrap().contains("waits until node3 votes"));
     let mut checked = leaving(3);
     claim_of(&mut checked, 3).restart.unwell = unwell(false);
-    assert!(stays(&checked).unwrap().contains("waits until node3 is well"));
+    assert!(stays(&checked).unwrap().contains("waits until node3 is healthy"));
     heal_of(&mut checked).restart.wellness.unwell = unwell(true);
     assert_eq!(stays(&checked), None, "two broken servers must not hold each other");
     heal_of(&mut down).requests.leave = Some(LeaveRequest::unattended("powered off"));

@@ -242,7 +242,7 @@ pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
     let lasting = unwell(seen).filter(|(_, unwell)| unwell.lasts).take(MOST_REPORTED);
     let faults = lasting.map(|(name, unwell)| {
         let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/maintenance.md#after-a-restart";
-        Why::new(Rule::MachineUnwell, format!("{name} is not well: {}", brief(&unwell.cause)), next).about(name)
+        Why::new(Rule::MachineUnwell, format!("{name} is unhealthy: {}", brief(&unwell.cause)), next).about(name)
     });
     let halted =
         agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.runs.as_ref());

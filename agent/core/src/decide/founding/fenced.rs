@@ -218,7 +218,7 @@ fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
         return None;
     }
     let next =
-        "no machine votes until all have the same value. Correct the configuration and restart muster there";
+        "no cluster is created until all have the same value. Correct the configuration and restart muster there";
     stays_out(Phase::Seeking, Why::new(Rule::ParametersDiffer, differing.join("; "), next))
 }
 

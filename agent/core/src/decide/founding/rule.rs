@@ -31,7 +31,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
     let voted = |register: &Register| register.voted().is_some_and(|voted| fits(voted, own, terms));
     let ours: Registers = registers.iter().filter(|(_, r)| voted(r)).map(|(id, r)| (*id, *r)).collect();
     if let Some(certificate) = quorum::chosen(&ours, terms.founders) {
-        let detail = format!("{} accepted {}", counted(terms.founders, "voter"), certificate.founder_name);
+        let detail = format!("{} approved {}", counted(terms.founders, "machine"), certificate.founder_name);
         let step = Move::Store(Arc::clone(certificate));
         return Judgement::go(
             Phase::Electing,
@@ -87,7 +87,7 @@ fn begun(
     let new: BTreeSet<NodeId> = heard.filter(counts).cloned().collect();
     if !new.is_empty() {
         let detail = format!(
-            "{} can vote on who creates the cluster",
+            "{} can choose who creates the cluster",
             counted(new.len() + own.heard.len(), "machine")
         );
         return Judgement::go(
@@ -104,7 +104,7 @@ fn begun(
             Phase::Parked,
             Rule::TooManyFounders,
             format!(
-                "{} machines that may vote were heard, and founders = {} is safe for at most {most}",
+                "{} machines could create the cluster, and founders = {} is safe for at most {most}",
                 own.heard.len(),
                 terms.founders
             ),
@@ -154,13 +154,13 @@ fn vote(
         return None;
     }
     if own.register.promised.as_ref() != Some(ballot) {
-        let detail = format!("ballot {} of {by}", ballot.counter);
+        let detail = format!("{by} asks for a turn to create the cluster (attempt {})", ballot.counter);
         return Some(Judgement::go(
             Phase::Electing,
             Move::Promise(ballot.clone()),
             Rule::Promising,
             detail,
-            "no lower ballot is accepted here any more",
+            "this machine agrees, and ignores earlier attempts",
         ));
     }
     let certificate = proposal.certificate.as_ref()?;
@@ -172,7 +172,7 @@ fn vote(
             Phase::Electing,
             Rule::CertificateRefused,
             format!("{by} proposes a cluster of another era or with other parameters"),
-            "this node does not vote for it",
+            "this machine does not approve it",
         ));
     }
     // The founder votes last: its own vote for a cluster that no peer can reach would bind every later
@@ -193,13 +193,13 @@ fn vote(
                 Move::Accept(accepted),
                 Rule::Voting,
                 detail,
-                "the vote is published",
+                "this machine approves the cluster",
             ))
         }
         Known::Yes(served) => {
             let (shown, proposed) = (served.short(), certificate.ca_hash.short());
             let detail = format!("{address} shows CA {shown}, and the proposed one is {proposed}");
-            unproven(detail, "no vote; the address is asked again")
+            unproven(detail, "this machine does not approve it, and asks again")
         }
         Known::Absent | Known::Unknown(_) => {
             let detail = format!("{} at {address} has not shown its CA yet", certificate.founder_name);
@@ -235,7 +235,7 @@ fn propose(
 fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
     let restorer = voters.iter().find(|other| terms.restorer.as_ref() == Some(&other.id))?;
     let detail = format!("{} has restored the backup, and creates the cluster", restorer.name);
-    let next = "this machine votes when it has seen that cluster's CA";
+    let next = "this machine approves that cluster when it has seen its CA";
 
     match &own.proposal {
         None => Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next)),
@@ -263,21 +263,21 @@ fn carry(
         .chain([&own.register])
         .any(|register| register.promised.as_ref() > Some(ballot));
     if overtaken {
-        let detail = format!("a ballot above {} was promised", ballot.counter);
-        let next = "the other nominee goes first";
+        let detail = format!("another machine has asked for a turn after attempt {}", ballot.counter);
+        let next = "the other machine goes first";
         return Judgement::go(Phase::Electing, Move::Withdraw, Rule::Overtaken, detail, next);
     }
     if proposal.certificate.is_some() {
         let voted = votes(registers, ballot);
-        let detail = format!("{voted} of {founders} machines have voted (ballot {})", ballot.counter);
-        let next = "voters check the CA and vote, the founder last";
+        let detail = format!("{voted} of {founders} machines have approved the cluster (attempt {})", ballot.counter);
+        let next = "each machine checks the CA and approves it, the founder last";
         return Judgement::wait(Phase::Founding, Rule::WaitingForVotes, detail, next);
     }
     match quorum::free(registers, ballot, founders) {
         Free::Promises(count) => Judgement::wait(
             Phase::Electing,
             if voters.len() + 1 < founders { Rule::WaitingForFounders } else { Rule::WaitingForPromises },
-            format!("{count} of {founders} machines have promised (ballot {})", ballot.counter),
+            format!("{count} of {founders} machines have agreed to this turn (attempt {})", ballot.counter),
             "continues when enough machines answer",
         ),
         Free::Enough { own: own_allowed, adopt } => value(own, voters, terms, check, own_allowed, &adopt),
@@ -318,7 +318,7 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
         && terms.nominee_watched_for < terms.patience
     {
         let detail = format!("{} creates the cluster, and starts k3s", nominee.name);
-        let next = "this machine votes when it has seen that cluster's CA";
+        let next = "this machine approves that cluster when it has seen its CA";
         return Some(Judgement::wait(Phase::Electing, Rule::FoundingElsewhere, detail, next));
     }
     // A nominee that timed out passes the turn to the next in rank, cyclically, so two machines that cannot
@@ -356,7 +356,7 @@ fn pause_after_ballot(terms: &Terms) -> Option<Judgement> {
     if terms.may_retry {
         return None;
     }
-    let detail = "this node's last ballot was overtaken".to_owned();
+    let detail = "another machine took the turn from this one".to_owned();
     let next = "it tries again after a random pause";
     Some(Judgement::wait(Phase::Electing, Rule::BallotPause, detail, next))
 }
@@ -371,13 +371,13 @@ fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
         return Judgement::wait(
             Phase::Parked,
             Rule::BallotsUsedUp,
-            format!("a ballot with counter {highest} was promised"),
+            format!("a machine has asked for attempt {highest}"),
             "there is no higher one. To begin again: muster founding annul",
         );
     };
     let ballot = Ballot { counter, node: own.id.clone() };
-    let detail = format!("it is this node's turn among {}; ballot {}", voters.len() + 1, ballot.counter);
-    Judgement::go(Phase::Electing, Move::Nominate(ballot), Rule::Nominating, detail, "it asks for promises")
+    let detail = format!("this machine is the first of {} (attempt {})", voters.len() + 1, ballot.counter);
+    Judgement::go(Phase::Electing, Move::Nominate(ballot), Rule::Nominating, detail, "it asks the others for a turn to create the cluster")
 }
 
 /// Chooses what to propose once a quorum has promised.
@@ -393,19 +393,19 @@ fn value(
     let adopt: Vec<&Arc<Certificate>> = adopt.iter().copied().filter(|c| fits(c, own, terms)).collect();
     let proven = adopt.iter().find(|c| check.served(c.founder_address) == Known::Yes(c.ca_hash.clone()));
     if let Some(certificate) = proven {
-        let detail = format!("machines voted for {} before, and it answers", certificate.founder_name);
+        let detail = format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
         let step = Move::Propose(Arc::clone(certificate));
         return Judgement::go(
             Phase::Electing,
             step,
             Rule::CarryingOn,
             detail,
-            "voters check the CA and vote",
+            "each machine checks the CA and approves it",
         );
     }
     let unasked = adopt.iter().find(|c| check.served(c.founder_address).is_unknown());
     if let Some(certificate) = unasked {
-        let detail = format!("machines voted for {} before", certificate.founder_name);
+        let detail = format!("machines have approved the cluster of {}", certificate.founder_name);
         let step = Move::Check(certificate.founder_address);
         return Judgement::go(Phase::Electing, step, Rule::CarryingOn, detail, "its address is asked first");
     }
@@ -415,13 +415,13 @@ fn value(
                 Phase::Electing,
                 Rule::VotedParametersDiffer,
                 "a cluster that may already exist has other settings than this machine has now".to_owned(),
-                "give every machine the settings that it had at the time of the vote; if that is impossible: muster founding annul",
+                "give every machine the settings with which it approved that cluster. If that is impossible: muster founding annul",
             );
         };
         let (name, address) = (&first.founder_name, first.founder_address);
         let detail =
-            format!("{name} at {address} has votes and may have created the cluster, but does not answer");
-        let next = "waits for it, or for one more machine that has not voted. Only if that machine is \
+            format!("{name} at {address} was approved and may have created the cluster, but does not answer");
+        let next = "waits for it, or for one more machine that has not approved it. Only if that machine is \
                     destroyed: muster founding annul";
         let moves = adopt.iter().map(|c| Move::Check(c.founder_address)).collect();
         return Judgement {
@@ -452,11 +452,11 @@ fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
                 Move::Propose(Arc::new(certificate)),
                 Rule::Proposing,
                 detail,
-                "voters check the CA and vote",
+                "each machine checks the CA and approves it",
             )
         }
         Known::Absent => {
-            let detail = format!("{} received", counted(terms.founders, "promise"));
+            let detail = format!("{} agreed that this one creates the cluster", counted(terms.founders, "machine"));
             let step = Move::StartProvisional;
             Judgement::go(
                 Phase::Founding,

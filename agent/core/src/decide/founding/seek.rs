@@ -172,7 +172,7 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
             if *rule == Rule::K3sNoBootstrapData || line.contains("failed to reconcile with local datastore"))
     };
     let cannot_start = seen.k3s.trouble.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
-    let reason = "its new cluster cannot start, and nobody has voted for it";
+    let reason = "its new cluster cannot start, and no machine has approved it";
     (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }

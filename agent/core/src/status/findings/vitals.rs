@@ -97,7 +97,7 @@ fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
         return None;
     };
     if etcd.frees_space {
-        let next = "Muster drops old revisions, and defragments one server at a time";
+        let next = "Muster compacts etcd, and defragments one server at a time";
         return Some(finding(FixedBy::Muster, None, Why::new(rule, detail, next)));
     }
 

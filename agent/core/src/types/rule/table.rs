@@ -55,13 +55,13 @@ rules! {
             | "tries again"
             | "stop the one that you started by hand, not the service";
         LedgerUnreadable "ledger-unreadable" Either:
-            "the ledger, the file with this machine's identity and votes, is damaged or was edited"
+            "the ledger, the file with this machine's identity and cluster, is damaged or was edited"
             | "changes nothing; k3s keeps running"
-            | "undo the change if somebody edited it. Do not put an old copy back: later votes are missing there. Otherwise make this machine a new node: `muster reset`";
+            | "undo the change if somebody edited it. Do not put an old copy back: later decisions are missing there. Otherwise make this machine a new node: `muster reset`";
         LedgerNewer "ledger-newer" Either:
             "a newer version of Muster wrote the ledger"
             | "changes nothing; k3s keeps running"
-            | "install the newer version again. Do not move the state directory away: it holds this machine's votes";
+            | "install the newer version again. Do not move the state directory away: it records this machine's cluster";
         LedgerUnwritable "ledger-unwritable" Either:
             "the state directory is read-only, or the disk is full"
             | "changes nothing, and tries again"
@@ -196,7 +196,7 @@ rules! {
             | "correct or undo the change, and restart Muster. To try the same settings again: `muster retry`. See [after a restart](maintenance.md#after-a-restart)";
         SettingsChanging "settings-changing" Muster(Rollout) [Progress]:
             "a change of the cluster's settings is on its way"
-            | "applies it one machine at a time, and takes it back if one is not well"
+            | "applies it one machine at a time, and takes it back if one is unhealthy"
             | "nothing. To see how far it is: `muster config diff`";
         SettingsStalled "settings-stalled" Person:
             "a change of the cluster's settings has not finished after 30 minutes"
@@ -254,7 +254,7 @@ rules! {
             | "run `muster discover`. Compare the token and `cluster` on the machines, and open the gossip port for UDP both ways";
         ParametersDiffer "parameters-differ" Either:
             "another machine has a different value of a setting that must be the same everywhere. `muster why` names both values"
-            | "neither machine votes"
+            | "neither machine takes part in creating the cluster"
             | "give all machines the same value, and restart `muster` there";
         NameRecentlyUsed "name-recently-used" Muster:
             "a machine of this name has recently answered at another address. It may be this machine before a reboot"
@@ -308,7 +308,7 @@ rules! {
             | "start the missing machines";
         VotersHeard "voters-heard" Muster:
             "a new machine answered"
-            | "notes it before it votes"
+            | "saves its name, and continues"
             | "";
         TooManyFounders "too-many-founders" Either:
             "more machines have booted than `founders` is safe for: they could create two clusters"
@@ -332,22 +332,22 @@ rules! {
             | "";
         FoundingElsewhere "founding-elsewhere" Muster:
             "another machine is creating the cluster"
-            | "votes for it when it has proved itself"
+            | "approves that cluster when it has seen its CA"
             | "";
         Nominating "nominating" Muster:
             "it is this machine's turn to create the cluster"
-            | "asks the others for promises"
+            | "asks the others to agree"
             | "";
         Promising "promising" Muster:
-            "another machine asked for a promise"
-            | "writes it to disk, and promises"
+            "another machine asked for a turn to create the cluster"
+            | "writes that to disk, and agrees"
             | "";
         WaitingForPromises "waiting-for-promises" Muster:
-            "too few machines have promised to let this one create the cluster"
+            "too few machines have agreed to let this one create the cluster"
             | "waits"
             | "";
         StartingProvisional "starting-provisional" Muster:
-            "enough machines have promised"
+            "enough machines have agreed to let this one create the cluster"
             | "starts a provisional cluster that nobody can join yet"
             | "";
         ProvisionalStarting "provisional-starting" Muster:
@@ -359,19 +359,19 @@ rules! {
             | "proposes it to the others"
             | "";
         CarryingOn "carrying-on" Muster:
-            "this machine voted before for another one, which may have finished"
+            "this machine has approved the cluster of another one, which may have finished"
             | "asks that machine, and proposes the same cluster again if it answers"
             | "";
         FounderUnproven "founder-unproven" Muster:
             "the machine that is creating the cluster has not proved itself yet: its API does not answer here, or shows another CA"
-            | "does not vote; asks again"
+            | "does not approve it; asks again"
             | "if it lasts, open TCP 6443 of that machine from here";
         Voting "voting" Muster:
             "the machine that is creating the cluster has proved itself"
-            | "writes its vote to disk, and votes"
+            | "writes that to disk, and approves its cluster"
             | "";
         WaitingForVotes "waiting-for-votes" Muster:
-            "this machine proposed its cluster, and too few others have voted"
+            "this machine proposed its cluster, and too few others have approved it"
             | "waits"
             | "";
         Overtaken "overtaken" Muster:
@@ -384,19 +384,19 @@ rules! {
             | "";
         CertificateRefused "certificate-refused" Either:
             "a machine proposed a cluster with other settings"
-            | "does not vote for it"
+            | "does not approve it"
             | "compare the settings; see `parameters-differ`";
         VotedFounderSilent "voted-founder-silent" Either:
             "the machine that was creating the cluster does not answer. It may have finished"
-            | "waits for it, or for another machine that has not voted"
+            | "waits for it, or for another machine that has not approved its cluster"
             | "start that machine. Only if it is destroyed: [annul its \
                cluster](recovery.md#the-founder-is-gone)";
         VotedParametersDiffer "voted-parameters-differ" Either:
-            "the settings of this machine changed after it had cast its ballot for a cluster"
+            "the settings of this machine changed after it had approved a cluster"
             | "waits"
             | "put the settings back that `muster why` names";
         BallotsUsedUp "ballots-used-up" Either:
-            "a machine sent the highest ballot number that exists. Muster itself never does that"
+            "a machine sent the highest number that an attempt can have. Muster itself never does that"
             | "parks"
             | "find out which machine holds the token and is not yours; then [annul the \
                cluster](recovery.md#the-founder-is-gone)";
@@ -405,7 +405,7 @@ rules! {
             | "continues"
             | "";
         CertificateChosen "certificate-chosen" Muster:
-            "enough machines voted for the same cluster"
+            "enough machines approved the same cluster"
             | "stores its birth certificate"
             | "";
         CertificateStored "certificate-stored" Muster:
@@ -516,7 +516,7 @@ rules! {
             | "put the right database back; the servers then start by themselves";
         DatastoreRestored "datastore-restored" Either:
             "the external database was restored to an earlier state of this cluster, and k3s still has the later one in memory"
-            | "raises the database's revision and restarts k3s on every server, so that no machine misses a change"
+            | "raises the database's counter of changes and restarts k3s on every server, so that no machine misses a change"
             | "wait";
         DatastoreOtherToken "datastore-other-token" Either:
             "the external database holds a cluster with another token"
@@ -538,7 +538,7 @@ rules! {
             | "run `muster founding show` on the machines and compare the clusters";
         AnnulledClusterLives "annulled-cluster-lives" Either:
             "somebody annulled the creation of a cluster, and another machine still uses that cluster"
-            | "creates no cluster. A machine that never voted joins the old one"
+            | "creates no cluster. A machine that never approved a cluster joins the old one"
             | "to join the old cluster with this machine: `muster reset`";
         AnnulmentUndone "annulment-undone" Muster:
             "an annulled cluster turned out to be in use"
@@ -553,7 +553,7 @@ rules! {
             | "changes nothing"
             | "only if it is true: [annul it](recovery.md#the-founder-is-gone) here as well";
         CertificateUnproven "certificate-unproven" Muster:
-            "other machines report a cluster, and this one has not confirmed it yet. A new machine listens for 3 s. One that has voted waits until `founders` machines report the same cluster"
+            "other machines report a cluster, and this one has not confirmed it yet. A new machine listens for 3 s. One that has approved a cluster waits until `founders` machines report the same cluster"
             | "creates no cluster meanwhile"
             | "if it lasts, start the other machines of that cluster. Or make this machine a new node: `muster reset`";
         CertificateDisputed "certificate-disputed" Person:
@@ -1427,11 +1427,11 @@ rules! {
             | "back the database up, and end that job with `muster backup note`. If its provider makes backups: set `k3s.datastore.backup-within-h = 0`";
         EtcdFull "etcd-full" Either:
             "the database of etcd has reached its limit, 2 GiB by default: nothing can be changed in the cluster"
-            | "drops old revisions, defragments one server at a time, and clears the alarm"
+            | "compacts etcd, defragments one server at a time, and clears the alarm"
             | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdNearlyFull "etcd-nearly-full" Either:
             "the database of etcd has reached 80 % of its limit"
-            | "drops old revisions, and defragments one server at a time"
+            | "compacts etcd, and defragments one server at a time"
             | "if the data itself is too large, delete objects or [raise the limit](#a-full-database)";
         EtcdDamaged "etcd-damaged" Either:
             "etcd reports damaged data on one server"

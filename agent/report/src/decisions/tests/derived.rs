@@ -166,7 +166,7 @@ fn the_line_of_a_start_says_what_the_ledger_holds() {
     record.certificate = Some(certificate(2));
     let line = of_start(&own(), "node1", &record);
     let text = line.evidence.join("; ");
-    assert!(text.contains("voted: ballot 3 of") && text.contains("promised: nothing"), "{text}");
+    assert!(text.contains("approved: attempt 3 of") && text.contains("agreed to: nothing"), "{text}");
     assert!(
         text.contains(certificate(2).cluster_id.clone().as_str()) && line.detail.contains(own().as_str()),
         "{line:?}"

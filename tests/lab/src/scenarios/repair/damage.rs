@@ -445,7 +445,7 @@ fn founder(ctx: &mut Context) -> Result<()> {
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 1, 60)?;
     ensure!(
-        host.shell("muster log -v")?.contains("nobody has voted for it"),
+        host.shell("muster log -v")?.contains("no machine has approved it"),
         "its first cluster has started"
     );
     Ok(())

@@ -119,7 +119,7 @@ fn change_around_a_pause(ctx: &mut Context, server: &Host) -> Result<()> {
     ensure!(Some(taken) <= history[0]["at_unix"].as_i64(), "the earlier backup has the change: {backups}");
 
     let preview = server.shell("muster recover --from latest; true")?;
-    ensure!(preview.contains("What stays: the settings") && preview.contains("etcd revision"), "{preview}");
+    ensure!(preview.contains("What stays: the settings") && preview.contains(" objects."), "{preview}");
 
     server.shell("muster pause")?;
     let said = config(ctx, server, "paused_seconds", "unset app.yaml", true)?;
