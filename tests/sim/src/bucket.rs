@@ -9,13 +9,13 @@ use muster_core::backup::{
     next_sequence,
 };
 use muster_core::config::StoreSettings;
-use muster_core::decide::{Observed, Readings, loss, tasks};
+use muster_core::decide::{Observed, Readings, tasks};
 use muster_core::founding::{Certificate, OpenRequest};
 use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::Known;
 use muster_core::types::recovery::number as recovery_number;
-use muster_features::backups::{Backups, BackupsSeen, writes_heartbeat};
+use muster_features::backups::{Backups, BackupsSeen, build_roster, writes_heartbeat};
 
 use crate::control::Control;
 use crate::features::view_of;
@@ -181,7 +181,7 @@ impl World {
         let store_time = self.now + self.bucket().ahead;
 
         if writes_heartbeat(view_of(seen)) && self.reaches_store(number) {
-            let roster = loss::build_roster(seen, &self.settings[usize::from(number) - 1]);
+            let roster = build_roster(seen.view(), &self.settings[usize::from(number) - 1]);
             let is_due = |last: &Written| last.roster != roster || store_time >= last.at + HEARTBEAT_INTERVAL;
             if own.written.as_ref().is_none_or(is_due) {
                 if let Some((roster, certificate)) = roster.as_ref().zip(seen.record.certificate.as_ref()) {

@@ -6,8 +6,7 @@ use std::time::Duration;
 use super::admission::{Refusal, to};
 use super::hand_over::{self, pods};
 use super::observed::Observed;
-use super::{admission, group, loss};
-use crate::backup::Roster;
+use super::{admission, group};
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation};
 use crate::decide::heal::{HeldDrain, Order};
@@ -108,10 +107,6 @@ impl Kernel for Observed {
 
     fn find_target(&self) -> Option<&Claim> {
         self.target(self.record.certificate.as_ref()?)
-    }
-
-    fn build_roster(&self, settings: &Settings) -> Option<Roster> {
-        loss::build_roster(self, settings)
     }
 
     fn find_held_drain(&self, name: &str) -> Option<&HeldDrain> {

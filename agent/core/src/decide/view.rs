@@ -120,7 +120,7 @@ impl Observed {
     /// Whether a machine is a live server that could vote if the others returned. A machine of the same name
     /// without server data does not count.
     pub(super) fn could_vote(&self, name: &str) -> bool {
-        self.live().any(|claim| claim.name == name && claim.could_vote())
+        self.view().could_vote(name)
     }
 
     /// Why this server would not vote even if the others returned.

@@ -4,8 +4,8 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use super::influence::Condition;
-use crate::backup::Roster;
 use crate::config::Settings;
+use crate::config::discovery::CloudSettings;
 use crate::decide::admission::{Admitted, Operation, Refusal, to};
 use crate::decide::facts::{DiscoverySeen, K3sSeen, NodeFacts};
 use crate::decide::heal::{HeldDrain, NodeSeen, Order, Requests, RestartSeen};
@@ -64,8 +64,6 @@ pub trait Kernel {
     fn silent_for(&self, claim: &Claim) -> Duration;
     /// A server that can admit a newcomer.
     fn find_target(&self) -> Option<&Claim>;
-    /// The servers that a restore must prove to be gone.
-    fn build_roster(&self, settings: &Settings) -> Option<Roster>;
     fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
 
     // The table of `admission`.
@@ -148,6 +146,17 @@ impl<'a, F> View<'a, F> {
     pub fn other_servers(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
         let kernel = self.kernel;
         self.live_in_own().filter(move |claim| claim.role == Role::Server && kernel.is_current(claim))
+    }
+
+    /// Whether a live peer with this name is a server that would vote if it had a quorum.
+    pub fn could_vote(&self, name: &str) -> bool {
+        self.live().any(|claim| claim.name == name && claim.could_vote())
+    }
+
+    /// Whether this machine has a cloud that knows the fate of its instances.
+    pub fn has_cloud(&self, settings: &Settings) -> bool {
+        self.instances.own.is_some()
+            || settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances)
     }
 
     /// The Nodes; none while they cannot be read.

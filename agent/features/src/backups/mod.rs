@@ -2,6 +2,7 @@
 
 mod facts;
 pub mod final_backup;
+mod roster;
 mod schedule;
 mod step;
 mod warnings;
@@ -12,6 +13,7 @@ use muster_core::gossip::Role;
 use muster_core::status::Status;
 
 pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
+pub use roster::build_roster;
 pub use step::{BackupStep, FinalStep, RoutineStep};
 
 impl Feature for Backups {

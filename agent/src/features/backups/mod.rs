@@ -20,7 +20,9 @@ use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
 use muster_core::types::{ClusterId, Known, Why};
-use muster_features::backups::{BackupStep, Backups, BackupsSeen, RoutineStep, writes_heartbeat};
+use muster_features::backups::{
+    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, writes_heartbeat,
+};
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::{BackupDir, BackupMaker, drill, exchange};
 use muster_sys::edge::clock;
@@ -172,7 +174,7 @@ impl BackupDriver {
 
         let writes = has_store && self.unfit.is_none() && writes_heartbeat(seen);
         if writes {
-            let serving = seen.kernel.build_roster(&worker.settings).zip(seen.record.certificate.clone());
+            let serving = build_roster(seen.shared(), &worker.settings).zip(seen.record.certificate.clone());
             self.serving.send_if_modified(|last| std::mem::replace(last, serving) != *last);
         }
         self.heartbeat.run_if(writes, || HeartbeatWriter {

@@ -7,7 +7,6 @@ mod advice;
 mod newest;
 mod restorer;
 mod returned;
-mod roster;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,13 +15,11 @@ pub(super) use advice::explain;
 pub(super) use newest::{find_newer_backup, find_newest_backup, list_damaged};
 pub(super) use restorer::{build_marker, find_lost_era, find_replaced_restorer};
 pub use returned::yields_to_original;
-pub use roster::build_roster;
 
 use super::heal::GoneProof;
 use super::observed::Observed;
 use crate::backup::{Ambiguity, HEARTBEAT_SILENCE, Heartbeat, Roster, StoreContents};
 use crate::config::Settings;
-use crate::config::discovery::CloudSettings;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::types::{Datastore, Instance};
 
@@ -79,8 +76,7 @@ pub(super) fn stored_roster(seen: &Observed) -> Option<&Roster> {
 }
 
 pub(in crate::decide) fn has_cloud(seen: &Observed, settings: &Settings) -> bool {
-    seen.heal.instances.own.is_some()
-        || settings.discovery.clouds.iter().any(CloudSettings::looks_up_instances)
+    seen.view().has_cloud(settings)
 }
 
 /// Whether this machine or the cluster has a cloud. Silence is then never a reason to restore.

@@ -5,9 +5,7 @@ use crate::backup::{BackupInfo, DataVersion, RestoreTerms, Restorer};
 use crate::config::StoreSettings;
 use crate::config::testing::{cloud, restoring_store};
 use crate::decide::recover::ResetSeen;
-use crate::decide::tests::{
-    address, alone, claim, etcd_voter, heal_of, hears, record, rule, server, settings, view,
-};
+use crate::decide::tests::{address, alone, claim, heal_of, hears, record, rule, server, settings, view};
 use crate::decide::{Act, UnitSeen, decide, should_gossip};
 use crate::founding::PermissionClaim;
 use crate::founding::testing::{ballot, certificate};
@@ -216,15 +214,10 @@ fn a_server_that_has_missed_a_backup_does_not_recover_by_itself() {
 }
 
 #[test]
-fn a_server_without_an_instance_is_listed_and_never_proven_gone() {
-    let mut serving = survivor();
-    serving.k3s.members = Known::Yes([1, 2, 3, 4].map(etcd_voter).into());
-    let roster = build_roster(&serving, &restoring());
-    assert_eq!(roster.as_ref().unwrap().servers.len(), 4);
-    assert_eq!(Vec::from_iter(&roster.as_ref().unwrap().behind), ["node2", "node3", "node4"]);
-
+fn a_server_without_an_instance_is_never_proven_gone() {
     let mut seen = after_a_loss([1, 2, 3], Fate::Terminated, 86_400);
-    store_of(&mut seen).heartbeat.as_mut().unwrap().roster = roster;
+    let roster = store_of(&mut seen).heartbeat.as_mut().unwrap().roster.as_mut().unwrap();
+    roster.servers.insert(Instance::unidentified("node4"), "node4".into());
     assert_eq!(check_loss(&seen, &restoring()), Err(Doubt::Unidentified("node4".into())));
 }
 

@@ -2,21 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::has_cloud;
-use crate::backup::{DataVersion, Rewind, Roster};
-use crate::config::Settings;
-use crate::decide::observed::Observed;
-use crate::gossip::Role;
-use crate::types::Instance;
-use crate::types::recovery::number;
+use muster_core::backup::{DataVersion, Rewind, Roster};
+use muster_core::config::Settings;
+use muster_core::feature::View;
+use muster_core::gossip::Role;
+use muster_core::types::Instance;
+use muster_core::types::recovery::number;
 
 /// A server whose instance is unknown is listed as unidentified, so that no cloud ever proves it gone.
-pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
+pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let certificate = seen.record.certificate.as_ref()?;
-    let mut servers = vec![(seen.heal.instances.own.as_ref(), seen.node.name.as_str())];
+    let mut servers = vec![(seen.instances.own.as_ref(), seen.node.name.as_str())];
 
     // A machine claims its role before k3s starts, so it is listed before it can vote.
-    let live = seen.live_in(certificate).filter(|claim| claim.role == Role::Server);
+    let live = seen.live_in_own().filter(|claim| claim.role == Role::Server);
     servers.extend(live.map(|claim| (claim.instance.as_ref(), claim.name.as_str())));
 
     let members: Vec<&str> = match seen.k3s.members.yes() {
@@ -34,7 +33,7 @@ pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
     let is_silent = |name: &&str| *name != seen.node.name && !seen.could_vote(name);
     let behind = servers.iter().map(|(_, name)| *name).filter(is_silent).map(str::to_owned).collect();
 
-    let is_in_cloud = has_cloud(seen, settings) || servers.iter().any(|(instance, _)| instance.is_some());
+    let is_in_cloud = seen.has_cloud(settings) || servers.iter().any(|(instance, _)| instance.is_some());
     let identify = |(instance, name): (Option<&Instance>, &str)| {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
     };
@@ -43,7 +42,7 @@ pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
     let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
         behind,
-        is_paused: seen.is_paused(),
+        is_paused: seen.kernel.is_paused(),
         recovery,
         rewind: restored.map(|backup| Rewind { backup, since }),
         servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },
@@ -52,9 +51,34 @@ pub fn build_roster(seen: &Observed, settings: &Settings) -> Option<Roster> {
 }
 
 /// The instances that a member may run on. Names are used again, so there may be several.
-fn instances_named<'a>(seen: &'a Observed, name: &str) -> Vec<&'a Instance> {
-    let recorded = seen.heal.node(name).and_then(|node| node.instance.as_ref());
+fn instances_named<'a>(seen: View<'a>, name: &str) -> Vec<&'a Instance> {
+    let recorded = seen.find_node(name).and_then(|node| node.instance.as_ref());
     let claims =
         seen.claims().filter(|(claim, live)| claim.name == name && (*live || !seen.could_vote(name)));
     claims.filter_map(|(claim, _)| claim.instance.as_ref()).chain(recorded).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::types::Known;
+
+    use super::*;
+    use crate::testing::{etcd_voter, heal_of, healer, settings};
+
+    #[test]
+    fn a_silent_member_without_an_instance_is_listed_as_unidentified() {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        seen.k3s.members = Known::Yes([1, 4].map(etcd_voter).into());
+        let own = Instance::new("aws", "i-1");
+        heal_of(&mut seen).instances.own = Some(own.clone());
+
+        let roster = build_roster(seen.view(), &ours).unwrap();
+        assert_eq!(roster.servers[&own], "node1");
+        assert_eq!(roster.servers[&Instance::unidentified("node4")], "node4");
+        assert_eq!(Vec::from_iter(&roster.behind), ["node4"]);
+
+        heal_of(&mut seen).instances.own = None;
+        assert_eq!(build_roster(seen.view(), &ours).unwrap().servers, BTreeMap::new(), "there is no cloud");
+    }
 }
