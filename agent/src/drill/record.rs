@@ -80,7 +80,8 @@ impl DrillRecord {
             text.push_str(&seen.text());
         }
         if let Some(seconds) = self.well_after_seconds {
-            let _ = writeln!(text, "  The cluster was healthy again {seconds} s after the end of the outage.");
+            let _ =
+                writeln!(text, "  The cluster was healthy again {seconds} s after the end of the outage.");
         }
         text
     }

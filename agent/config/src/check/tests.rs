@@ -126,7 +126,7 @@ fn every_refusal_names_key_value_origin_and_what_is_allowed() {
         ("cluster = \"Lab\"", "cluster = \"Lab\" (", "1 to 63 characters"),
         ("servers = 0", "servers = 0 (", "odd numbers"),
         ("servers = 4", "servers = 4 (", "4 voters survive no more failures than 3"),
-        ("founders = 0", "founders = 0 (", "at least 1 vote"),
+        ("founders = 0", "founders = 0 (", "at least 1 machine"),
         ("founders = 1", "founders = 1 (", "only with servers = 1"),
         ("founders = []", "founders = [] (", "Name the machines that create"),
         ("founders = [\"10.0.0.1\"]", "founders = \"10.0.0.1\" (", "only with servers = 1"),

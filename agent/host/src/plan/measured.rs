@@ -285,7 +285,7 @@ mod tests {
                 .map(|judged| (judged.verdict, judged.detail))
         };
         let counts = Some((3, 3));
-        let message = "3 wanted, of which 1 may fail; 3 votes are needed to create the cluster".to_owned();
+        let message = "3 wanted, of which 1 may fail; 3 machines are needed to create the cluster".to_owned();
         assert_eq!(judged(counts, None), Some((HostVerdict::Ok, message.clone())));
         assert_eq!(judged(counts, Some(0)), Some((HostVerdict::Ok, message)), "an agent knows of none");
         assert_eq!(

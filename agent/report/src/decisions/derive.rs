@@ -367,7 +367,8 @@ fn description(act: &Act) -> Option<(String, &'static str, String)> {
             step("k3s server", "halt-k3s", detail)
         }
         Act::RaiseDatabase => {
-            let detail = "raise the counter of changes in the restored database, so that no client misses a change";
+            let detail =
+                "raise the counter of changes in the restored database, so that no client misses a change";
             step("database", "raise-database", detail)
         }
         Act::HoldDatabase { .. } => {

@@ -40,7 +40,10 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     }
     let ballot =
         |ballot: &muster_core::founding::Ballot| format!("{} of {}", ballot.counter, ballot.node.short());
-    println!("agreed to attempt: {}", record.register.promised.as_ref().map_or_else(|| "none".to_owned(), ballot));
+    println!(
+        "agreed to attempt: {}",
+        record.register.promised.as_ref().map_or_else(|| "none".to_owned(), ballot)
+    );
     match &record.register.accepted {
         Some(vote) => {
             println!("approved: {}, in attempt {}", vote.certificate.founder_name, ballot(&vote.ballot))

@@ -180,12 +180,7 @@ pub(super) fn all_lost(
     if record.is_member() || record.restores_alone() {
         return restore_alone(&about.id);
     }
-    paragraph!(
-        "Backup {} of cluster {}: made {} ago.",
-        about.id,
-        settings.cluster,
-        age(about.taken_unix)
-    );
+    paragraph!("Backup {} of cluster {}: made {} ago.", about.id, settings.cluster, age(about.taken_unix));
     if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
         println!("A newer one is there: {}.", newer.id);
     }

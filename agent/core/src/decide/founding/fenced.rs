@@ -217,8 +217,7 @@ fn parameters_differ(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     if differing.is_empty() {
         return None;
     }
-    let next =
-        "no cluster is created until all have the same value. Correct the configuration and restart muster there";
+    let next = "no cluster is created until all have the same value. Correct the configuration and restart muster there";
     stays_out(Phase::Seeking, Why::new(Rule::ParametersDiffer, differing.join("; "), next))
 }
 

@@ -86,10 +86,8 @@ fn begun(
     let counts = |id: &&NodeId| !own.heard.contains(*id) && !voteless.contains(*id);
     let new: BTreeSet<NodeId> = heard.filter(counts).cloned().collect();
     if !new.is_empty() {
-        let detail = format!(
-            "{} can choose who creates the cluster",
-            counted(new.len() + own.heard.len(), "machine")
-        );
+        let detail =
+            format!("{} can choose who creates the cluster", counted(new.len() + own.heard.len(), "machine"));
         return Judgement::go(
             Phase::Seeking,
             Move::Hear(new),
@@ -269,7 +267,8 @@ fn carry(
     }
     if proposal.certificate.is_some() {
         let voted = votes(registers, ballot);
-        let detail = format!("{voted} of {founders} machines have approved the cluster (attempt {})", ballot.counter);
+        let detail =
+            format!("{voted} of {founders} machines have approved the cluster (attempt {})", ballot.counter);
         let next = "each machine checks the CA and approves it, the founder last";
         return Judgement::wait(Phase::Founding, Rule::WaitingForVotes, detail, next);
     }
@@ -377,7 +376,13 @@ fn nominate(own: &Own, voters: &[&Other], registers: &Registers) -> Judgement {
     };
     let ballot = Ballot { counter, node: own.id.clone() };
     let detail = format!("this machine is the first of {} (attempt {})", voters.len() + 1, ballot.counter);
-    Judgement::go(Phase::Electing, Move::Nominate(ballot), Rule::Nominating, detail, "it asks the others for a turn to create the cluster")
+    Judgement::go(
+        Phase::Electing,
+        Move::Nominate(ballot),
+        Rule::Nominating,
+        detail,
+        "it asks the others for a turn to create the cluster",
+    )
 }
 
 /// Chooses what to propose once a quorum has promised.
@@ -393,7 +398,8 @@ fn value(
     let adopt: Vec<&Arc<Certificate>> = adopt.iter().copied().filter(|c| fits(c, own, terms)).collect();
     let proven = adopt.iter().find(|c| check.served(c.founder_address) == Known::Yes(c.ca_hash.clone()));
     if let Some(certificate) = proven {
-        let detail = format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
+        let detail =
+            format!("machines have approved the cluster of {}, and it answers", certificate.founder_name);
         let step = Move::Propose(Arc::clone(certificate));
         return Judgement::go(
             Phase::Electing,
@@ -456,7 +462,8 @@ fn own_value(own: &Own, voters: &[&Other], terms: &Terms) -> Judgement {
             )
         }
         Known::Absent => {
-            let detail = format!("{} agreed that this one creates the cluster", counted(terms.founders, "machine"));
+            let detail =
+                format!("{} agreed that this one creates the cluster", counted(terms.founders, "machine"));
             let step = Move::StartProvisional;
             Judgement::go(
                 Phase::Founding,
