@@ -95,9 +95,7 @@ impl Group {
     /// Publishes the answers of this tick.
     pub(super) fn answer(&mut self, seen: &Observed, settings: &Settings, plan: &Plan) {
         let answers = group::answer(seen, settings, plan);
-        if self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers) {
-            self.link.output.amend(CloudReading::withdraw_consent);
-        }
+        self.publish(answers);
         self.link.run_if(self.has_cloud, || CloudLink {
             clouds: Cloud::all(settings, settings.gossip_port),
             provider_id: None,
@@ -112,6 +110,12 @@ impl Group {
         }
         if has_arrived && !self.is_arrival_saved {
             self.is_arrival_saved = ARRIVED.try_write(&settings.state_dir, &seen.node.id);
+        }
+    }
+
+    fn publish(&self, answers: Answers) {
+        if self.answers.send_if_modified(|last| std::mem::replace(last, answers) != answers) {
+            self.link.output.amend(CloudReading::withdraw_consent);
         }
     }
 
@@ -181,14 +185,59 @@ impl Sensor for CloudLink {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::discovery::CloudSettings;
+    use muster_core::config::testing::{cloud, settings};
+    use muster_core::decide::group::Consent;
     use muster_core::founding::testing::id;
 
     use super::*;
 
+    fn with_due_consent(settings: &Settings) -> Group {
+        let group = Group::new(settings, &id(1), &Arc::default());
+        let due_consent = Some(Consent::ApproveEvent { id: "own".into() });
+        let seen = GroupSeen { due_consent, ..GroupSeen::default() };
+        group.link.output.publish(CloudReading { provider_id: None, group: Some(seen) });
+        group
+    }
+
+    fn is_consent_due(group: &Group) -> bool {
+        group.read(Duration::ZERO).due_consent.is_some()
+    }
+
+    #[test]
+    fn a_consent_is_withdrawn_when_the_answers_change() {
+        let group = with_due_consent(&settings(&[]));
+
+        group.publish(Answers::default());
+        assert!(is_consent_due(&group));
+
+        group.publish(Answers { has_arrived: true, ..Answers::default() });
+        assert!(!is_consent_due(&group));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_consent_is_withdrawn_when_the_metadata_service_fails() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = Some(format!("http://{}", silent.local_addr().unwrap()));
+        let mut ours = settings(&[]);
+        ours.discovery.clouds = vec![CloudSettings { endpoint: url.clone(), metadata: url, ..cloud() }];
+        let group = with_due_consent(&ours);
+        let mut link = CloudLink {
+            clouds: Cloud::all(&ours, ours.gossip_port),
+            provider_id: Some("aws:///eu-west-1a/i-1".into()),
+            retry: FIRST_RETRY,
+            answers: group.answers.subscribe(),
+        };
+
+        link.read(&group.link.output).await;
+
+        assert!(!is_consent_due(&group));
+    }
+
     #[test]
     fn the_probe_passes_after_a_restart_but_not_on_a_copy_of_the_disk() {
         let state = tempfile::tempdir().unwrap();
-        let usual = muster_core::config::testing::settings(&[]);
+        let usual = settings(&[]);
         let settings = Settings { state_dir: state.path().to_owned(), ..usual };
         let ask = |machine: u8| {
             let group = Group::new(&settings, &id(machine), &Arc::default());

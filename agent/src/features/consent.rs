@@ -1,8 +1,8 @@
 //! Sends this machine's consent to its cloud.
 
-use anyhow::{Context as _, bail};
+use anyhow::bail;
 use muster_core::decide::admission::Admitted;
-use muster_core::decide::group::Consent;
+use muster_core::decide::group::{Consent, GroupFailure, HOOK_PERMISSIONS};
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_discovery::cloud::Cloud;
@@ -48,8 +48,13 @@ impl Driver for ConsentDriver {
 
 async fn send(consent: Consent, clouds: Vec<Cloud>) -> anyhow::Result<Consent> {
     for mut cloud in clouds {
-        if cloud.give_consent(&consent).await.context("this machine cannot answer its group")? {
-            return Ok(consent);
+        match cloud.give_consent(&consent).await {
+            Ok(true) => return Ok(consent),
+            Ok(false) => {}
+            Err(denial @ GroupFailure::Denied { .. }) => {
+                bail!("this machine cannot answer its group: {denial}; {HOOK_PERMISSIONS}")
+            }
+            Err(failure) => bail!("this machine cannot answer its group: {failure}"),
         }
     }
     bail!("the cloud of this machine's group is not configured")

@@ -179,10 +179,12 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
     Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
 }
 
+pub const HOOK_PERMISSIONS: &str = "add the permissions for hooks: docs/discovery.md#least-privilege";
+
 pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
     let failure = seen.discovery.group.failure.as_ref()?;
     let next = match failure {
-        GroupFailure::Denied { .. } => "add the permissions for hooks: docs/discovery.md#least-privilege",
+        GroupFailure::Denied { .. } => HOOK_PERMISSIONS,
         GroupFailure::Request(_) => "Muster retries",
     };
     Some(Why::new(Rule::GroupUnanswered, format!("this machine cannot answer its group: {failure}"), next))
