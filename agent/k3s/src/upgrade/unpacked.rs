@@ -43,7 +43,14 @@ pub async fn unpack_first(paths: Paths) {
 /// in use. So are all others, unless k3s last changed before `settled_unix`.
 pub fn list_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Vec<String> {
     let data = data_dir.join("data");
-    let Known::Yes(mut names) = fs::known_names(&data) else { return Vec::new() };
+    let mut names = match fs::known_names(&data) {
+        Known::Yes(names) => names,
+        Known::Absent => return Vec::new(),
+        Known::Unknown(cause) => {
+            tracing::warn!(%cause, "old programs of k3s cannot be listed, and stay");
+            return Vec::new();
+        }
+    };
     let needed = needed(&data, processes, settled_unix);
 
     names.retain(|name| {

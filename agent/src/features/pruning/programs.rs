@@ -10,7 +10,7 @@ use tokio::task::spawn_blocking;
 
 use crate::engine::tasks::{Output, Sensor};
 
-const INTERVAL: Duration = Duration::from_secs(600);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A change of k3s before this moment has settled.
 fn compute_settled_unix() -> i64 {
@@ -25,7 +25,7 @@ pub(super) struct ProgramSearch {
 impl Sensor for ProgramSearch {
     /// Whether some are unused.
     type Reading = bool;
-    const DELAY: Duration = INTERVAL;
+    const DELAY: Duration = SEARCH_INTERVAL;
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
         let data_dir = self.data_dir.clone();
@@ -33,7 +33,7 @@ impl Sensor for ProgramSearch {
         if let Ok(unused) = spawn_blocking(search).await {
             output.publish(!unused.is_empty());
         }
-        INTERVAL
+        SEARCH_INTERVAL
     }
 }
 
