@@ -187,11 +187,8 @@ impl Election {
             self.lookout.follow(self.peers.holder());
         }
 
-        let is_unreachable = self.judge_unreachable();
-        if std::mem::replace(&mut self.is_unreachable, is_unreachable) && self.is_reached() == Some(true) {
-            // A filter has dropped the earlier announcements.
-            self.neighbours.announce_from(now);
-        }
+        self.is_unreachable = self.judge_unreachable();
+        self.neighbours.follow_checks(now, is_held && self.is_reached() == Some(true));
 
         let advert = self.advert();
         let is_due = now >= self.advert_at || self.last_advert.as_ref() != Some(&advert);

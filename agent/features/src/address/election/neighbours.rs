@@ -37,6 +37,7 @@ pub(super) struct Neighbours {
     next_announcement: Duration,
     announcements_left: u32,
     partners: usize,
+    is_reached: bool,
     reminder_at: Option<Duration>,
 }
 
@@ -108,6 +109,14 @@ impl Neighbours {
         let reminds = self.reminder_at.take_if(|at| now >= *at).is_some() && has_api;
         if partners != before || reminds {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
+        }
+    }
+
+    /// Until the checks reach the holder, a filter may drop its announcements. So at least one must follow.
+    pub(super) fn follow_checks(&mut self, now: Duration, is_reached: bool) {
+        let was_reached = std::mem::replace(&mut self.is_reached, is_reached);
+        if is_reached && !was_reached && self.announcements_left == 0 {
+            self.announce_from(now);
         }
     }
 

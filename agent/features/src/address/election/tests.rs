@@ -191,6 +191,19 @@ fn the_address_leaves_a_port_that_filters_it() {
 }
 
 #[test]
+fn clients_find_the_holder_whenever_its_filter_is_lifted() {
+    for seconds in 1..10 {
+        let switch = &mut Switch::new(Arp::Floods, 3);
+        switch.machines[1].port = Port::Filters;
+        switch.machines[0].fitness.stays = false;
+        switch.run_steps(100 * seconds + 50);
+        switch.machines[1].port = Port::Works;
+        switch.run(5);
+        assert_eq!(switch.run(5).outage, Duration::ZERO, "after {seconds} s");
+    }
+}
+
+#[test]
 fn a_filter_after_a_hang_is_noticed_while_the_hung_machine_still_serves() {
     on_each_switch(|switch| {
         switch.machines[1].port = Port::Filters;
