@@ -138,6 +138,8 @@ impl<'a> Job<'a> {
     /// Cargo with clippy as its compiler, so that nothing is compiled once more only to be judged.
     pub fn cargo(&self, arguments: &str) -> Command {
         let mut cargo = command(&format!("cargo {arguments}"));
+        // With huge pages, the compiler's allocator causes a fifth of the page faults.
+        cargo.env("MALLOC_CONF", "thp:always,metadata_thp:always");
         if !self.run.clippy_refused.load(Ordering::Relaxed) {
             cargo.env("RUSTC_WORKSPACE_WRAPPER", self.run.tree.join("tests/scripts/rustc"));
         }
