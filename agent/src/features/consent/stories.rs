@@ -16,12 +16,14 @@ use crate::engine::testing::{
 const MOCK: &str = "http://cloud.invalid";
 const COMPLETION: &str = "LifecycleHookName=muster-terminate&InstanceId=i-1&LifecycleActionResult=CONTINUE";
 const APPROVAL: &str = r#"{"StartRequests":[{"EventId":"own"}]}"#;
+const DENIAL: &str = "<ErrorResponse><Error><Code>AccessDenied</Code></Error></ErrorResponse>";
 
 struct World {
     due: Option<Consent>,
     /// The end of the request that the cloud waits for.
     awaited: &'static str,
     received: Vec<String>,
+    has_permission: bool,
 }
 
 impl Story for World {
@@ -37,7 +39,8 @@ impl Story for World {
             target: "Terminated".into(),
         };
         let event = Consent::ApproveEvent { id: "own".into() };
-        let begin = |(due, awaited)| Self { due: Some(due), awaited, received: Vec::new() };
+        let begin =
+            |(due, awaited)| Self { due: Some(due), awaited, received: Vec::new(), has_permission: true };
         [(hook, COMPLETION), (event, APPROVAL)].map(begin).into()
     }
 
@@ -60,6 +63,9 @@ impl Story for World {
             return None;
         }
         if request.method() == "POST" {
+            if !self.has_permission {
+                return Some(reply(403, DENIAL));
+            }
             self.received.push(String::from_utf8_lossy(request.body()).into_owned());
         }
 
@@ -100,4 +106,20 @@ fn a_consent_is_given_once_for_each_wait() {
 
     let due = World::list().remove(0).due;
     assert_eq!([due.clone(), None, due].map(&mut play), [1, 1, 2]);
+}
+
+#[test]
+fn a_missing_permission_is_named_until_it_is_granted() {
+    let mut machine = Machine::new(World::list().remove(0));
+    let mut play = |has_permission: bool| {
+        machine.with_story(|world, _| world.has_permission = has_permission);
+        for _ in 0..30 {
+            machine.tick();
+        }
+        ["autoscaling:CompleteLifecycleAction", "discovery.md#least-privilege"]
+            .map(|text| machine.shows(text))
+    };
+
+    assert_eq!(play(false), [true, true]);
+    assert_eq!(play(true), [false, false]);
 }
