@@ -48,8 +48,10 @@ fn group(ctx: &mut Context, hosts: u8, workers: usize) -> Result<Lab> {
         host.write(conf::DROP_IN, "role = \"agent\"\n")?;
     }
     all(&lab.hosts, |host| host.write(QUICK, quick(&ctx.conf())))?;
+    let began = Instant::now();
     lab.start(&lab.hosts)?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    ctx.fact_seconds("formed_seconds", began);
     Ok(lab)
 }
 
@@ -60,9 +62,7 @@ fn quiet(host: &Host) -> Vec<String> {
 }
 
 pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
-    let began = Instant::now();
     let lab = group(ctx, hosts, 2)?;
-    ctx.fact_seconds("formed_seconds", began);
     let server = lab.hosts.first().context("a host")?.clone();
     // Servers and spares gossip, and the rest poll. Each server knows all of them.
     let asks = ctx.until("no more than ten machines gossip", 60, || {
@@ -74,7 +74,7 @@ pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
         ensure!(asks.contains(&host.name), "{} has no key to gossip, and is not listed: {asks:?}", host.name);
     }
     // A spare is lost, and a polling machine takes its place among the members.
-    let spare = lab.hosts[3..11].iter().find(|host| !asks.contains(&host.name)).context("a spare")?.clone();
+    let spare = lab.hosts[3..].iter().find(|host| !asks.contains(&host.name)).context("a spare")?.clone();
     spare.power_cut()?;
     let began = Instant::now();
     ctx.until("another machine gossips in the place of a lost spare", 150, || {
