@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::Observed;
 use muster_core::decide::guard::{GuardFacts, Question, Quorum};
-use muster_core::decide::heal::{NodeSeen, Remedy};
+use muster_core::decide::heal::{NodeSeen, Order, Remedy};
 use muster_core::engine::{ClusterOps, DrainFor, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
@@ -14,6 +14,7 @@ use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, ch
 use muster_k3s::config::own;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
+use muster_kube::former_server::FORMER_SERVER;
 use muster_kube::objects::node::Node;
 use muster_kube::{CONTROL_PLANE, taints};
 use muster_sys::edge::clock;
@@ -82,6 +83,11 @@ impl Real {
             server: node.etcd_name.is_some() || node.is_server(),
             ..inspect_node(&api, &node).await
         })
+    }
+
+    fn find_spare(&self, name: &str) -> Option<NodeId> {
+        let view = self.peers.view.borrow();
+        view.live().find(|claim| claim.name == name && claim.is_spare()).map(|claim| claim.owner.clone())
     }
 
     /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
@@ -244,6 +250,16 @@ impl ClusterOps for Real {
             Err(missing) => return Outcome::failed(missing),
         };
         let (name, uid) = (&node.name, &node.uid);
+        // If the promotion fails, the machine asks for its name like a former server, and must keep its Node.
+        if matches!(change, NodeChange::Order(Order::Server))
+            && let Some(spare) = self.find_spare(name)
+        {
+            let owner = json!({ "metadata": { "annotations": { FORMER_SERVER: spare.as_str() } } });
+            if let Err(error) = api.merge_node(name, owner, Some(uid)).await {
+                return Outcome::Failed(chain(&error));
+            }
+        }
+
         let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
         let result = match change {
             NodeChange::Silent => api.mark_silent(name, uid, &clock::wall_text()).await,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::Reach;
 use muster_core::decide::testing::{address, etcd_voter, peer};
+use muster_core::founding::testing::id;
 use muster_core::ledger::Record;
 use muster_core::types::labels::OUT_OF_SERVICE;
 use muster_sys::edge::http::HttpResponse;
@@ -290,6 +291,26 @@ fn a_node_that_has_taken_the_name_meanwhile_stays() {
 
     machine.with_story(|_, outside| outside.api.remove(&path));
     assert_eq!(delete(), Outcome::AlreadySo);
+}
+
+#[test]
+fn a_spare_whose_promotion_fails_keeps_its_node_and_no_other_machine_inherits_it() {
+    let path = format!("{NODES}/node2");
+    let silent = json!({ "status": { "conditions": [{ "type": "Ready", "status": "Unknown" }] } });
+
+    for (asker, stays) in [(id(2), true), (id(9), false)] {
+        let mut machine = Machine::new(Cluster::default());
+        peer(machine.scene(), 2).role = Role::Agent;
+        machine.with_story(|_, outside| outside.api.put(&path, silent.clone()));
+
+        machine.call_engine(async |real, _| {
+            let node = ClusterOps::node(real, "node2").await.yes().cloned().unwrap();
+            assert_eq!(real.change_node(&node, NodeChange::Order(Order::Server)).await, Outcome::Done);
+            real.remove_node("node2", &asker, false, true).await.unwrap();
+        });
+
+        assert_eq!(machine.with_story(|_, outside| outside.api.has(&path)), stays);
+    }
 }
 
 #[test]
