@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 use super::objects::node::Node;
 use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
 
-/// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node.
+/// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node. A spare gets it with
+/// the order to become a server.
 pub const FORMER_SERVER: &str = "muster.internal/former-server";
 
 pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {

@@ -386,7 +386,7 @@ pub struct AdoptionSeen {
     pub sqlite: Known<()>,
     /// Its size, while k3s moves it.
     pub sqlite_mib: u64,
-    /// How this agent's last [`Act::Adopt`] in the ledger's step ended.
+    /// How this agent's last [`Act::Adopt`](super::Act::Adopt) in the ledger's step ended.
     pub work: Option<Result<(), String>>,
     /// When this agent first saw that step.
     pub since: Duration,

@@ -47,7 +47,7 @@ pub struct DepartureTimer {
     pub began: Option<Duration>,
     /// When the machine ends, whether or not it has left.
     pub deadline: Option<Duration>,
-    /// Whether a hook keeps the machine running. It then has no deadline, and up to [`HOOK_PERIOD`].
+    /// Whether a hook keeps the machine running. It then has no deadline, and up to `HOOK_PERIOD`.
     pub is_held: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
