@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_core::decide::change::wants_turn;
-use muster_core::decide::heal::{Holder, NodeSeen, Remedy, ended};
+use muster_core::decide::heal::{Holder, NodeSeen, Order, Remedy, ended};
 use muster_core::decide::{K3sSeen, Observed, OwnNode, Readings, tasks};
 use muster_core::engine::{ClusterOps, EtcdMember, NodeChange, Outcome, carry_out};
 use muster_core::gossip::Role;
@@ -360,11 +360,12 @@ impl ClusterOps for InMemory<'_, '_> {
 
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         let Some(cluster) = self.cluster() else { return Outcome::Failed("no answer".to_owned()) };
+        let mut give = |order| {
+            self.one.change(cluster, &node.name, |node| (node.order, node.cordoned) = (Some(order), true))
+        };
         match change {
-            NodeChange::Order(order) => self.one.change(cluster, &node.name, |node| {
-                node.order = Some(order);
-                node.cordoned = true;
-            }),
+            NodeChange::OrderServer(_) => give(Order::Server),
+            NodeChange::OrderReboot => give(Order::Reboot),
             NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
             NodeChange::Silent => Outcome::Failed("the simulated kubelets have no Leases".to_owned()),
             // No history asks for labels.

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Outcome;
-use crate::decide::heal::{Loss, NodeSeen, Order, Remedy};
-use crate::types::{Known, MemberSeen};
+use crate::decide::heal::{Loss, NodeSeen, Remedy};
+use crate::types::{Known, MemberSeen, NodeId};
 
 /// An etcd member, with the ID needed to remove it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,7 +19,10 @@ pub struct EtcdMember {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeChange<'a> {
-    Order(Order),
+    /// Orders this machine to become a server, and notes that the Node is its own. If the promotion fails, the
+    /// machine asks for its name like a former server.
+    OrderServer(&'a NodeId),
+    OrderReboot,
     /// Removes Muster's order and cordon.
     Settle,
     Labels(&'a BTreeMap<String, String>),
@@ -108,12 +111,14 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
         Remedy::Demote { .. } if drained => remove_member(ops, name, None, Some(&node)).await,
         Remedy::Leave { .. } if drained => ops.delete_node(&node).await,
-        Remedy::Promote { .. } if drained => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
-        Remedy::Appoint { .. } => ops.change_node(&node, NodeChange::Order(Order::Server)).await,
+        Remedy::Promote { machine, .. } if drained => {
+            ops.change_node(&node, NodeChange::OrderServer(machine)).await
+        }
+        Remedy::Appoint { machine, .. } => ops.change_node(&node, NodeChange::OrderServer(machine)).await,
         Remedy::Resign { .. } => remove_member(ops, name, None, Some(&node)).await,
         // Without its cordon, the machine may have new pods.
         Remedy::Reboot { .. } if drained && node.cordoned => {
-            ops.change_node(&node, NodeChange::Order(Order::Reboot)).await
+            ops.change_node(&node, NodeChange::OrderReboot).await
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
         Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
@@ -164,6 +169,7 @@ mod tests {
 
     use super::*;
     use crate::decide::heal::Held;
+    use crate::founding::testing::id;
     use crate::types::{Datastore, NodeReady};
 
     /// A fake cluster that records every step.
@@ -267,7 +273,9 @@ mod tests {
         let demote = |uid: &str| Remedy::Demote { name: name(), uid: uid.into() };
         let leave = || Remedy::Leave { name: name(), stuck: false };
         let stuck = || Remedy::Leave { name: name(), stuck: true };
-        let (promote, settle) = (Remedy::Promote { name: name() }, Remedy::Settle { name: name() });
+        let promote = Remedy::Promote { name: name(), machine: id(3) };
+        let order = format!("{:?}", NodeChange::OrderServer(&id(3)));
+        let settle = Remedy::Settle { name: name() };
         let free = |uid: &str| Remedy::Free {
             name: name(),
             uid: uid.into(),
@@ -320,7 +328,7 @@ mod tests {
             (stuck(), node(true, true), true, &["remove 33"]),
             (stuck(), node(true, false), true, &["delete u1"]),
             (promote.clone(), node(true, false), false, &["drain"]),
-            (promote.clone(), node(true, false), true, &["Order(Server)"]),
+            (promote.clone(), node(true, false), true, &[&order]),
             (promote, Known::Absent, true, &[]),
             (settle.clone(), node(true, false), true, &["Settle"]),
             (settle, unread(), true, &[]),

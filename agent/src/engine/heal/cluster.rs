@@ -18,7 +18,7 @@ use muster_kube::former_server::FORMER_SERVER;
 use muster_kube::objects::node::Node;
 use muster_kube::{CONTROL_PLANE, taints};
 use muster_sys::edge::clock;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::census::inspect_node;
 use super::leadership;
@@ -83,11 +83,6 @@ impl Real {
             server: node.etcd_name.is_some() || node.is_server(),
             ..inspect_node(&api, &node).await
         })
-    }
-
-    fn find_spare(&self, name: &str) -> Option<NodeId> {
-        let view = self.peers.view.borrow();
-        view.live().find(|claim| claim.name == name && claim.is_spare()).map(|claim| claim.owner.clone())
     }
 
     /// This machine's Kubernetes client. A server uses its admin certificate. An agent uses its kubelet's,
@@ -242,7 +237,10 @@ impl ClusterOps for Real {
         match change {
             NodeChange::Settle => self.survey.forget_drain(&node.name),
             NodeChange::Labels(_) => self.survey.forget_labels(),
-            NodeChange::Order(_) | NodeChange::Silent | NodeChange::Gone(_) => {}
+            NodeChange::OrderServer(_)
+            | NodeChange::OrderReboot
+            | NodeChange::Silent
+            | NodeChange::Gone(_) => {}
         }
         let kube_client = self.kube_client();
         let api = match kube_client.kube().required(UNCERTIFIED) {
@@ -250,26 +248,17 @@ impl ClusterOps for Real {
             Err(missing) => return Outcome::failed(missing),
         };
         let (name, uid) = (&node.name, &node.uid);
-        // If the promotion fails, the machine asks for its name like a former server, and must keep its Node.
-        if matches!(change, NodeChange::Order(Order::Server))
-            && let Some(spare) = self.find_spare(name)
-        {
-            let owner = json!({ "metadata": { "annotations": { FORMER_SERVER: spare.as_str() } } });
-            if let Err(error) = api.merge_node(name, owner, Some(uid)).await {
-                return Outcome::Failed(chain(&error));
-            }
-        }
-
-        let label = |labels| api.merge_node(name, json!({ "metadata": { "labels": labels } }), Some(uid));
+        let merge = |metadata| api.merge_node(name, json!({ "metadata": metadata }), Some(uid));
         let result = match change {
             NodeChange::Silent => api.mark_silent(name, uid, &clock::wall_text()).await,
             NodeChange::Gone(gone) => api.tell_gone(name, uid, gone).await,
-            // The healer lists Nodes by this label. The value leaves the Node's scheduling to the operator.
-            NodeChange::Order(order) if !node.cordoned => {
-                label(json!({ ORDER: order.word(), CORDONED: "operator" })).await
+            NodeChange::OrderServer(machine) => {
+                let annotations = json!({ FORMER_SERVER: machine.as_str() });
+                merge(json!({ "labels": order_labels(node, Order::Server), "annotations": annotations }))
+                    .await
             }
-            NodeChange::Order(order) => label(json!({ ORDER: order.word() })).await,
-            NodeChange::Labels(labels) => label(json!(labels)).await,
+            NodeChange::OrderReboot => merge(json!({ "labels": order_labels(node, Order::Reboot) })).await,
+            NodeChange::Labels(labels) => merge(json!({ "labels": labels })).await,
             NodeChange::Settle => api.uncordon(name, uid).await,
         };
         result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)
@@ -288,6 +277,14 @@ impl ClusterOps for Real {
 
 const NO_ADMIN: &str = "this server has no admin certificate yet";
 const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
+
+fn order_labels(node: &NodeSeen, order: Order) -> Value {
+    if node.cordoned {
+        return json!({ ORDER: order.word() });
+    }
+    // The healer lists Nodes by the second label. Its value leaves the Node's scheduling to the operator.
+    json!({ ORDER: order.word(), CORDONED: "operator" })
+}
 
 fn done(result: anyhow::Result<bool>) -> Outcome {
     match result {

@@ -13,7 +13,7 @@ use crate::types::Known;
 fn a_server_that_a_person_removes_first_promotes_a_spare() {
     let remedies = Cluster::leaving(LeaveRequest::new("workshop")).with_spare().plan_after(100);
 
-    assert_eq!(remedies, [Remedy::Promote { name: "node4".into() }]);
+    assert_eq!(remedies, [Remedy::Promote { name: "node4".into(), machine: id(4) }]);
 }
 
 #[test]
@@ -25,7 +25,10 @@ fn a_server_whose_kubelet_shuts_down_still_orders_its_successor() {
 
     assert_eq!(
         remedies,
-        [Remedy::Appoint { name: "node4".into() }, Remedy::DrainSelf { name: "node1".into() }]
+        [
+            Remedy::Appoint { name: "node4".into(), machine: id(4) },
+            Remedy::DrainSelf { name: "node1".into() }
+        ]
     );
 }
 
@@ -81,7 +84,7 @@ fn a_removed_server_keeps_no_place_from_a_spare() {
     view(&mut cluster.seen).peers.get_mut(&id(3)).unwrap().live = false;
     cluster.seen.k3s.members = Known::Yes(cluster.seen.own_members()[..2].to_vec());
 
-    assert_eq!(cluster.plan_after(5), [Remedy::Promote { name: "node4".into() }]);
+    assert_eq!(cluster.plan_after(5), [Remedy::Promote { name: "node4".into(), machine: id(4) }]);
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn a_pause_holds_no_successor_of_a_server_that_ends() {
         heal_of(&mut cluster.seen).pause = pause();
         cluster.plan_after(20)
     };
-    let appoint = Remedy::Appoint { name: "node4".into() };
+    let appoint = Remedy::Appoint { name: "node4".into(), machine: id(4) };
 
     assert_eq!(plan_in_pause(Cluster::powering_off().with_spare()), [appoint.clone(), drain()]);
 

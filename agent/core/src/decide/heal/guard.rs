@@ -162,6 +162,7 @@ pub fn holds(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::founding::testing::id;
     use crate::types::{Datastore, NodeReady};
 
     fn quorum(voters: &[&str], alive: &[&str]) -> Known<Quorum> {
@@ -180,6 +181,10 @@ mod tests {
     fn removes(name: &str) -> Remedy {
         let address = Some([10, 0, 0, 3].into());
         Remedy::Remove { name: name.into(), uid: "1".into(), address, evidence: Vec::new() }
+    }
+
+    fn promotes() -> Remedy {
+        Remedy::Promote { name: "d".into(), machine: id(4) }
     }
 
     #[test]
@@ -222,8 +227,8 @@ mod tests {
             ("it demotes itself, without the Lease", demotes("a"), false, all.clone(), Known::Absent, false),
             ("another one, without the Lease", leaves("b"), false, all, Known::Absent, false),
             ("drains itself", Remedy::DrainSelf { name: "a".into() }, false, unread(), Known::Absent, true),
-            ("promotes", Remedy::Promote { name: "d".into() }, true, unread(), Known::Absent, true),
-            ("promotes, no Lease", Remedy::Promote { name: "d".into() }, false, unread(), silent(), false),
+            ("promotes", promotes(), true, unread(), Known::Absent, true),
+            ("promotes, no Lease", promotes(), false, unread(), silent(), false),
         ];
         for (what, remedy, heals, quorum, reach, allowed) in rows {
             let said = holds(&remedy, "a", heals, &quorum, &reach, &Known::Absent);
@@ -272,6 +277,6 @@ mod tests {
     fn what_a_remedy_needs_it_asks_for() {
         let asked = asks(&removes("c"));
         assert_eq!(asked, [Question::Reach([10, 0, 0, 3].into()), Question::Quorum]);
-        assert_eq!(asks(&Remedy::Promote { name: "d".into() }), []);
+        assert_eq!(asks(&promotes()), []);
     }
 }

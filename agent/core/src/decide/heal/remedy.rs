@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::types::{Instance, Why};
+use crate::types::{Instance, NodeId, Why};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
@@ -41,9 +41,9 @@ pub enum Remedy {
         stuck: bool,
     },
     /// Drain an agent and order it to become a server.
-    Promote { name: String },
+    Promote { name: String, machine: NodeId },
     /// Order an agent to become a server at once, because a server's machine ends. Its pods stay.
-    Appoint { name: String },
+    Appoint { name: String, machine: NodeId },
     /// Remove this server's own member from etcd, and keep its Node.
     Resign { name: String },
     /// Drain a machine and order it to reboot.
@@ -98,7 +98,7 @@ impl Remedy {
             Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
                 (name, "demote-server")
             }
-            Remedy::Promote { name } | Remedy::Appoint { name } => (name, "promote-agent"),
+            Remedy::Promote { name, .. } | Remedy::Appoint { name, .. } => (name, "promote-agent"),
             Remedy::Reboot { name, .. } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),

@@ -94,7 +94,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
         format!("{detail}: {} becomes a server", spare.name),
         "its pods are moved away first",
     );
-    Advice::act(why, Remedy::Promote { name: spare.name.clone() })
+    Advice::act(why, Remedy::Promote { name: spare.name.clone(), machine: spare.owner.clone() })
 }
 
 /// Whether gossip shows a vacancy that a spare can fill. The member list and the order to the spare are not

@@ -24,13 +24,14 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
         return None;
     }
 
-    let name = healer.spares().into_iter().find(|claim| claim.hands_over)?.name.clone();
+    let spare = healer.spares().into_iter().find(|claim| claim.hands_over)?;
+    let (name, machine) = (spare.name.clone(), spare.owner.clone());
     let detail = format!("{staying} of {} servers stay: {name} becomes a server", healer.wanted_servers());
 
     if departures.iter().any(|departure| *departure != Departure::Requested) {
         // A drain would take time, and move pods to the machines that end.
         let why = Why::new(Rule::SparePromoted, detail, "its pods keep running");
-        return Some(Advice::act(why, Remedy::Appoint { name }));
+        return Some(Advice::act(why, Remedy::Appoint { name, machine }));
     }
 
     let has_open_order = healer.seen.heal.listed_nodes().any(|node| node.order.is_some());
@@ -39,7 +40,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
     }
 
     let why = Why::new(Rule::SparePromoted, detail, "its pods are moved away first");
-    Some(Advice::act(why, Remedy::Promote { name }))
+    Some(Advice::act(why, Remedy::Promote { name, machine }))
 }
 
 /// etcd admits no member while one is silent, and a join fails if a member is removed during its start.

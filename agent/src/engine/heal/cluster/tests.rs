@@ -8,7 +8,6 @@ use muster_core::founding::testing::id;
 use muster_core::ledger::Record;
 use muster_core::types::labels::OUT_OF_SERVICE;
 use muster_sys::edge::http::HttpResponse;
-use serde_json::Value;
 
 use super::*;
 use crate::engine::testing::{
@@ -299,13 +298,12 @@ fn a_spare_whose_promotion_fails_keeps_its_node_and_no_other_machine_inherits_it
     let silent = json!({ "status": { "conditions": [{ "type": "Ready", "status": "Unknown" }] } });
 
     for (asker, stays) in [(id(2), true), (id(9), false)] {
-        let mut machine = Machine::new(Cluster::default());
-        peer(machine.scene(), 2).role = Role::Agent;
+        let machine = Machine::new(Cluster::default());
         machine.with_story(|_, outside| outside.api.put(&path, silent.clone()));
 
         machine.call_engine(async |real, _| {
-            let node = ClusterOps::node(real, "node2").await.yes().cloned().unwrap();
-            assert_eq!(real.change_node(&node, NodeChange::Order(Order::Server)).await, Outcome::Done);
+            let appoint = Remedy::Appoint { name: "node2".into(), machine: id(2) };
+            assert_eq!(carry_out(real, &appoint).await, Outcome::Done);
             real.remove_node("node2", &asker, false, true).await.unwrap();
         });
 
