@@ -4,6 +4,7 @@ use anyhow::Result;
 
 use crate::job::{Job, Priority};
 use crate::options::Share;
+use crate::results::Outcome;
 
 const OPTIMISED: &str = "--profile checked --workspace --locked";
 
@@ -42,13 +43,14 @@ const CONTROLS: &[&str] = &[
     "--control careless-store --histories 50",
 ];
 
-/// How many histories of each kind get new seeds.
-const FRESH: &[(&str, u64)] = &[
-    ("--fresh", 300_000),
-    ("--healing --fresh", 150_000),
-    ("--recovery --fresh", 20_000),
-    ("--losses --fresh", 2_000),
-    ("--restoring --fresh", 50_000),
+/// Shares divide the rounds among them.
+const FRESH_ROUNDS: u64 = 4;
+const FRESH_ROUND: &[&str] = &[
+    "--fresh --histories 75000",
+    "--healing --fresh --histories 37500",
+    "--recovery --fresh --histories 5000",
+    "--losses --fresh --histories 500",
+    "--restoring --fresh --histories 12500",
 ];
 
 pub fn model(job: &Job) -> Result<()> {
@@ -74,8 +76,16 @@ pub fn full(job: &Job) -> Result<()> {
 pub fn fresh(job: &Job) -> Result<()> {
     build_and_test(job, "muster-sim")?;
     let share = job.run.options.share;
-    for (kind, histories) in FRESH {
-        simulate(job, &format!("{kind} --histories {}", histories / share.count))?;
+    for round in (share.number..=FRESH_ROUNDS).step_by(usize::try_from(share.count)?) {
+        let crash_points = if round == share.number { "" } else { "--crash-points 0" };
+        for arguments in FRESH_ROUND {
+            // The stage takes hours, so `--everything` keeps the result of each call.
+            let part = format!("{arguments}, round {round}");
+            if !job.run.results().is_settled(job.stage, Some(&part), &job.run.commit) {
+                simulate(job, &format!("{arguments} {crash_points}"))?;
+                job.record(Some(&part), Outcome::Passed, "")?;
+            }
+        }
     }
     if share.number == 1 {
         simulate(job, "--overlapping 17 --fresh")?;
