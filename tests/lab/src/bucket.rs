@@ -758,7 +758,7 @@ mod tests {
         let wanted = StoreSettings {
             service: StoreService::S3,
             bucket: BUCKET.to_owned(),
-            folder: "a folder/two".to_owned(),
+            folder: "a_folder/v1.0-two".to_owned(),
             endpoint: Some(std::env::var("MUSTER_STORE_URL").unwrap()),
             region: None,
             credentials: Some(std::env::var_os("MUSTER_STORE_KEYS").unwrap().into()),

@@ -174,7 +174,6 @@ fn describe(command: &Command) -> String {
 fn with_low_priority(original: &Command) -> Command {
     let mut low = command("setsid setpriv --pdeathsig TERM nice -n 19 sh -c");
     low.args([r#"{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec "$@""#, "sh"]);
-    low.arg(original.get_program()).args(original.get_args());
-    low.envs(original.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    machine::wrap(&mut low, original);
     low
 }

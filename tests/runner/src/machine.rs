@@ -16,6 +16,12 @@ pub fn command(line: &str) -> Command {
     command
 }
 
+/// Appends `inner` to a command that runs its last arguments.
+pub fn wrap<'c>(outer: &'c mut Command, inner: &Command) -> &'c mut Command {
+    outer.arg(inner.get_program()).args(inner.get_args());
+    outer.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))))
+}
+
 /// What a command prints, if it succeeds.
 pub fn ask(command: &mut Command) -> Option<String> {
     let output = command.stdin(Stdio::null()).output().ok()?;

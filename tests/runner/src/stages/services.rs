@@ -9,15 +9,18 @@ use super::lab;
 use super::packages::{install_by_apt, install_by_micromamba};
 use super::systems::{LAB, MUSTER, STAND_IN, run_script};
 use crate::job::{Job, UNOPTIMISED};
-use crate::machine::{command, search_path};
+use crate::machine::{command, search_path, wrap};
 use crate::options::variable;
 
 const CEPH_GATEWAY: &str = "/usr/bin/radosgw";
 
 pub fn store(job: &Job) -> Result<()> {
     let python = prepare_python(job, "store-venv", &["moto[server,s3]>=5.2,<6", "boto3"])?;
-    job.execute(Command::new(&python).arg("tests/store/run"))?;
-    job.execute(Command::new(&python).arg("tests/clouds/check-aws"))?;
+    // Each script starts moto around the unit tests that the other stages have compiled.
+    let tests = job.cargo(&format!("test {UNOPTIMISED} --lib --"));
+    for script in ["tests/store/run", "tests/clouds/check-aws"] {
+        job.execute(wrap(Command::new(&python).arg(script), &tests))?;
+    }
 
     // The SDKs have an environment of their own, because awscli and moto each choose a botocore.
     let sdks = ["--no-compile", "--upgrade", "--requirement", "tests/clouds/requirements.txt"];
