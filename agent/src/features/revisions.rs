@@ -15,7 +15,7 @@ use muster_config::{Env, Flags, Loaded};
 use muster_core::config::K3sSettings;
 use muster_core::config::compared::list_other_parts;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage};
+use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Fault, shared_settings};
 use muster_core::engine::Outcome;
@@ -130,6 +130,8 @@ pub(super) struct RevisionDriver {
     requests: usize,
     /// Their copy, until the keeper has taken it.
     fetched: Option<Revisions>,
+    /// The stamp of a command's or a restored backup's copy, until the keeper has taken it.
+    requested: Option<Stamp>,
     image: Probe<ImageRelease>,
     overview: Option<Overview>,
     fault: Option<Fault>,
@@ -161,6 +163,7 @@ impl Driver for RevisionDriver {
             sources: Vec::new(),
             requests: 0,
             fetched: None,
+            requested: None,
             image: Probe::new(context.wake),
             overview: None,
             fault: None,
@@ -168,8 +171,11 @@ impl Driver for RevisionDriver {
         }
     }
 
-    async fn read(&mut self, _: Tick<'_>, _: &Context<'_>) -> ClusterSettings {
-        ClusterSettings { revision: self.keeper.seen(), lacks_copy: self.lacks_copy() }
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> ClusterSettings {
+        let request = REQUEST.read(&context.settings.state_dir).assume_absent("the keeper cannot take it");
+        self.requested = request.filter(|_| tick.record.certificate.is_some()).map(|copy| copy.stamp);
+
+        self.describe()
     }
 
     async fn perform(
@@ -215,8 +221,11 @@ impl Driver for RevisionDriver {
 }
 
 impl RevisionDriver {
-    fn lacks_copy(&self) -> bool {
-        !self.sources.is_empty() && self.fetched.is_none()
+    fn describe(&self) -> ClusterSettings {
+        ClusterSettings {
+            revision: self.keeper.seen(self.requested.as_ref()),
+            lacks_copy: !self.sources.is_empty() && self.fetched.is_none(),
+        }
     }
 
     fn fetch_copy(&mut self, controls: &mut Controls<'_>) -> Outcome {
@@ -278,9 +287,7 @@ impl RevisionDriver {
             self.read_image_release(context);
             self.write_overview(seen.shared(), &context.settings.run_dir);
         }
-        if seen.own.revision.claim.as_ref() != Some(&self.keeper.claim)
-            || seen.own.lacks_copy != self.lacks_copy()
-        {
+        if *seen.own != self.describe() {
             context.wake.notify_one();
         }
     }

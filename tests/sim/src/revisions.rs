@@ -168,7 +168,7 @@ impl World {
         }
         self.observe_settings(number, seen);
         let keeper = &self.revisions(number).keeper;
-        seen.features.get_mut::<ClusterSettings>().revision = keeper.seen();
+        seen.features.get_mut::<ClusterSettings>().revision = keeper.seen(None);
     }
 
     fn submit_revision(&mut self, server: u8, copy: Revisions) {

@@ -105,12 +105,15 @@ impl RevisionKeeper {
         self.stored.as_ref()?.history.last().map(StatusRevision::of)
     }
 
-    pub fn seen(&self) -> RevisionSeen {
-        RevisionSeen {
-            claim: Some(self.claim.clone()),
-            ordered: self.is_ordered(),
-            runs_failed: self.runs_failed,
+    /// A requested copy is claimed before it is taken, unless it begins a change. After a restore, the founder
+    /// already admits other machines by then, and they must wait for the backup's settings.
+    pub fn seen(&self, requested: Option<&Stamp>) -> RevisionSeen {
+        let mut claim = self.claim.clone();
+        let requested = requested.filter(|stamp| stamp.stage != Stage::Rolling);
+        if requested > claim.stamp.as_ref().max(claim.refuses.as_ref()) {
+            (claim.stamp, claim.progress) = (requested.cloned(), Progress::Receiving);
         }
+        RevisionSeen { claim: Some(claim), ordered: self.is_ordered(), runs_failed: self.runs_failed }
     }
 
     fn is_ordered(&self) -> bool {

@@ -1,4 +1,5 @@
-//! A person adds a file for the whole cluster, a machine has missed that, or one that was reset still has it.
+//! A person adds a file for the whole cluster. A machine has missed that, restores a backup with it, or was reset
+//! and still has it.
 
 use std::sync::Arc;
 
@@ -39,6 +40,7 @@ enum Case {
     #[default]
     Proposes,
     CatchesUp,
+    Restores,
     WasReset,
 }
 
@@ -67,7 +69,9 @@ impl Story for World {
     const BEST_EFFORT: &[&str] = &["write run/muster/revisions.json"];
 
     fn list() -> Vec<Self> {
-        [Case::Proposes, Case::CatchesUp, Case::WasReset].map(|case| Self { case, ..Self::default() }).into()
+        [Case::Proposes, Case::CatchesUp, Case::Restores, Case::WasReset]
+            .map(|case| Self { case, ..Self::default() })
+            .into()
     }
 
     fn is_effect(_: &str) -> bool {
@@ -81,6 +85,10 @@ impl Story for World {
                 let done = propose().begin(Vec::new(), 0).end(Ok(()));
                 outside.write(format!("node2/{}", FILE.name), json!(done).to_string());
                 self.of_others.stamp = Some(done.stamp);
+            }
+            Case::Restores => {
+                let done = propose().begin(Vec::new(), 0).end(Ok(()));
+                REQUEST.write(&outside.paths.state_dir, &done).unwrap();
             }
             Case::WasReset => {
                 *record = Record::new("muster");
@@ -111,6 +119,9 @@ impl Story for World {
     }
 
     fn pass_time(&mut self, outside: &mut Outside, claim: &Claim, seen: &Observed) {
+        if let (Case::Restores, Some(own)) = (&self.case, &claim.restart.revision) {
+            assert!(own.stamp.is_some(), "other machines would join without the backup's settings");
+        }
         if self.case != Case::Proposes {
             return;
         }
@@ -148,7 +159,7 @@ impl Story for World {
             None | Some(Stage::Proposed) => self.case == Case::WasReset || !has_file,
             Some(Stage::Rolling) => !self.has_begun_in_pause,
             Some(Stage::Done) => {
-                self.case == Case::CatchesUp || has_file && self.of_others.stamp > Some(propose().stamp)
+                self.case != Case::Proposes || has_file && self.of_others.stamp > Some(propose().stamp)
             }
             Some(Stage::Undone) => false,
         }

@@ -7,7 +7,7 @@ use super::{discard, give_up, removed, roles, server};
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, ask_members, commits, configure, waits};
 use crate::decide::ready::{starting, waits_to_run};
 use crate::decide::rules::{Case, RuleResult, Step, first};
-use crate::decide::{by_hand, damage, database, heal};
+use crate::decide::{by_hand, damage, database, heal, shared_settings};
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Datastore, Known, Phase, Rule, Why};
@@ -34,6 +34,7 @@ const JOINING: &[Step] = &[
     has_data_of_another_cluster,
     // This comes before any request to other servers, because they may need its vote.
     starts_on_its_own_data,
+    waits_for_the_settings,
     // Without data it needs a live server of this same cluster. Servers join one at a time, under a free
     // name, and only through a server that shows the certificate's CA.
     waits_for_its_turn,
@@ -174,6 +175,12 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     }
     // A member that the cluster has removed waits for an operator here.
     RuleResult::plan(after_trouble(case, starts(case, [Act::Start { role: case.role }])))
+}
+
+/// After a restore, machines take their roles before the founder has announced the backup's settings.
+fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
+    let why = shared_settings::lacks(case.seen.view()).filter(|_| !case.runs())?;
+    RuleResult::plan(waits(Phase::Joining, why, WAITING_TICK))
 }
 
 fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {

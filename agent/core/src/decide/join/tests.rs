@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::config::revisions::{Progress, RevisionClaim, Stage, Stamp};
 use crate::decide::heal::LeaveRequest;
 use crate::decide::ready::starting;
 use crate::decide::tests::{
@@ -408,6 +409,31 @@ fn each_step_on_the_way_in_has_its_reason() {
         change(&mut seen, &born);
         let plan = decide(&seen, &ours);
         assert_eq!(rule(&plan), *wanted, "{:?}", plan.why);
+    }
+}
+
+/// After a restore, machines take their roles before the founder announces the backup's settings.
+#[test]
+fn a_machine_with_a_role_starts_k3s_only_with_the_clusters_settings() {
+    let stamp = Some(Stamp { number: 2, stage: Stage::Done, attempt: 0, by: "node2".into() });
+    let complete = RevisionClaim { stamp, ..RevisionClaim::default() };
+    let receiving = RevisionClaim { progress: Progress::Receiving, ..complete.clone() };
+
+    for role in [Role::Server, Role::Agent] {
+        for (own, starts) in [(&RevisionClaim::default(), false), (&receiving, false), (&complete, true)] {
+            let ours = settings(&[]);
+            let (mut seen, born) = certified(&ours);
+            record_role(&mut seen, role);
+            seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
+            seen.condition.revision.claim = Some(own.clone());
+            let founder = view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut();
+            founder.restart.revision = Some(Box::new(complete.clone()));
+
+            let plan = decide(&seen, &ours);
+
+            assert_eq!(plan.acts.contains(&Act::Start { role }), starts, "{role:?} {own:?}");
+            assert_eq!(rule(&plan), if starts { "k3s-starting" } else { "settings-changing" });
+        }
     }
 }
 

@@ -20,7 +20,7 @@ use crate::scenarios::{Scenario, quick};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "restore-hardened",
-        "a restore from a store like Ceph keeps the owner's files, and k3s first starts with the backup's flags",
+        "a restore from a store like Ceph keeps the owner's files, and each k3s first starts with the backup's flags",
         through_mock,
     ),
     Scenario::new(
@@ -42,7 +42,7 @@ const PROVIDER: &str = "apiVersion: apiserver.config.k8s.io/v1\nkind: Encryption
 type StoreSettings<'a> = &'a dyn Fn(&Context, &Host) -> Result<()>;
 
 fn through_mock(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().off()?;
+    let lab = ctx.cluster().servers(3).off()?;
     let bucket = Bucket::open(&lab.net())?;
     bucket.feels(Mood::Ceph);
     let store = |ctx: &Context, host: &Host| snapshots::tells(ctx, host, &bucket, "ask");
