@@ -22,7 +22,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "restore-hardened",
         "a restore from a store like Ceph keeps the owner's files, and each k3s first starts with the backup's flags",
         through_mock,
-    ),
+    )
+    .long(),
     Scenario::new(
         "store-ceph",
         "three hardened servers return through Ceph's gateway: once by command, once by themselves",
