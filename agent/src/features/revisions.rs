@@ -172,8 +172,12 @@ impl Driver for RevisionDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> ClusterSettings {
-        let request = REQUEST.read(&context.settings.state_dir).assume_absent("the keeper cannot take it");
-        self.requested = request.filter(|_| tick.record.certificate.is_some()).map(|copy| copy.stamp);
+        self.requested = None;
+        // The keeper takes no copy before the cluster is chosen.
+        if tick.record.certificate.is_some() {
+            let request = REQUEST.read(&context.settings.state_dir);
+            self.requested = request.assume_absent("the keeper cannot take it").map(|copy| copy.stamp);
+        }
 
         self.describe()
     }

@@ -159,7 +159,8 @@ impl Story for World {
             None | Some(Stage::Proposed) => self.case == Case::WasReset || !has_file,
             Some(Stage::Rolling) => !self.has_begun_in_pause,
             Some(Stage::Done) => {
-                self.case != Case::Proposes || has_file && self.of_others.stamp > Some(propose().stamp)
+                let has_ended_elsewhere = matches!(self.case, Case::CatchesUp | Case::Restores);
+                has_ended_elsewhere || has_file && self.of_others.stamp > Some(propose().stamp)
             }
             Some(Stage::Undone) => false,
         }

@@ -179,7 +179,10 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
 
 /// After a restore, machines take their roles before the founder has announced the backup's settings.
 fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
-    let why = shared_settings::lacks(case.seen.view()).filter(|_| !case.runs())?;
+    if case.runs() {
+        return None;
+    }
+    let why = shared_settings::lacks(case.seen.view())?;
     RuleResult::plan(waits(Phase::Joining, why, WAITING_TICK))
 }
 
