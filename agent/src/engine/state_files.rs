@@ -92,10 +92,9 @@ mod tests {
 
     #[test]
     fn no_state_file_is_left_out() {
-        // The type's own test, the macro for the requests, the cluster's settings, without which the
-        // configuration does not load, and the files between them and their commands.
-        const ELSEWHERE: [&str; 4] =
-            ["edge/fs/state.rs", "engine/requests.rs", "sources/revision.rs", "revisions/mod.rs"];
+        // The type's own test, the macro for the requests, and the cluster's settings, without which the
+        // configuration does not load.
+        const ELSEWHERE: [&str; 3] = ["edge/fs/state.rs", "engine/requests.rs", "sources/revision.rs"];
         let files = muster_sys::manual::sources();
         let mut declared = Vec::new();
         for file in files.iter().filter(|file| !ELSEWHERE.iter().any(|end| file.ends_with(end))) {
@@ -104,6 +103,8 @@ mod tests {
                 |line: &&str| line.contains("const ") && line.contains(concat!(": State", "File<"));
             declared.extend(text.lines().filter(declares).map(|line| format!("{}: {line}", file.display())));
         }
+        // It is in the run directory, and is written again.
+        declared.retain(|line| !line.contains(" OVERVIEW: "));
         let drivers = crate::features::list();
         let listed = list_all(&drivers).count() + drivers.requests.len();
         assert_eq!(declared.len(), listed, "add the new file to OF_KERNEL or its driver: {declared:#?}");

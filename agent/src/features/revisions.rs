@@ -141,7 +141,8 @@ pub(super) struct RevisionDriver {
 
 impl Driver for RevisionDriver {
     type Feature = ClusterSettings;
-    const STATE_FILES: &[&dyn AnyStateFile] = &[&APPLIED, &cluster_files::REPLACED, &cluster_files::PLACED];
+    const STATE_FILES: &[&dyn AnyStateFile] =
+        &[&APPLIED, &REQUEST, &cluster_files::REPLACED, &cluster_files::PLACED];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let settings = context.settings;
