@@ -6,7 +6,7 @@
 //! | a server's kubeconfigs | their form | k3s, when it makes their certificates again |
 //! | the rest of `server/cred` | their form | k3s, from its datastore |
 //! | the node's password | its form, and Muster's copy | Muster, from that copy |
-//! | the name of the etcd member | its form | Muster, from etcd's list of members |
+//! | the name of the etcd member | its form | k3s draws a new one, and etcd renames the member |
 //! | the kubelet's checkpoints, `dynamic-cert.json` | JSON | k3s |
 //! | containerd's databases | every page | containerd starts empty, and gets its images again |
 //! | `data/HASH` | k3s's list of checksums | k3s unpacks itself |
@@ -38,6 +38,7 @@ use crate::backup::bolt::{Bolt, BoltError};
 
 const CONTAINERD: &str = "agent/containerd";
 const KUBELET: &str = "var/lib/kubelet";
+const ETCD_DATA: &str = "server/db/etcd/member";
 const ETCD_LOG: &str = "server/db/etcd/member/wal";
 const ETCD_NAME: &str = "server/db/etcd/name";
 const ETCD_DATABASE: &str = "server/db/etcd/member/snap/db";
@@ -101,12 +102,11 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         checks.insert(0, checked.map(|(found, _)| found));
     }
     for found in checks.into_iter().filter_map(Result::transpose) {
-        let file = found.and_then(|(path, fault)| {
-            let is_etcd = path.starts_with(data.join("server/db")) && original(paths, &path)?.is_none();
-            Ok(DamagedFile { path, fault, is_etcd })
-        });
-        match file {
-            Ok(file) => seen.files.push(file),
+        match found {
+            Ok((path, fault)) => {
+                let is_etcd = path.starts_with(data.join(ETCD_DATA));
+                seen.files.push(DamagedFile { path, fault, is_etcd });
+            }
             Err(unread) => seen.unread = seen.unread.or(Some(unread)),
         }
     }
@@ -247,7 +247,7 @@ pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
 
     let path = paths.node_password();
     if fs::known_there(&path).into_result()?.is_none()
-        && let Some(password) = original(paths, &path)?
+        && let Some(password) = copied_password(paths)?
     {
         fs::write_atomic(&path, &password, 0o600)?;
     }
@@ -262,23 +262,9 @@ fn password(paths: &Paths) -> Checked {
     Ok((is_cut || !is_text(own)).then_some((path, "is empty, cut short or overwritten")))
 }
 
-/// The content of a file that k3s would not make again as it was.
-fn original(paths: &Paths, path: &Path) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
-    if path == paths.node_password() {
-        return Ok(read(&password_copy(paths))?.filter(|copy| is_text(copy)));
-    }
-    if !path.ends_with(ETCD_NAME) {
-        return Ok(None);
-    }
-    #[derive(serde::Deserialize)]
-    struct Member {
-        name: String,
-    }
-    let (database, log) = (paths.data_dir.join(ETCD_DATABASE), paths.data_dir.join(ETCD_LOG));
-    let Some(own) = wal::own_id(&log).map_err(unread(&log))? else { return Ok(None) };
-    let member = query(&database, |opened| value(opened, "members", &format!("{own:x}")))?;
-    let member = member.and_then(|member| serde_json::from_slice::<Member>(&member).ok());
-    Ok(member.map(|member| Zeroizing::new(member.name.into_bytes())).filter(|name| ends_in_hex(name, 8)))
+/// The node's password as it was when the node was last Ready.
+fn copied_password(paths: &Paths) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> {
+    Ok(read(&password_copy(paths))?.filter(|copy| is_text(copy)))
 }
 
 fn open(path: &Path) -> Result<Bolt, BoltError> {
@@ -521,12 +507,14 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
                 }
             }
             parts.iter().try_for_each(|part| away(part))?;
-        } else if let Some(content) = original(paths, &file.path)? {
-            // k3s would invent another content for a missing file, so it is never missing.
+        } else if file.path == paths.node_password()
+            && let Some(password) = copied_password(paths)?
+        {
+            // k3s would invent another password for a missing file, so it is never missing.
             let kept = aside.join(name(&file.path));
             fs::create_directory(&aside, 0o700)?;
             fs::copy_atomic(&file.path, &kept, 0o600)?;
-            fs::write_atomic(&file.path, &content, 0o600)?;
+            fs::write_atomic(&file.path, &password, 0o600)?;
         } else {
             // The kubeconfig moves last, so that a crash leaves the evidence.
             let certificate = KUBECONFIGS.iter().find(|(kubeconfig, _)| name(&file.path) == *kubeconfig);

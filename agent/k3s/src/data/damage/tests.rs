@@ -75,7 +75,7 @@ fn each_kind_of_file_is_found_when_it_is_empty_cut_short_or_overwritten() {
             let while_ready = damaged(&paths, Scope { ready: true, ..ALL });
             assert_eq!(while_ready.len(), usize::from(file.ends_with("bin/k3s")), "{file:?}");
             let found = damaged(&paths, ALL);
-            let is_etcd = file.starts_with(paths.data_dir.join("server/db"));
+            let is_etcd = file.ends_with(LOG) || file.ends_with(ETCD_DATABASE);
             assert!(found.len() == 1 && found[0].is_etcd == is_etcd, "{file:?} {}: {found:?}", content.len());
         }
         put(&file, &whole);
@@ -174,10 +174,7 @@ fn an_unreadable_file_is_neither_whole_nor_damaged_and_a_users_file_is_not_read(
         fs::rename(&kept, file).unwrap();
     };
     files.iter().chain([&copy]).for_each(|file| unreadable(file, &|| ()));
-    // The source for a damaged file's repair is unreadable: no data moves, and no new password is made.
-    put(&paths.data_dir.join(ETCD_NAME), b"");
-    unreadable(&paths.data_dir.join(LOG), &|| ());
-    put(&paths.data_dir.join(ETCD_NAME), b"node1-0a1b2c3d");
+    // The source for a repair is unreadable, so no new password is made.
     unreadable(&copy, &|| {
         fs::remove(&paths.node_password()).unwrap();
         assert!(restore_password(&paths, K3sRole::Server).is_err());
@@ -204,7 +201,7 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     let layer = "agent/containerd/io.containerd.content.v1.content/blobs/a";
     let volume = "storage/volume/file";
     [layer, volume].iter().for_each(|path| put(&paths.data_dir.join(path), b"whole"));
-    [&files[0], &files[11], &paths.data_dir.join(META), &paths.node_password()]
+    [&files[0], &files[6], &files[11], &paths.data_dir.join(META), &paths.node_password()]
         .iter()
         .for_each(|path| put(path, b"\0"));
     copy_password(&paths, K3sRole::Server).unwrap();
@@ -216,7 +213,7 @@ fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     assert_eq!(**read(&paths.node_password()).unwrap().unwrap(), *b"0123456789abcdef\n");
     let aside = paths.data_dir.with_file_name("k3s-discarded-1");
     assert!([&aside, &paths.data_dir].iter().all(|place| read(&place.join(layer)).unwrap().is_none()));
-    for kept in ["agent/client-kubelet.key", META, "password", "server/tls/client-admin.crt"] {
+    for kept in ["agent/client-kubelet.key", ETCD_NAME, META, "password", "server/tls/client-admin.crt"] {
         assert!(read(&aside.join(kept)).unwrap().is_some(), "{kept}");
     }
     assert!(read(&paths.data_dir.join(volume)).unwrap().is_some() && read(&files[1]).unwrap().is_some());

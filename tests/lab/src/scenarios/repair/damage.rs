@@ -40,6 +40,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "the only server has a damaged etcd: no data moves, and it names the backup and the command that restores it",
         only_server,
     ),
+    Scenario::new(
+        "damage-member-name",
+        "k3s starts with an empty name for its member, and etcd renames it before Muster looks: the server stays one, with its Node",
+        lose_member_name,
+    )
+    .real_only("the stand-in starts even with an empty name"),
     Scenario::new("damage-each-empty", "a server and an agent boot with each kind of file empty, in turn", |ctx| each_kind(ctx, Harm::Empty)).real_only(OWN_FILES).long(),
     Scenario::new("damage-each-cut", "the same, with files that are cut short", |ctx| each_kind(ctx, Harm::CutShort)).after("damage-each-empty").real_only(OWN_FILES).long(),
     Scenario::new("damage-each-overwritten", "the same, with files that are overwritten", |ctx| each_kind(ctx, Harm::Overwritten)).after("damage-each-cut").real_only(OWN_FILES).long(),
@@ -52,7 +58,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 const OWN_FILES: &str = "the stand-in does not start once its keys have been moved aside";
-const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db 2>/dev/null; true";
+const DISCARDED: &str = "ls -d /var/lib/rancher/k3s-discarded-*/server/db/etcd/member 2>/dev/null; true";
 
 /// Three servers and an agent. With the add-ons, each host has a local volume with a line in it.
 fn cluster(ctx: &mut Context) -> Result<Lab> {
@@ -209,6 +215,28 @@ fn each_kind(ctx: &mut Context, harm: Harm) -> Result<()> {
         hosts.iter().for_each(|host| host.unlink(REPAIRS));
     }
     has_lost_nothing(ctx, &lab, &Vec::from_iter(written.iter().map(String::as_str)))
+}
+
+fn lose_member_name(ctx: &mut Context) -> Result<()> {
+    const NAME: &str = "/var/lib/rancher/k3s/server/db/etcd/name";
+
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let server = with_role(&lab, "server")?;
+    let before = node_uid(&server, &server)?;
+
+    server.shell("systemctl kill --signal=STOP muster")?;
+    damage::apply(&server, &[NAME], Harm::Empty)?;
+    server.shell("systemctl restart --no-block k3s")?;
+    ctx.until("etcd has renamed the member", 60, || {
+        Ok(server.shell("journalctl -u k3s | grep -q 'default=https://'").ok())
+    })?;
+    server.shell("systemctl kill --signal=CONT muster")?;
+
+    ctx.until("Muster repairs", 30, || Ok(server.path(REPAIRS).exists().then_some(())))?;
+    ctx.formed(&lab, &lab.hosts, 3, 60)?;
+    ensure!(server.shell(DISCARDED)?.is_empty(), "etcd's data moved");
+    ensure!(node_uid(&server, &server)? == before && role(&server) == "server", "its Node was replaced");
+    Ok(())
 }
 
 fn etcd(ctx: &mut Context) -> Result<()> {
