@@ -199,7 +199,7 @@ pub(super) fn rejoins_without_vote(case: &Case<'_>) -> Option<RuleResult> {
 }
 
 /// Adds the step that stops k3s and records the repair.
-fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> Plan {
+pub(super) fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> Plan {
     let repair = plan.why.first().map(|why| Act::Repair { role: case.role, cause, why: why.clone() });
     plan.acts.extend(repair);
     plan

@@ -188,10 +188,12 @@ fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place
     let Known::Yes(members) = &mut seen.members else { panic!("the members are known") };
     members.retain(|member| member.node != "node1");
     let plan = decide(&seen, &ours);
+    assert!(repairs(&plan), "its replacement counts as a repair");
     assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_some());
 
     seen.watch.useless_since = Some(seen.now);
     let plan = decide(&seen, &ours);
+    assert!(!repairs(&plan));
     assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_none(), "it was only away");
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::decide::heal::quorum::{majority, voters};
 use crate::decide::heal::quorum_lost;
 use crate::decide::observed::Observed;
-use crate::decide::plan::{Act, WAITING_TICK, acts, ask_members, discards, waits};
+use crate::decide::plan::{Act, RepairCause, WAITING_TICK, acts, ask_members, discards, waits};
 use crate::decide::rules::{Case, RuleResult};
 use crate::decide::{damage, recover};
 use crate::founding::Certificate;
@@ -149,7 +149,8 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
     if has_spare && damage::is_useless(seen, case.settings) {
         let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
         let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
-        return RuleResult::plan(discards(&record, Rule::Rejoining, reason, then));
+        let plan = discards(&record, Rule::Rejoining, reason, then);
+        return RuleResult::plan(damage::repaired(case, RepairCause::NotWorking, plan));
     }
     let then = "its data is moved aside, not deleted, and it joins as a new node";
     RuleResult::plan(discards(&seen.record, Rule::Rejoining, reason, then))

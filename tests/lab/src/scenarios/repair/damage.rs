@@ -437,6 +437,7 @@ fn replaced(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     ctx.fact_seconds("useless_seconds", broken);
     ensure!(!useless.shell(DISCARDED)?.is_empty(), "its data was not kept");
+    ensure!(useless.shell("muster metrics show")?.contains("muster_repairs 1"), "no repair is counted");
     if !ctx.binaries.images.is_empty() {
         let said = ctx.until("a server says why CoreDNS does not run", 60, || {
             let servers = lab.hosts.iter().filter(|host| role(host) == "server");
