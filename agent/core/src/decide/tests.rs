@@ -513,6 +513,8 @@ fn a_reimaged_machine_is_let_in_only_when_its_old_self_is_dead_and_quorum_stays(
         super::heal::NodeSeen { identity: Some(id(7).as_str().to_owned()), ..super::heal::tests::node(3) };
     heal_of(&mut rejoins).nodes = Known::Yes(vec![own]);
     assert!(!removes(&rejoins), "the Node is its own, so only its member goes");
+    view(&mut rejoins).peers.get_mut(&id(7)).unwrap().claim_mut().role = Role::Server;
+    assert!(!removes(&rejoins), "also if k3s's log makes it ask again while it joins as a server");
     view(&mut rejoins).peers.get_mut(&id(7)).unwrap().claim_mut().role = Role::Agent;
     let is_deleted = |act: &Act| matches!(act, Act::RemoveNode { is_agent: false, .. });
     assert!(!decide(&rejoins, &ours).acts.iter().any(is_deleted), "also if it joins as an agent meanwhile");

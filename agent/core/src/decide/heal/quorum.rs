@@ -76,7 +76,9 @@ pub fn allows(
     let name = change.name();
     let learner = members.iter().find(|member| member.learner && member.node != name);
     if let Some(learner) = learner {
-        return Err(QuorumRefusal::Learner(learner.node.clone()));
+        // A member has no name until its etcd has started.
+        let name = if learner.node.is_empty() { "a new member" } else { &learner.node };
+        return Err(QuorumRefusal::Learner(name.to_owned()));
     }
     let voters: BTreeSet<&str> = voters(members).map(|member| member.node.as_str()).collect();
     let living = |without: Option<&str>| {
@@ -164,6 +166,7 @@ mod tests {
             // A live surplus member is not removed if another is dead and the rest would not be a majority.
             ("a b c", "a b", Living("b"), Err(NoMajorityAfter { alive: 1, voters: 2 })),
             ("a b c d?", "a b c", Dead("c"), Err(Learner("d".into()))),
+            ("a b c ?", "a b c", Dead("c"), Err(Learner("a new member".into()))),
             ("a b c d?", "a b", Dead("d"), Ok(())),
             ("a b c", "a b c", Dead("nobody"), Ok(())),
         ];

@@ -11,7 +11,7 @@ use crate::decide::adoption::AdoptionSeen;
 use crate::decide::pause::PauseSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
-use crate::gossip::{Claim, Role};
+use crate::gossip::{Ask, Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::labels::Labelled;
 use crate::types::receipt::{OrderId, OrderKind};
@@ -115,8 +115,10 @@ impl NodeSeen {
     /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or a
     /// promoted agent. The Node then stays, with its labels, taints and pods.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
-        let has_given_up =
-            self.belongs_to(&claim.owner) && matches!(claim.role, Role::Undecided | Role::Agent);
+        // It may have chosen to be a server again, and still ask for its name.
+        let has_no_data =
+            matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
+        let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
         let is_promoted =
             self.is_an_agents() && claim.role == Role::Server && self.addresses.contains(&claim.address);
 

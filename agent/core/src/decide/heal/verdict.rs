@@ -189,13 +189,14 @@ fn of_member(
         .filter(|_| identity.is_some())
         .find(|peer| peer.live && is_none(&peer.claim))
         .map(|_| "the machine itself reports that it has no server data any more".to_owned());
-    // If no Node has an identity mark, every live machine with that name and address must report it.
+    // A machine that joins as a server reports it by asking for its name. If no Node has an identity mark,
+    // every live machine with that name and address must report it.
     let living = || of_it.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
-    let nobodys = matches!(seen.nodes, Known::Yes(_))
-        && node.is_none_or(NodeSeen::is_an_agents)
+    let asks = matches!(seen.nodes, Known::Yes(_))
+        && (identity.is_some() || node.is_none_or(NodeSeen::is_an_agents))
         && living().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
-    let waits = nobodys && !mine && living().all(|claim| is_none(claim) || joins(claim));
+    let waits = asks && !mine && living().all(|claim| is_none(claim) || joins(claim));
     // A server that gave up its data before it wrote its mark: its kubelet is silent, and all live machines
     // there report having no data.
     let unmarked = node.is_some_and(|node| node.identity.is_none() && node.is_left_behind());

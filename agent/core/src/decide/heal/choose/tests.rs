@@ -275,6 +275,22 @@ fn a_server_that_rejoins_keeps_its_node_in_either_role() {
 }
 
 #[test]
+fn a_server_that_asks_for_its_name_while_it_joins_loses_only_a_member_that_does_not_answer() {
+    for mode in [HealingMode::Auto, HealingMode::Off] {
+        let mut world = World { mode, ..world(3, 1) };
+        let (phase, why) = (Phase::Joining, "name-held".into());
+        let joining = Claim { phase, why, ..claim(3, Role::Server) };
+
+        world.hears(joining.clone(), true);
+        assert!(world.at(8).remedy.is_none(), "the request is older than its new member");
+
+        world.dies(3);
+        world.hears(joining, true);
+        assert!(matches!(world.at(8).remedy, Some((_, Remedy::RemoveMember { loss: Loss::GivenUp, .. }))));
+    }
+}
+
+#[test]
 fn with_healing_off_only_a_server_that_rejoins_loses_its_member() {
     let mut world = World { mode: HealingMode::Off, target: 5, ..world(5, 1) };
     world.dies(2);
