@@ -279,7 +279,7 @@ fn a_server_that_asks_for_its_name_while_it_joins_loses_only_a_member_that_does_
     for mode in [HealingMode::Auto, HealingMode::Off] {
         let mut world = World { mode, ..world(3, 1) };
         let (phase, why) = (Phase::Joining, "name-held".into());
-        let joining = Claim { phase, why, ..claim(3, Role::Server) };
+        let joining = Claim { role: Role::Server, phase, why, ..claim(3, Role::Undecided) };
 
         world.hears(joining.clone(), true);
         assert!(world.at(8).remedy.is_none(), "the request is older than its new member");
