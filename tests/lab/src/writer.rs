@@ -23,8 +23,6 @@ const LEADER_CHANGED: &str = "etcdserver: leader changed";
 /// The line that etcd logs when a leader that stops hands over. It drops the proposals of that moment, and
 /// tells nobody.
 pub const HANDS_OVER: &str = "starts to transfer leadership";
-/// The line that Muster logs when it has closed its clients' connections for the floating address to move.
-const ADDRESS_MOVES: &str = "this machine gave the floating address up";
 /// How far apart the start of a dropped write and that line may be, in seconds.
 const SAME_MOMENT: f64 = 0.5;
 const EVERY: Duration = Duration::from_millis(100);
@@ -52,18 +50,6 @@ impl Met {
     pub fn outage(&self) -> f64 {
         let span = self.lost_at.first().zip(self.lost_at.last()).map_or(0.0, |(first, last)| last - first);
         span + Duration::from_millis(self.slowest).as_secs_f64()
-    }
-
-    /// Excuses a write for each move of the floating address at its start. The holder closes a connection
-    /// between two requests, but on a busy machine the next one may be quicker.
-    ///
-    /// # Errors
-    /// A journal cannot be read.
-    pub fn excuse_address_moves(&mut self, hosts: &[Host]) -> Result<()> {
-        for host in hosts {
-            self.excuse(journal::times(&host.journal(Some("muster.service"), &[])?, ADDRESS_MOVES));
-        }
-        Ok(())
     }
 
     /// Takes one write off the lost ones for each handover at its start.

@@ -85,10 +85,9 @@ pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
     last.start()?;
     only_the_new_passwords_open(ctx, &servers, &old, 600)?;
     ctx.fact_seconds("changed_seconds", began);
-    let mut met = client.stop(&lab.hosts)?;
+    let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
     ctx.fact("failed_once", met.lost.len());
-    met.excuse_address_moves(&lab.hosts)?;
     // The client does not repeat the one request that was on its way to the server without power.
     ensure!(met.lost.len() <= 1, "writes were lost: {:?}", met.lost);
     ensure!(first.shell("muster token worker")? != old_worker, "the worker token is the same");
