@@ -4,6 +4,7 @@
 pub mod config;
 mod pool;
 mod proxy;
+mod quiet;
 mod ready;
 pub mod web_ports;
 

@@ -5,10 +5,11 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use muster_sys::edge::clock;
+use muster_sys::edge::net::sockets;
 use muster_sys::edge::task::{Task, spawn};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::socket::{Shutdown, setsockopt, shutdown, sockopt};
@@ -17,18 +18,12 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::JoinSet;
 
 use super::pool::{CheckResult, ConnectionSlot, Pool};
+use super::quiet;
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection is idle this long after the server sent the last bytes. If the client sent last, it is
-/// waiting for a response, however long that takes.
-const SERVER_IDLE_TIME: Duration = Duration::from_millis(30);
-/// A client that has been silent for this long is unlikely to send a request just now.
-const CLIENT_IDLE_TIME: Duration = Duration::from_millis(500);
 /// After this time a connection moves even if it is busy.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often a connection that must move is checked for idleness.
-const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
 /// Most connections at one time.
@@ -48,64 +43,24 @@ enum Side {
     Server,
 }
 
-/// How busy a connection is, or all of them together.
+/// How busy a connection is.
 #[derive(Debug, Default)]
 struct Talk {
     /// When the last bytes were sent, in milliseconds since the boot.
     last: AtomicU64,
-    /// Clients that wait for an answer.
-    waiting: AtomicUsize,
+    awaits_response: AtomicBool,
 }
 
 impl Talk {
-    fn note(&self) {
+    fn note(&self, side: Side) {
         self.last.store(clock::since_boot().as_millis() as u64, Ordering::Relaxed);
+        self.awaits_response.store(side == Side::Client, Ordering::Relaxed);
     }
 
     fn is_quiet(&self) -> bool {
         let last = Duration::from_millis(self.last.load(Ordering::Relaxed));
-        self.waiting.load(Ordering::Relaxed) == 0
-            && is_safe_to_close(clock::since_boot().saturating_sub(last))
-    }
-
-    async fn wait_until_quiet(&self, at_most: Duration) {
-        let until = clock::since_boot() + at_most;
-        while !self.is_quiet() && clock::since_boot() < until {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-    }
-}
-
-/// A request that is in flight during the close is lost. A client that polls at a steady pace is furthest
-/// from its next request just after a response.
-fn is_safe_to_close(silence: Duration) -> bool {
-    (SERVER_IDLE_TIME..2 * SERVER_IDLE_TIME).contains(&silence) || silence >= CLIENT_IDLE_TIME
-}
-
-/// Counts the traffic of one connection, for itself and for all.
-#[derive(Debug)]
-struct Heard<'a> {
-    own: Talk,
-    all: &'a Talk,
-}
-
-impl Heard<'_> {
-    fn note(&self, side: Side) {
-        self.own.note();
-        self.all.note();
-        let waits = usize::from(side == Side::Client);
-        if self.own.waiting.swap(waits, Ordering::Relaxed) != waits {
-            match side {
-                Side::Client => self.all.waiting.fetch_add(1, Ordering::Relaxed),
-                Side::Server => self.all.waiting.fetch_sub(1, Ordering::Relaxed),
-            };
-        }
-    }
-}
-
-impl Drop for Heard<'_> {
-    fn drop(&mut self) {
-        self.all.waiting.fetch_sub(self.own.waiting.load(Ordering::Relaxed), Ordering::Relaxed);
+        !self.awaits_response.load(Ordering::Relaxed)
+            && quiet::is_safe_to_close(clock::since_boot().saturating_sub(last))
     }
 }
 
@@ -113,7 +68,6 @@ impl Drop for Heard<'_> {
 #[derive(Debug)]
 pub struct Proxy {
     at: SocketAddr,
-    talk: Arc<Talk>,
     task: Task,
     end: oneshot::Sender<()>,
 }
@@ -133,9 +87,8 @@ impl Proxy {
         let listener = socket.listen(1_024)?;
         let at = listener.local_addr()?;
         let (end, ended) = oneshot::channel();
-        let talk = Arc::new(Talk::default());
-        let task = Task(spawn(accept(listener, pool, Arc::clone(&talk), ended)));
-        Ok(Self { at, talk, task, end })
+        let task = Task(spawn(accept(listener, pool, ended)));
+        Ok(Self { at, task, end })
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -145,7 +98,9 @@ impl Proxy {
     /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
     /// otherwise it may wait for half a minute.
     pub async fn end(mut self, patience: Duration) {
-        self.talk.wait_until_quiet(patience).await;
+        // The kernel also knows the clients that k3s accepted at this address while no proxy listened.
+        let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
+        quiet::wait_until(is_quiet, patience).await;
         drop(self.end);
         let _ = (&mut self.task.0).await;
     }
@@ -159,7 +114,7 @@ fn room() -> usize {
         .clamp(64, MAX_CONNECTIONS)
 }
 
-async fn accept(listener: TcpListener, pool: Arc<Pool>, talk: Arc<Talk>, mut ended: oneshot::Receiver<()>) {
+async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Receiver<()>) {
     let mut open = JoinSet::new();
     let room = Arc::new(Semaphore::new(room()));
     loop {
@@ -173,9 +128,9 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, talk: Arc<Talk>, mut end
             Some(_) = open.join_next() => {}
             (accepted, place) = next => match accepted {
                 Ok((client, _)) => {
-                    let (pool, talk) = (Arc::clone(&pool), Arc::clone(&talk));
+                    let pool = Arc::clone(&pool);
                     open.spawn(async move {
-                        carry(&client, &pool, &talk).await;
+                        carry(&client, &pool).await;
                         drop(place);
                     });
                 }
@@ -194,21 +149,21 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, talk: Arc<Talk>, mut end
 }
 
 /// Forwards one connection until it ends, or until another server should have it.
-async fn carry(client: &TcpStream, pool: &Arc<Pool>, all: &Talk) {
+async fn carry(client: &TcpStream, pool: &Arc<Pool>) {
     let Some((server, place)) = dial(pool).await else { return };
     for stream in [client, &server] {
         if let Err(error) = prepare(stream) {
             tracing::debug!(%error, "a connection is carried without a look whether its ends live");
         }
     }
-    let heard = Heard { own: Talk::default(), all };
+    let talk = Talk::default();
     // A client connects to send something.
-    heard.note(Side::Client);
-    let (asks, answers) = (|| heard.note(Side::Client), || heard.note(Side::Server));
+    talk.note(Side::Client);
+    let (asks, answers) = (|| talk.note(Side::Client), || talk.note(Side::Server));
     tokio::select! {
         // If one side fails, the other one is closed, too.
         _ = async { tokio::try_join!(pump(client, &server, &asks), pump(&server, client, &answers)) } => {}
-        () = left(&place, &heard.own) => {}
+        () = left(&place, &talk) => {}
     }
 }
 
@@ -238,7 +193,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 /// Completes when the connection should move to another server and no response is pending on it.
 async fn left(place: &ConnectionSlot, talk: &Talk) {
     place.left().await;
-    talk.wait_until_quiet(MOVE_TIMEOUT).await;
+    quiet::wait_until(|| talk.is_quiet(), MOVE_TIMEOUT).await;
 }
 
 /// Copies the bytes of one side to the other.
@@ -392,18 +347,11 @@ mod tests {
         pool.record_check(two, CheckResult::Ready);
         pool.record_check(one, CheckResult::Leaves);
         // Far longer than a connection that waits for nothing stays.
-        tokio::time::sleep(5 * SERVER_IDLE_TIME).await;
+        tokio::time::sleep(5 * quiet::SERVER_IDLE_TIME).await;
         serves.write_all(b"told").await.unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();
         assert_eq!(answer, b"told");
-    }
-
-    #[test]
-    fn a_connection_is_closed_at_the_start_of_a_pause_or_after_a_long_one() {
-        for (silence_ms, is_safe) in [(10, false), (35, true), (99, false), (249, false), (5_000, true)] {
-            assert_eq!(is_safe_to_close(Duration::from_millis(silence_ms)), is_safe, "{silence_ms} ms");
-        }
     }
 
     #[tokio::test]
@@ -415,6 +363,26 @@ mod tests {
         proxy.end(Duration::from_secs(1)).await;
         assert_eq!(stream.read(&mut [0; 8]).await.unwrap(), 0);
         assert_eq!(TcpStream::connect(at).await.unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    }
+
+    #[tokio::test]
+    async fn its_end_waits_for_a_response_of_another_listener_at_its_address() {
+        let k3s = TcpSocket::new_v4().unwrap();
+        k3s.set_reuseport(true).unwrap();
+        k3s.bind(([0, 0, 0, 0], 0).into()).unwrap();
+        let k3s = k3s.listen(8).unwrap();
+        let at = SocketAddr::from(([127, 0, 0, 1], k3s.local_addr().unwrap().port()));
+        let mut client = TcpStream::connect(at).await.unwrap();
+        let (mut serves, _) = k3s.accept().await.unwrap();
+        let proxy = Proxy::begin(at, pool(&[])).unwrap();
+        tokio::time::sleep(quiet::SERVER_IDLE_TIME).await;
+        client.write_all(b"?").await.unwrap();
+        serves.read_u8().await.unwrap();
+
+        let mut end = std::pin::pin!(proxy.end(Duration::from_secs(3_600)));
+        assert!(tokio::time::timeout(5 * quiet::SERVER_IDLE_TIME, &mut end).await.is_err());
+        serves.write_all(b"!").await.unwrap();
+        assert!(tokio::time::timeout(Duration::from_secs(60), end).await.is_ok());
     }
 
     #[tokio::test]

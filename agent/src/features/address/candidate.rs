@@ -16,9 +16,10 @@ use muster_features::address::election::{
 use muster_gossip::Mailbox;
 use muster_sys::edge::address::floating::NetworkCard;
 use muster_sys::edge::clock;
+use muster_sys::edge::net::sockets;
 use tokio::sync::watch;
 
-use super::api_proxy::{ApiProxy, HealthChecker};
+use super::api_proxy::{API_PORT, ApiProxy, HealthChecker};
 use super::leftover::{self, LONG_LIFETIME};
 use super::link::{Contacts, Link};
 use super::programs;
@@ -261,6 +262,10 @@ impl Candidate {
         let Some(Assigned { proxy, .. }) = assigned.take() else { return };
         if let Some(proxy) = proxy {
             proxy.end(patience).await;
+        }
+        // HAProxy may have clients here, and so may k3s after a time without Muster.
+        if let Err(error) = sockets::abort_incoming(SocketAddr::new(self.address, API_PORT)) {
+            tracing::warn!(address = %self.address, %error, "some clients of the API were not disconnected");
         }
 
         match card.remove_address(self.address) {

@@ -146,7 +146,7 @@ impl Driver for FailoverDriver {
 async fn disconnect(server: IpAddr) -> anyhow::Result<()> {
     tracing::info!(%server, "this server is unreachable, so the connections to its API are closed");
     for _ in 0..ABORT_ROUNDS {
-        sockets::abort_connections(server, API_PORT)
+        sockets::abort_outgoing(server, API_PORT)
             .with_context(|| format!("the kernel does not close the connections to {server}"))?;
         tokio::time::sleep(ABORT_INTERVAL).await;
     }

@@ -4,7 +4,9 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::mem::offset_of;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use netlink_packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkHeader, NetlinkMessage, NetlinkPayload,
@@ -13,11 +15,12 @@ use netlink_packet_sock_diag::SockDiagMessage;
 use netlink_packet_sock_diag::constants::{
     AF_INET, AF_INET6, IPPROTO_TCP, IPPROTO_UDP, SOCK_DESTROY, SOCK_DIAG_BY_FAMILY,
 };
+use netlink_packet_sock_diag::inet::nlas::Nla;
 use netlink_packet_sock_diag::inet::{
-    ExtensionFlags, InetRequest, InetResponseHeader, SocketId, StateFlags, Timer,
+    ExtensionFlags, InetRequest, InetResponse, SocketId, StateFlags, Timer,
 };
+use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_SOCK_DIAG;
-use netlink_sys::{Socket, SocketAddr};
 
 /// A listening TCP socket, or an unconnected UDP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +33,13 @@ pub struct ListeningSocket {
     pub inode: u64,
 }
 
+/// How long ago a connection last carried data, in each direction. The kernel counts in steps of up to 10 ms.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Activity {
+    pub since_sent: Duration,
+    pub since_received: Duration,
+}
+
 /// All listening sockets in this process's network namespace.
 pub fn listening() -> io::Result<Vec<ListeningSocket>> {
     let mut all = Vec::new();
@@ -39,7 +49,7 @@ pub fn listening() -> io::Result<Vec<ListeningSocket>> {
         {
             let (socket_id, extensions) = (socket_id.clone(), ExtensionFlags::empty());
             let request = InetRequest { family, protocol, extensions, states, socket_id };
-            for one in ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)? {
+            for InetResponse { header: one, .. } in ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)? {
                 let SocketId { source_address: address, source_port: port, .. } = one.socket_id;
                 all.push(ListeningSocket { tcp, address, port, inode: one.inode.into() });
             }
@@ -54,53 +64,99 @@ pub fn list_stalled(port: u16) -> io::Result<BTreeSet<IpAddr>> {
     if let Some(seam) = crate::edge::seam::current() {
         return Ok(seam.run_command("ss --stalled")?.lines().filter_map(|line| line.parse().ok()).collect());
     }
-    let mut connections = list_connections(port)?;
-    connections.retain(|one| matches!(one.timer, Some(Timer::Retransmit(_, 1..))));
-    Ok(connections.iter().map(|one| one.socket_id.destination_address.to_canonical()).collect())
+    let mut connections = list_outgoing(port)?;
+    connections.retain(|one| matches!(one.header.timer, Some(Timer::Retransmit(_, 1..))));
+    Ok(connections.iter().map(|one| one.header.socket_id.destination_address.to_canonical()).collect())
+}
+
+/// The activity of each TCP connection that any program has accepted at this address.
+pub fn list_activity(at: SocketAddr) -> io::Result<Vec<Activity>> {
+    let unknown = || io::Error::other("the kernel gives no details of a connection");
+    list_incoming(at)?.iter().map(|one| read_activity(one).ok_or_else(unknown)).collect()
 }
 
 /// Aborts the TCP connections of every program to this port of another machine, and the attempts to connect.
 ///
 /// # Errors
 /// `Unsupported` if the kernel was built without `CONFIG_INET_DIAG_DESTROY`.
-pub fn abort_connections(address: IpAddr, port: u16) -> io::Result<()> {
+pub fn abort_outgoing(address: IpAddr, port: u16) -> io::Result<()> {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
         return seam.run_command(&format!("ss --kill {address}")).map(drop);
     }
-    for one in list_connections(port)? {
-        if one.socket_id.destination_address.to_canonical() != address {
-            continue;
-        }
-        match ask(SOCK_DESTROY, NLM_F_ACK, request_connections(one.family, one.socket_id)) {
-            // It has ended meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            result => drop(result?),
-        }
-    }
-    Ok(())
+    let mut connections = list_outgoing(port)?;
+    connections.retain(|one| one.header.socket_id.destination_address.to_canonical() == address);
+    connections.into_iter().try_for_each(abort)
 }
 
-fn list_connections(destination_port: u16) -> io::Result<Vec<InetResponseHeader>> {
+/// Aborts the TCP connections that any program has accepted at this address. Each client gets a reset.
+///
+/// # Errors
+/// As for [`abort_outgoing`].
+pub fn abort_incoming(at: SocketAddr) -> io::Result<()> {
+    #[cfg(feature = "testing")]
+    crate::edge::seam::refuse_network()?;
+    list_incoming(at)?.into_iter().try_for_each(abort)
+}
+
+fn abort(InetResponse { header, .. }: InetResponse) -> io::Result<()> {
+    match ask(SOCK_DESTROY, NLM_F_ACK, request_connections(header.family, header.socket_id)) {
+        // It has ended meanwhile.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+fn list_outgoing(destination_port: u16) -> io::Result<Vec<InetResponse>> {
+    let mut all = list_connections(|any| SocketId { destination_port, ..any })?;
+    all.retain(|one| one.header.socket_id.destination_port == destination_port);
+    Ok(all)
+}
+
+fn list_incoming(at: SocketAddr) -> io::Result<Vec<InetResponse>> {
+    let mut all = list_connections(|any| SocketId { source_port: at.port(), ..any })?;
+    all.retain(|one| {
+        let SocketId { source_address, source_port, .. } = one.header.socket_id;
+        SocketAddr::new(source_address.to_canonical(), source_port) == at
+    });
+    Ok(all)
+}
+
+/// Linux filters by the ports, but does not document that. So the result may hold other connections, too.
+fn list_connections(with_port: impl Fn(SocketId) -> SocketId) -> io::Result<Vec<InetResponse>> {
     let mut all = Vec::new();
     for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
-        let request = request_connections(family, SocketId { destination_port, ..any });
-        all.extend(ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request)?);
+        all.extend(ask(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, request_connections(family, with_port(any)))?);
     }
-    // Linux filters by the port, but does not document that.
-    all.retain(|one| one.socket_id.destination_port == destination_port);
     Ok(all)
 }
 
 fn request_connections(family: u8, socket_id: SocketId) -> InetRequest {
     let states = StateFlags::ESTABLISHED | StateFlags::SYN_SENT;
-    InetRequest { family, protocol: IPPROTO_TCP, extensions: ExtensionFlags::empty(), states, socket_id }
+    InetRequest { family, protocol: IPPROTO_TCP, extensions: ExtensionFlags::INFO, states, socket_id }
 }
 
-fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<InetResponseHeader>> {
+/// The crate's own parser refuses the shorter `tcp_info` of older kernels.
+fn read_activity(connection: &InetResponse) -> Option<Activity> {
+    let info = connection.nlas.iter().find_map(|nla| match nla {
+        Nla::TcpInfo(bytes) => Some(bytes),
+        _ => None,
+    })?;
+    let read = |offset: usize| {
+        let milliseconds = u32::from_ne_bytes(*info.get(offset..)?.first_chunk()?);
+        Some(Duration::from_millis(milliseconds.into()))
+    };
+
+    Some(Activity {
+        since_sent: read(offset_of!(libc::tcp_info, tcpi_last_data_sent))?,
+        since_received: read(offset_of!(libc::tcp_info, tcpi_last_data_recv))?,
+    })
+}
+
+fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<InetResponse>> {
     let mut socket = Socket::new(NETLINK_SOCK_DIAG)?;
     socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
     let mut header = NetlinkHeader::default();
     header.flags = NLM_F_REQUEST | flags;
     let mut message = NetlinkMessage::new(header, SockDiagMessage::InetRequest(request).into());
@@ -116,7 +172,7 @@ fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<In
         while !rest.is_empty() {
             let message = NetlinkMessage::<SockDiagMessage>::deserialize(rest).map_err(io::Error::other)?;
             match message.payload {
-                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => all.push(one.header),
+                NetlinkPayload::InnerMessage(SockDiagMessage::InetResponse(one)) => all.push(*one),
                 NetlinkPayload::Done(_) => return Ok(all),
                 // An acknowledgement.
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(all),
@@ -132,6 +188,8 @@ fn ask(message_type: u16, flags: u16, request: InetRequest) -> io::Result<Vec<In
 
 #[cfg(test)]
 mod tests {
+    use std::io::{Read, Write};
+
     use super::*;
 
     #[test]
@@ -143,7 +201,7 @@ mod tests {
         let connected = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         connected.connect("127.0.0.1:9").unwrap();
         let found = listening().unwrap();
-        let has = |tcp: bool, at: std::net::SocketAddr| {
+        let has = |tcp: bool, at: SocketAddr| {
             found
                 .iter()
                 .any(|one| (one.tcp, one.address, one.port) == (tcp, at.ip(), at.port()) && one.inode > 0)
@@ -152,5 +210,29 @@ mod tests {
         assert!(has(false, udp.local_addr().unwrap()), "{found:?}");
         assert!(!has(true, client.local_addr().unwrap()), "{found:?}");
         assert!(!has(false, connected.local_addr().unwrap()), "{found:?}");
+    }
+
+    #[test]
+    fn the_activity_at_an_address_shows_which_side_sent_last() {
+        const LONGER_THAN_A_STEP: Duration = Duration::from_millis(25);
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let at = listener.local_addr().unwrap();
+        let mut client = std::net::TcpStream::connect(at).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+        let send = |from: &mut std::net::TcpStream, to: &mut std::net::TcpStream| {
+            std::thread::sleep(LONGER_THAN_A_STEP);
+            from.write_all(b"x").unwrap();
+            to.read_exact(&mut [0]).unwrap();
+            let [activity] = list_activity(at).unwrap()[..] else { panic!("not one connection") };
+            activity
+        };
+
+        let asked = send(&mut client, &mut server);
+        assert!(asked.since_received < asked.since_sent, "{asked:?}");
+        let answered = send(&mut server, &mut client);
+        assert!(answered.since_sent < answered.since_received, "{answered:?}");
+
+        let other_address = SocketAddr::from(([127, 0, 0, 2], at.port()));
+        assert_eq!(list_activity(other_address).unwrap(), []);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use super::floating::{ADDRESS, SETTINGS, holder, holders, spreads};
+use super::floating::{ADDRESS, SETTINGS, holder, holders, run_on_all, spreads};
 use crate::database::Kind;
 use crate::faults;
 use crate::host::Host;
@@ -16,6 +16,7 @@ use crate::run::Run;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::{Context, without};
 use crate::wire::on_switch;
+use crate::writer::Writer;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -28,6 +29,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "networkd restarts on the address's holder, its card goes off and on, and the machine sleeps until another has the address",
         returns,
     ).after("address-moves"),
+    Scenario::new(
+        "address-direct-clients",
+        "a client reaches k3s itself while every Muster is stopped; no write fails at the next hand-over",
+        hand_over_direct_clients,
+    ),
     Scenario::new(
         "address-database",
         "servers on a PostgreSQL have a floating address: its holder loses its power, and the database is away for a while",
@@ -67,6 +73,36 @@ pub(super) fn cut(ctx: &mut Context) -> Result<()> {
     holder(ctx, &lab, "only the side with the quorum has it", 3, Some(&first))?;
     ctx.fact_seconds("settled_seconds", began);
     ctx.formed(&lab, &lab.hosts, 3, 90).map(drop)
+}
+
+fn hand_over_direct_clients(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
+    let first = holder(ctx, &lab, "a server has the address", 30, None)?;
+    let others = without(&lab, &first);
+    run_on_all(&others, "systemctl stop muster")?;
+    first.shell("systemctl stop muster")?;
+
+    let at = SocketAddr::new(ADDRESS.parse()?, 6443);
+    let writer = Writer::start(&lab.net(), &first, at)?;
+    ctx.until("the writer is connected", 30, || {
+        Ok(first
+            .shell(&format!("ss -Htn state established src {at} dst {GATEWAY}"))?
+            .lines()
+            .next()
+            .map(drop))
+    })?;
+    first.shell("systemctl start muster")?;
+    run_on_all(&others, "systemctl start muster")?;
+    ctx.formed(&lab, &lab.hosts, 3, 60)?;
+    ensure!(holders(&lab.net(), &lab.hosts) == [first.index], "the address has moved too early");
+
+    first.shell("systemctl stop muster")?;
+    holder(ctx, &lab, "another server has the address", 15, Some(&first))?;
+    ctx.throughout(2, || Ok(()))?;
+    let met = writer.stop(&lab.hosts)?;
+    ctx.fact("writes", met.writes);
+    ensure!(met.lost.is_empty(), "{} of {} writes failed: {:?}", met.lost.len(), met.writes, met.lost);
+    Ok(())
 }
 
 /// A second group is given the address of an existing cluster: it creates no cluster, and reports why. With
