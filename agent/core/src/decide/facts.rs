@@ -86,8 +86,9 @@ impl Neighbours {
 /// Lets a group put this machine in service, or end it. It cannot be taken back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Consent {
-    /// Completes a lifecycle hook on AWS. In a warm pool, the same hook waits again for another `target` state.
-    CompleteHook { group: String, hook: &'static str, target: String },
+    /// Completes lifecycle hooks on AWS. On the way into a warm pool, AWS does not say which of the two waits.
+    /// The same hook waits again for another `target` state.
+    CompleteHooks { group: String, hooks: Vec<&'static str>, target: String },
     /// Approves a termination on Azure.
     ApproveEvent { id: String },
 }

@@ -288,8 +288,10 @@ impl Provider for Aws {
     }
 
     async fn give_consent(&mut self, api: &Api, consent: &Consent) -> Result<bool, GroupFailure> {
-        let Consent::CompleteHook { group, hook, .. } = consent else { return Ok(false) };
-        self.complete_hook(api, group, hook).await?;
+        let Consent::CompleteHooks { group, hooks, .. } = consent else { return Ok(false) };
+        for hook in hooks {
+            self.complete_hook(api, group, hook).await?;
+        }
         Ok(true)
     }
 

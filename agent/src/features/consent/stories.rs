@@ -33,9 +33,9 @@ impl Story for World {
         &[OwnFact { name: "group", make_unknown: |readings| readings.discovery.group.due_consent = None }];
 
     fn list() -> Vec<Self> {
-        let hook = Consent::CompleteHook {
+        let hook = Consent::CompleteHooks {
             group: "web".into(),
-            hook: "muster-terminate",
+            hooks: vec!["muster-terminate"],
             target: "Terminated".into(),
         };
         let event = Consent::ApproveEvent { id: "own".into() };

@@ -100,6 +100,17 @@ impl Transition {
         }
     }
 
+    fn consent_to(&mut self, hook: HookKind, group: &str) {
+        if let Some(Consent::CompleteHooks { hooks, .. }) = &mut self.due_consent {
+            return hooks.push(hook.name());
+        }
+        self.due_consent = Some(Consent::CompleteHooks {
+            group: group.to_owned(),
+            hooks: vec![hook.name()],
+            target: self.target.clone(),
+        });
+    }
+
     fn schedule(&mut self, outcome: Result<Option<Duration>, GroupFailure>, now: Instant) {
         match outcome {
             Ok(pause) => {
@@ -224,12 +235,7 @@ impl Aws {
 
         let is_done = if is_launch { answers.has_arrived } else { answers.may_go };
         if is_done {
-            let consent = Consent::CompleteHook {
-                group: member.group.clone(),
-                hook: hook.kind.name(),
-                target: transition.target.clone(),
-            };
-            transition.due_consent = Some(consent);
+            transition.consent_to(hook.kind, &member.group);
             return Ok(());
         }
 

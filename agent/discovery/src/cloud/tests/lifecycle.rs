@@ -209,6 +209,18 @@ async fn a_member_leaves_before_it_returns_to_the_warm_pool() {
     assert!(instance.take_answers().contains(&format!("{COMPLETE} muster-terminate")));
 }
 
+#[tokio::test]
+async fn a_new_machine_enters_the_warm_pool_although_it_may_also_go() {
+    let mut instance = Instance::start("Warmed:Pending:Wait", "Warmed:Stopped").await;
+    let launched = format!("{COMPLETE} muster-launch");
+
+    instance.answer_at(0, LEFT).await;
+    assert!(!instance.take_answers().contains(&launched), "it still fetches k3s");
+
+    instance.answer_at(1, Answers { has_arrived: true, ..LEFT }).await;
+    assert!(instance.take_answers().contains(&launched));
+}
+
 const AZURE_GROUP: &str = "/subscriptions/s/resourceGroups/My-Group/providers/Microsoft.Compute";
 
 fn azure_instance(resource: &str) -> String {
