@@ -41,6 +41,11 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
         "a group with hooks launches three machines, then ends all three servers: three vote at every moment",
         |ctx| run(ctx, [Step { kind: Kind::LaunchFirst, has_hooks: true }], &Options::default()).map(drop),
     ),
+    Scenario::new(
+        "group-warm-pool",
+        "a new machine completes its launch hook in a warm pool, and later joins",
+        |ctx| run(ctx, [Step { kind: Kind::WarmPool, has_hooks: true }], &Options::default()).map(drop),
+    ),
     Scenario::new("group-steps", "every step of `cargo lab group`, once", |ctx| {
         let steps = schedule::draw_rounds(ctx.dice.random(), &[], Hooks::Sometimes).take(1).flatten();
         run(ctx, steps, &Options { agents: 2, ..Options::default() }).map(drop)
