@@ -386,7 +386,9 @@ fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) 
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
     if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
-        let counts = !ready || state.sub == "auto-restart";
+        // Until the gate logs its line, the log ends with an earlier run. Only a restart continues that one.
+        let is_outdated = state.is_at_gate() && state.restarts == 0;
+        let counts = (!ready || state.sub == "auto-restart") && !is_outdated;
         return if counts { Known::Yes(role) } else { Known::Absent };
     }
     if let (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) = (server, agent) {

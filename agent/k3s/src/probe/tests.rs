@@ -434,6 +434,17 @@ fn the_journal_of_the_unit_that_runs_is_read_and_not_of_what_ran_before() {
     }
 }
 
+#[test]
+fn the_log_of_an_earlier_run_does_not_count_while_the_gate_decides_on_a_new_start() {
+    for (sub, restarts, is_read) in
+        [("condition", 0, false), ("starting", 0, false), ("condition", 1, true), ("start", 0, true)]
+    {
+        let unit = UnitState { active: "activating".into(), sub: sub.into(), restarts, ..Default::default() };
+        let journal = journal_of(&Known::Yes(unit), &Known::Absent, false);
+        assert_eq!(journal.yes().is_some(), is_read, "{sub} {restarts}");
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs IPv6"]
 async fn etcd_is_heard_where_services_have_ipv6_first() {

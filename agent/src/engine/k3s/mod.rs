@@ -375,7 +375,7 @@ impl K3s {
         let Some((_, facts)) = &self.facts else { return warnings };
         if let Known::Yes(role) = facts.running() {
             warnings.extend(self.hold(&mut settings, role));
-            warnings.extend(Started::lost(&self.paths));
+            warnings.extend(seen::unrecorded_start(facts.unit(role), &self.paths));
         }
         if let Some(node) = facts.live.yes().and_then(|live| live.node.yes()) {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);

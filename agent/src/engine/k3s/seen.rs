@@ -10,6 +10,7 @@ use muster_core::k3s::trouble::Trouble;
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
 use muster_k3s::Paths;
+use muster_k3s::config::started::Started;
 use muster_k3s::config::unreadable;
 use muster_k3s::facts::{K3sFacts, ListedMember};
 use muster_k3s::probe::gate_facts;
@@ -141,6 +142,12 @@ fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     Some(last_refusal(asked))
 }
 
+/// The warning for a k3s that runs without a record of its start. The gate writes that record.
+pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option<Why> {
+    unit.yes().filter(|unit| !unit.is_at_gate())?;
+    Started::lost(paths)
+}
+
 /// Variables for k3s that Muster decides, in files that its service reads.
 pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
     let files = facts.foreign.yes().into_iter().flatten();
@@ -193,6 +200,17 @@ mod tests {
         assert!(why.rule == Rule::NetworkPluginMissing && why.next.contains("kubectl works"), "{why:?}");
         assert_eq!(plugin_missing("vxlan", &waits), None, "flannel is on its way");
         assert_eq!(plugin_missing("none", &node("10.0.0.3")), None);
+    }
+
+    #[test]
+    fn the_record_of_a_first_start_is_missed_only_after_the_gate() {
+        let root = tempfile::tempdir().unwrap();
+        let warning = |sub: &str| {
+            let unit = UnitState { active: "activating".into(), sub: sub.into(), ..UnitState::default() };
+            unrecorded_start(&Known::Yes(unit), &Paths::under(root.path()))
+        };
+        assert_eq!(warning("condition"), None);
+        assert!(warning("start").is_some_and(|why| why.detail.contains("k3s-started.json")));
     }
 
     #[test]

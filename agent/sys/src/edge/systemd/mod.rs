@@ -89,6 +89,11 @@ impl UnitState {
         self.sub == "auto-restart" && self.was_gated()
     }
 
+    /// Whether the gate has yet to decide, so that k3s has not begun. OpenRC calls that `starting`.
+    pub fn is_at_gate(&self) -> bool {
+        matches!(self.sub.as_str(), "condition" | "starting")
+    }
+
     /// Whether the gate refused the last start.
     pub fn was_gated(&self) -> bool {
         self.result == "exec-condition"
