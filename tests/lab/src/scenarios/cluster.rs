@@ -119,7 +119,7 @@ impl<'a> Cluster<'a> {
         let mut spec = Spec { enabled, bare_k3s, storage, owned: true, hurried: true, ..usual };
         let scratch = tempfile::tempdir()?;
         if self.workloads && ctx.binaries.real {
-            if !spec.images.is_empty() {
+            if self.add_ons && ctx.binaries.add_ons.contains(&"servicelb") {
                 spec.conf.disable.retain(|add_on| add_on != "servicelb");
             }
             spec.images.push(crate::workloads::image::write_archive(&ctx.rootfs, scratch.path())?);
