@@ -21,6 +21,8 @@ use crate::{paths, pods, wait, wire};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 const START_TIMEOUT: Duration = Duration::from_secs(200);
+/// Deletes the database, with its claim and its volume.
+pub const DELETE_DATABASE: &str = "k3s kubectl delete statefulset,pvc,pv -l database --wait=false";
 
 /// The client stops when this is dropped.
 #[derive(Debug)]
@@ -101,7 +103,7 @@ impl Workloads {
     pub fn start(server: &Host) -> Result<Self> {
         let name = format!("postgres-{:08x}", rand::random::<u32>());
         let directory = format!("/var/lib/rancher/k3s/storage/{name}");
-        server.shell("k3s kubectl delete statefulset,pvc,pv -l database --wait=false")?;
+        server.shell(DELETE_DATABASE)?;
         server.shell(&format!("install -d -o 999 {directory} && sync {directory} {directory}/.."))?;
 
         let mut objects = manifests::build_database(&name, server, &directory)?.to_vec();

@@ -16,6 +16,7 @@ use crate::damage::{self, Harm};
 use crate::host::{Host, Running};
 use crate::run::last_lines;
 use crate::scenarios::healing::half_alive::AILMENTS;
+use crate::workloads::DELETE_DATABASE;
 use crate::{faults, lab, pods};
 
 /// How long Muster may take for work that goes from machine to machine. A changed setting waits five minutes
@@ -196,7 +197,10 @@ impl Life<'_> {
 
     /// Gives new volumes to the pods that had theirs on a disk that is gone.
     fn replace_volumes_of(&mut self, host: &Host) -> Result<()> {
-        self.ctx.workloads.take_if(|workloads| workloads.has_volume_on(host));
+        if self.ctx.workloads.take_if(|workloads| workloads.has_volume_on(host)).is_some() {
+            self.on_any_server("the database is given up", DELETE_DATABASE)?;
+        }
+
         let Some(volumes) = &self.shared.volumes else { return Ok(()) };
         let pods = volumes.pods_on(host);
         pods.iter().for_each(|pod| volumes.forget(pod));
