@@ -171,8 +171,15 @@ impl Knowledge {
 
     /// Whether this peer supports idle mode.
     pub(super) fn can_idle(&self, node: &str) -> bool {
-        let entry = node.parse::<NodeId>().ok().and_then(|id| self.entries.get(&id));
-        entry.and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
+        self.find(node).and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
+    }
+
+    pub(super) fn is_live(&self, node: &str) -> bool {
+        self.find(node).is_some_and(|entry| entry.live)
+    }
+
+    fn find(&self, node: &str) -> Option<&KnownPeer> {
+        self.entries.get(&node.parse::<NodeId>().ok()?)
     }
 
     /// The digests of the live peers' claims.

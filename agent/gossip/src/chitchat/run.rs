@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::failure_detector::FailureDetector;
 use super::idle::{Idle, followers};
 use super::transport::{PollMessage, SealedTransport, sleep_until};
-use crate::knowledge::{CLAIM, OfferResult, PARAMETERS};
+use crate::knowledge::{CLAIM, Knowledge, OfferResult, PARAMETERS};
 use crate::network::Wire;
 use crate::pace::{Dice, FANOUT, QUESTIONS, Renewal, Rounds, successor, worth_greeting};
 use crate::quiet::messages::PollReply;
@@ -257,7 +257,7 @@ impl Driver {
             self.idle.disturb(now);
         }
         self.silence = self.detector.due(now).map(|due| due.max(self.asks));
-        let (live, addresses) = self.judge(now, &look);
+        let (live, addresses) = self.judge(now, &look, &knowledge);
         let changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
@@ -328,15 +328,20 @@ impl Driver {
         &mut self,
         now: Instant,
         look: &ChitchatSnapshot,
+        knowledge: &Knowledge,
     ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
         let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
         let mut live_addresses = HashSet::new();
         for (id, _) in &look.heartbeats {
-            let is_live = self.detector.is_beating(now, id);
+            let is_beating = self.detector.is_beating(now, id);
             let is_own = *id.node_id == *self.own.node_id;
-            if is_live && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
+            if is_beating && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
                 live_addresses.insert(id.gossip_advertise_addr);
             }
+
+            // A node's last claim before a silence may say that it votes, so only a new one ends the silence.
+            let has_claim = self.read.get(id).is_some_and(|[claim, _]| *claim != 0);
+            let is_live = is_beating && (has_claim || knowledge.is_live(&id.node_id));
             let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
             let place = best.entry(&id.node_id).or_insert(candidate);
             if !is_own && candidate > *place {

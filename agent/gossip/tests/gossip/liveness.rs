@@ -45,6 +45,47 @@ async fn a_stopped_node_dies_stays_known_and_returns_with_a_later_generation() {
     assert!([None, Some((1, 1))].contains(&echo), "its earlier run at most");
 }
 
+/// Starts node 3 again, and returns it before it has published a claim.
+async fn restart_without_claim(network: &MemoryNetwork, peer: &Gossip) -> Gossip {
+    let config = GossipConfig { generation: 2, ..config(3, Arc::new(network.clone()), memory_address(3)) };
+    let restarted = Gossip::start(config).await.unwrap();
+    restarted.meet(peer.address());
+    restarted
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_is_not_live_with_the_claim_from_before_its_silence() {
+    let network = MemoryNetwork::default();
+    let mut nodes = live_group(&network, 3).await;
+    let last = nodes.pop().unwrap();
+    let id = last.node_id().clone();
+    last.shutdown().await;
+    until(&nodes[0], "the stopped node is not live", |view| !view.peers[&id].live).await;
+
+    let returned = restart_without_claim(&network, &nodes[0]).await;
+    until(&returned, "it sees everybody", |view| sees(view, 2)).await;
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert!(!nodes[0].view().borrow().peers[&id].live);
+
+    returned.publish(&claim(&id, 2, 1), &parameters()).unwrap();
+    let took = until(&nodes[0], "it is back", |view| view.peers[&id].live).await;
+    assert_eq!(nodes[0].view().borrow().peers[&id].claim.generation, 2);
+    assert!(took < INTERVAL, "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_restarts_at_once_stays_live_until_its_first_claim() {
+    let network = MemoryNetwork::default();
+    let mut nodes = live_group(&network, 3).await;
+    let last = nodes.pop().unwrap();
+    let silence = notices(nodes[0].view(), last.node_id().clone());
+    last.shutdown().await;
+
+    let _restarted = restart_without_claim(&network, &nodes[0]).await;
+
+    assert!(tokio::time::timeout(Duration::from_secs(60), silence).await.is_err());
+}
+
 #[tokio::test(start_paused = true)]
 #[ignore = "needs an optimised build: tests/run --only sim"]
 async fn a_quiet_network_kills_nobody() {

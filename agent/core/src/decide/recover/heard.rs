@@ -387,8 +387,9 @@ pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) ->
         .collect();
     let first = others.first()?;
     let own = &seen.node.name;
+    let vote = if others.len() == 1 { "votes" } else { "vote" };
     let detail = format!(
-        "{} vote without this server, in the cluster as it was before recovery {}: there are two clusters",
+        "{} {vote} without this server, in the cluster as it was before recovery {}: there are two clusters",
         others.join(", "),
         recovery.number
     );
