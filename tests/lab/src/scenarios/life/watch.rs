@@ -28,6 +28,11 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(45);
 /// In how many observations in a row too few web pods must answer. One request may time out on a busy
 /// machine.
 const BUDGET_LOOKS: usize = 3;
+/// metrics-server does not sync the certificate that it makes. If a power cut leaves that empty, only a new pod
+/// helps, with or without Muster.
+const REPLACE_METRICS_SERVER: &str = "k3s kubectl -n kube-system logs -l k8s-app=metrics-server \
+    | grep -q 'missing content for serving cert' \
+    && k3s kubectl -n kube-system delete pod -l k8s-app=metrics-server --wait=false";
 
 /// The state that the background threads share with the steps.
 #[derive(Default)]
@@ -65,6 +70,7 @@ struct Finding {
 pub(super) struct Look {
     failures: Vec<Failure>,
     health: BTreeMap<String, Health>,
+    lacks_metrics: bool,
 }
 
 /// Writes through every server and the floating address in turn.
@@ -144,7 +150,9 @@ impl Life<'_> {
         }
         seen.not_ready.retain(|name| !self.is_replaced(name, &seen.servers));
         let failures = verdict::failures(&seen, &self.cluster);
-        self.last = Look { failures, health: in_parallel(&machines, health).into_iter().collect() };
+        let lacks_metrics = !seen.add_ons.without_metrics.is_empty();
+        let health = in_parallel(&machines, health).into_iter().collect();
+        self.last = Look { failures, health, lacks_metrics };
         if let Some(failure) = self.last.failures.iter().find(|failure| failure.is_final()) {
             bail!("{}", failure.text);
         }
@@ -204,6 +212,9 @@ impl Life<'_> {
             }
             if !self.faults.is_empty() {
                 return Ok(None);
+            }
+            if self.last.lacks_metrics && self.servers()[0].shell(REPLACE_METRICS_SERVER).is_ok() {
+                self.say("  metrics-server has lost its certificate, so its pod is deleted");
             }
             self.obey(&mut asked_since).map(|()| None)
         })
