@@ -289,6 +289,11 @@ impl Life<'_> {
     }
 
     fn stop_k3s(&mut self, host: &Host, unit: &'static str, seconds: u64) -> Result<()> {
+        // A machine that the first step has just added or rebooted has nothing to stop yet.
+        let start_time = format!("systemctl show -P ExecMainStartTimestampMonotonic {unit}");
+        self.until(&format!("{} has started k3s", host.name), ROLLOUT_TIMEOUT, |_| {
+            host.shell(&start_time).is_ok_and(|time| time.trim().parse().is_ok_and(|time: u64| time > 0))
+        })?;
         let boot = host.running();
         host.shell(&format!("systemctl stop {unit}"))?;
         self.impose(Fault::Stopped(host.clone(), unit, boot), seconds);
