@@ -97,9 +97,10 @@ enum State {
     HandingOver {
         to: IpAddr,
     },
-    /// It has given way to a machine outside the election.
+    /// It has given way to a machine outside the election. `partners` is the fewest that it has had since.
     Deferring {
         until: Duration,
+        partners: usize,
     },
 }
 

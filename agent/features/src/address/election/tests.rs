@@ -180,6 +180,20 @@ fn clients_end_up_with_the_larger_side_of_a_split() {
 }
 
 #[test]
+fn a_holder_that_dies_as_a_split_ends_is_replaced_although_the_switch_still_names_it() {
+    for count in [3, 7] {
+        let switch = &mut Switch::new(Arp::Suppresses, count);
+        switch.machines[1].port = Port::Split;
+        switch.run(30);
+        assert_eq!(switch.election(1).holder(), Some(Holder::Mute(Some(identity(0).card))));
+
+        switch.cut_power(0);
+        switch.machines[1].port = Port::Works;
+        expect(switch, &[1], 3_000);
+    }
+}
+
+#[test]
 fn the_address_leaves_a_port_that_filters_it() {
     on_each_switch(|switch| {
         switch.machines[1].port = Port::Filters;

@@ -10,7 +10,7 @@ use super::{
 
 impl Election {
     pub(super) fn next_state(&mut self, is_held: bool) -> State {
-        let now = self.now;
+        let (now, partners) = (self.now, self.peers.partners().count());
         match self.state {
             State::Active if is_held => self.keep_or_release(),
             // Keepalived has not added the address yet.
@@ -24,7 +24,12 @@ impl Election {
             }
             State::Isolated => State::Isolated,
             State::Initialize { until } if now < until => self.state,
-            State::Deferring { until } if now < until && self.has_silent_rival() => self.state,
+            // When a split ends, the rival may be a holder that has died, and that only a switch's cache still names.
+            State::Deferring { until, partners: fewest }
+                if now < until && partners <= fewest && self.has_silent_rival() =>
+            {
+                State::Deferring { until, partners }
+            }
 
             _ if !self.competes() || !self.is_vacant() => State::Backup,
             // A machine that has only just started does not prolong the wait: it listens first.
@@ -91,7 +96,8 @@ impl Election {
             return State::Backup;
         }
         if self.neighbours.is_outlasted(self.own.card, own.was_alone) {
-            return State::Deferring { until: self.now + MAX_DEFERRAL };
+            let partners = self.peers.partners().count();
+            return State::Deferring { until: self.now + MAX_DEFERRAL, partners };
         }
 
         let needs_release = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
