@@ -227,7 +227,10 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         }
         Act::RaiseDatabase => is_down(facts),
         Act::Discard { .. } => ledger(matches!(data, Data::Discarding { .. })),
-        Act::RemoveNode { name, address, by, seen_dead, .. } => {
+        Act::RemoveNode { name, address, by, seen_dead, is_agent } => {
+            if !is_agent {
+                spares_own_node(name, *address, by, facts)?;
+            }
             removes(name, *address, by, *seen_dead, facts)
         }
     }
@@ -317,6 +320,18 @@ fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
         Known::Yes(_) | Known::Absent => Ok(()),
         Known::Unknown(unread) => Err(Refusal::Unknown(unread.clone())),
     }
+}
+
+/// Only a member of etcd keeps a server out, so one that rejoins or is promoted keeps its Node. The decision may
+/// have missed that Node: without k3s's label, it is listed only while a member has its name.
+fn spares_own_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
+    let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
+    let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_an_agents_at(address);
+
+    if has_etcd && facts.node.yes().is_some_and(is_own) {
+        return Err(Refusal::no(format!("the Node {name} stays, because its own machine asks for the name")));
+    }
+    Ok(())
 }
 
 /// The Node must not be this machine's. It must be an agent's, or have the address of the new machine that

@@ -261,6 +261,13 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
         seen_dead,
         is_agent: false,
     };
+    let for_an_agent = |at: u8| Act::RemoveNode {
+        name: "node3".into(),
+        address: [10, 0, 0, at].into(),
+        by: id(7),
+        seen_dead: false,
+        is_agent: true,
+    };
     let rows = [
         ("its kubelet is silent", removes("node3", 3, false), three(), node(silent(), 3, true, false), true),
         (
@@ -281,8 +288,10 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
         ),
         ("an agent elsewhere", removes("node3", 33, false), three(), node(silent(), 3, false, false), true),
         ("an agent elsewhere with a volume", removes("node3", 33, false), three(), with_volume(None), false),
-        ("its own Node with a volume", removes("node3", 33, false), three(), with_volume(Some(7)), true),
-        ("a Node with a volume at its address", removes("node3", 3, false), three(), with_volume(None), true),
+        ("an agent's own Node with a volume", for_an_agent(33), three(), with_volume(Some(7)), true),
+        ("a server's own Node", removes("node3", 33, false), three(), with_volume(Some(7)), false),
+        ("a Node with a volume at its address", for_an_agent(3), three(), with_volume(None), true),
+        ("a promoted agent's Node", removes("node3", 3, true), three(), with_volume(None), false),
         (
             "an agent elsewhere that speaks",
             removes("node3", 33, true),

@@ -119,8 +119,7 @@ impl NodeSeen {
         let has_no_data =
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
-        let is_promoted =
-            self.is_an_agents() && claim.role == Role::Server && self.addresses.contains(&claim.address);
+        let is_promoted = claim.role == Role::Server && self.is_an_agents_at(claim.address);
 
         self.name == claim.name && (has_given_up || is_promoted)
     }
@@ -128,6 +127,10 @@ impl NodeSeen {
     /// Whether no server has ever run under it. A member of its name then belongs to an earlier machine.
     pub fn is_an_agents(&self) -> bool {
         !self.server && self.identity.is_none()
+    }
+
+    pub fn is_an_agents_at(&self, address: IpAddr) -> bool {
+        self.is_an_agents() && self.addresses.contains(&address)
     }
 }
 
