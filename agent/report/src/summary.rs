@@ -7,7 +7,7 @@ use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
 use muster_core::status::headline::{awaited_founders, headline};
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::{Phase, Rule, brief, columns, listed, server_url, span};
+use muster_core::types::{Phase, Rule, Why, brief, columns, listed, server_url, span};
 use muster_sys::wrap::wrap;
 
 use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
@@ -94,7 +94,7 @@ fn problems(status: &Status) -> Vec<Finding> {
         found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
     for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
-        let same = |finding: &Finding| is_about(why, &finding.why) || finding.why.rule == why.rule;
+        let same = |finding: &Finding| is_about(why, &finding.why) || is_same_problem(why, &finding.why);
         match found.iter().position(same).map(|at| &mut found[at]) {
             // Only the healer knows why a replacement is overdue.
             Some(same)
@@ -109,6 +109,13 @@ fn problems(status: &Status) -> Vec<Finding> {
         }
     }
     found
+}
+
+/// Two machines can have a problem of the same rule.
+fn is_same_problem(one: &Why, other: &Why) -> bool {
+    let machines = one.machine.as_ref().zip(other.machine.as_ref());
+
+    one.rule == other.rule && machines.is_none_or(|(one, other)| one == other)
 }
 
 fn entry(status: &Status, problem: &Finding, width: usize) -> String {
@@ -129,7 +136,6 @@ fn entry(status: &Status, problem: &Finding, width: usize) -> String {
 mod tests {
     use muster_core::status::pause::StatusPause;
     use muster_core::status::testing::cluster;
-    use muster_core::types::Why;
     use muster_core::types::version::takes_orders;
 
     use super::*;
@@ -149,9 +155,9 @@ mod tests {
         let lists_both = |machine| {
             let mut status = server_down();
             status.why[1] = Why::new(Rule::ServerSilent, "no sign of life", "").about(machine);
-            status_table(&status).contains("no sign of life")
+            [status_table(&status), summary(&status, 80)].map(|text| text.contains("no sign of life"))
         };
-        assert_eq!(["node3", "node2"].map(lists_both), [false, true]);
+        assert_eq!(["node3", "node2"].map(lists_both), [[false; 2], [true; 2]]);
     }
 
     #[test]

@@ -301,7 +301,8 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
 
 /// Finds a lost server and decides whether to remove it now.
 fn lost(healer: &Healer<'_>) -> Option<Advice> {
-    let mut waiting = None;
+    // Each server has its own reason, and any of them may need a person.
+    let mut waiting = Vec::new();
     for one in healer.judged {
         let (age, name) = (healer.age(one), &one.name);
         let what = match one.verdict {
@@ -320,7 +321,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
                 format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
             };
             let next = pause::holds(healer.seen).unwrap_or(next.into());
-            waiting.get_or_insert(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
+            waiting.push(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
             continue;
         }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
@@ -334,7 +335,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
             let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
-            waiting.get_or_insert(Why::new(Rule::NoSpare, diagnosis, next).about(name));
+            waiting.push(Why::new(Rule::NoSpare, diagnosis, next).about(name));
             continue;
         }
         if let Some(other) = find_blocking_removal(healer, one) {
@@ -342,7 +343,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
                 "it stays while the deletion of the Node {other} hangs: kubectl get node {other} -o yaml. \
                  Only if {name} is destroyed: muster recover --destroyed {name}"
             );
-            waiting.get_or_insert(Why::new(Rule::Removing, diagnosis, next).about(name));
+            waiting.push(Why::new(Rule::Removing, diagnosis, next).about(name));
             continue;
         }
         if let Err(refusal) = healer.allows(&MemberChange::RemoveDead(name)) {
@@ -355,11 +356,11 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         }
         match removal(healer, one, diagnosis) {
             Ok(advice) => return Some(advice),
-            Err(why) => waiting = waiting.or(Some(why)),
+            Err(why) => waiting.push(why),
         }
     }
     // Change nothing else while a member is silent.
-    waiting.map(Advice::wait)
+    (!waiting.is_empty()).then_some(Advice { why: waiting, remedy: None })
 }
 
 /// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the

@@ -337,6 +337,21 @@ fn a_node_that_is_in_the_way_is_deleted_only_if_it_has_no_volume_or_its_machine_
 }
 
 #[test]
+fn a_dead_server_without_a_spare_does_not_hide_the_advice_for_another() {
+    let mut world = World { target: 5, ..world(5, 0) };
+    world.dies(2);
+    world.dies(3);
+    world.node(3).held.volumes = true;
+    let (phase, why) = (Phase::Joining, "name-held".into());
+    world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
+
+    let why = world.at(10_000).why;
+
+    assert_eq!(Vec::from_iter(why.iter().map(|why| &*why.rule)), ["no-spare", "server-silent"]);
+    assert!(why[1].next.ends_with("kubectl delete node node3"), "{why:?}");
+}
+
+#[test]
 fn a_silent_server_on_an_external_database_keeps_its_node_too() {
     let mut world = world(3, 1);
     world.members.iter_mut().for_each(|member| member.datastore = Datastore::Database);
