@@ -305,10 +305,12 @@ fn is_copy(seen: &Observed) -> bool {
     }
 }
 
-/// The machine that has sealed the marker for this era.
+/// The machine that has sealed the marker. It keeps its right in a later era, unless a person names a backup anew.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
-    (marker.sealed && era == seen.record.era && !is_copy(seen)).then(|| marker.node.parse().ok())?
+    let is_valid = era == seen.record.era || era < seen.record.era && seen.opened().is_none();
+
+    (marker.sealed && is_valid && !is_copy(seen)).then(|| marker.node.parse().ok())?
 }
 
 fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
