@@ -75,10 +75,20 @@ fn histories_that_went_wrong_once_end_well() {
         405_741_409_246,
     ]
     .map(Script::of);
-    let restoring = [139, 240, 867_903_409, 601_009_618_940, 601_009_634_618]
+    let restoring = [139, 240, 867_903_409, 601_009_618_940, 601_009_634_618, 92_152_618_385]
         .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
-    let healing = [713_975_932_168, 561_163_391_562, 337_585_043_526, 1_239]
-        .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
+    let healing = [
+        713_975_932_168,
+        561_163_391_562,
+        337_585_043_526,
+        1_239,
+        760_032_743_370,
+        760_032_744_091,
+        760_032_747_476,
+        760_032_754_431,
+        760_032_774_770,
+    ]
+    .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
     for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery) {
         let history = run(script);
