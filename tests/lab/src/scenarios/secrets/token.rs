@@ -25,7 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "token-leaked",
         "muster token rotate --leaked while a client writes and a server loses power: the old passwords are refused, a new machine joins, an older backup restores",
         super::leak::leaked,
-    ).long(),
+    ).long().with_released("cc5b38d"),
     Scenario::new(
         "token-new-cas",
         "the manual's steps for new CAs after a leak: old certificates and tokens are refused, and a new machine joins",
