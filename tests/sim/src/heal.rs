@@ -95,7 +95,6 @@ impl One<'_> {
         seen.discovery.group.hook_holds = machine.healer.has_notice;
         heal.requests.notice = machine.healer.has_notice.then(|| "its group ends it".to_owned());
         heal.requests.recover = machine.words.recovery(now, &seen.record);
-        heal.requests.fold = machine.words.folding(now, &seen.record);
         heal.restart.restarted = machine.healer.restarted;
         heal.tombstone = if machine.disk.tombstone { Known::Yes(()) } else { Known::Absent };
         match (control, &mut heal.survey.nodes) {

@@ -213,6 +213,7 @@ impl Door for One<'_> {
             discovery: DiscoverySeen::default(),
             features,
         };
+        readings.heal.requests.fold = machine.words.folding(world.now, &machine.record);
         if self.world.heals.is_some() {
             self.read_healing(&mut readings);
             self.world.read_cloud(self.number, &mut readings);
@@ -222,8 +223,8 @@ impl Door for One<'_> {
         let heal = Arc::make_mut(&mut seen.heal);
         if world.heals.is_none() {
             // Histories of the founding alone simulate no Kubernetes.
-            let restore = std::mem::take(&mut heal.restore);
-            *heal = HealSeen { nodes: Known::Yes(Vec::new()), restore, ..HealSeen::default() };
+            let (restore, requests) = (std::mem::take(&mut heal.restore), std::mem::take(&mut heal.requests));
+            *heal = HealSeen { nodes: Known::Yes(Vec::new()), restore, requests, ..HealSeen::default() };
             return seen;
         }
         if world.control == Control::NoGrace {
