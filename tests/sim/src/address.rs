@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::Observed;
 use muster_features::address;
 use muster_features::address::election::{
-    ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Hardware, Heard, Holder, Identity, Output,
+    ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Hardware, Heard, Identity, Output,
 };
 use muster_features::address::{Address, AddressSeen, TrafficSeen};
 
@@ -17,7 +17,7 @@ use crate::world::World;
 
 /// Two holders settle with the first adverts after a lost one.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
-/// How long a machine that receives may see the address without any holder, after the last loss of a machine.
+/// How long a machine that receives may see the address without any holder.
 const MAX_VACANCY: Duration = Duration::from_secs(3);
 const ROUTER: Hardware = [4; 6];
 
@@ -60,8 +60,6 @@ pub struct Floating {
     received: Duration,
     /// Since when this machine's rounds have found no holder anywhere.
     vacant_since: Option<Duration>,
-    /// How many machines of the election it could hear in its last round.
-    senders: usize,
 }
 
 impl Floating {
@@ -73,12 +71,6 @@ impl Floating {
 
 fn card(number: u8) -> Hardware {
     [2, 0, 0, 0, 0, number]
-}
-
-impl Machine {
-    fn is_in_election(&self) -> bool {
-        self.agent && self.paused.is_none() && self.healer.floating.election.is_some()
-    }
 }
 
 impl World {
@@ -246,8 +238,9 @@ impl World {
     fn deliver_frame(&mut self, from: u8, to: u8, frame: Heard, is_news: bool) {
         let (now, is_cut) = (self.now, self.is_cut(from, to));
         let machine = self.machine(to);
+        let listens = machine.agent && machine.paused.is_none() && machine.healer.floating.election.is_some();
 
-        if machine.is_in_election() && !is_cut {
+        if listens && !is_cut {
             machine.healer.floating.inbox.push(frame);
             if is_news {
                 self.wake_election(to);
@@ -266,33 +259,15 @@ impl World {
         self.settings[0].floating_address.is_none() || self.machines.iter().any(|one| self.has_address(one))
     }
 
-    fn count_senders(&self, to: u8) -> usize {
-        let sends = |one: &&Machine| one.is_in_election() && one.number != to && !self.is_cut(one.number, to);
-        self.machines.iter().filter(sends).count()
-    }
-
-    /// Without another machine, nothing tells a dead holder in the switch's cache from one behind a firewall.
-    fn defers_to_cache(&self, number: u8) -> bool {
-        let Switch::Suppresses(Some(cached)) = self.switch else { return false };
-        let election = self.machines[usize::from(number) - 1].healer.floating.election.as_ref();
-
-        self.count_senders(number) == 0
-            && election.and_then(Election::holder) == Some(Holder::Mute(Some(card(cached))))
-    }
-
     /// The address must have a holder while any machine takes part, with or without an API.
     fn check_vacancy(&mut self, number: u8) {
         let (now, is_held) = (self.now, self.is_address_held());
-        let cannot_know = self.is_deaf(number) || self.defers_to_cache(number);
-        let senders = self.count_senders(number);
+        let is_deaf = self.is_deaf(number);
         let floating = self.floating(number);
         let has_slept = now - std::mem::replace(&mut floating.last_round, now) > SETTLING_TIME;
-        let has_lost_one = senders < std::mem::replace(&mut floating.senders, senders);
 
-        if is_held || has_slept || cannot_know {
+        if is_held || has_slept || is_deaf {
             floating.vacant_since = None;
-        } else if has_lost_one {
-            floating.vacant_since = Some(now);
         } else if now - *floating.vacant_since.get_or_insert(now) > MAX_VACANCY {
             self.broken(|| format!("node{number} leaves the floating address without a holder"));
         }

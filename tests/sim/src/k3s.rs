@@ -361,12 +361,12 @@ impl World {
     }
 
     /// Restarts a provisional cluster that no machine has joined with a new CA, as if only its keys had been
-    /// lost. A restored cluster is left alone, because k3s takes its keys from the backup's datastore.
+    /// lost.
     pub fn remake_ca(&mut self, number: u8) -> bool {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return false };
         let machine = &self.machines[usize::from(number) - 1];
         let provisional = |record: &muster_core::ledger::Record| {
-            matches!(record.data, muster_core::ledger::Data::Provisional { restores: None, .. })
+            matches!(record.data, muster_core::ledger::Data::Provisional { .. })
         };
         let unused = self.etcds[cluster].members.len() == 1;
         if !unused || !provisional(&machine.disk.record) || !provisional(&machine.record) {
