@@ -305,7 +305,7 @@ fn is_copy(seen: &Observed) -> bool {
     }
 }
 
-/// The machine that has sealed the marker. It keeps its right in a later era, unless a person names a backup anew.
+/// The machine that has sealed the marker. It keeps its right in a later era, unless a person orders a new restore.
 pub(super) fn find_sealed_restorer(seen: &Observed) -> Option<NodeId> {
     let (marker, era) = loss::store(seen)?.pending_restorer()?;
     let is_valid = era == seen.record.era || era < seen.record.era && seen.opened().is_none();

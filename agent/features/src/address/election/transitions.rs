@@ -10,7 +10,9 @@ use super::{
 
 impl Election {
     pub(super) fn next_state(&mut self, is_held: bool) -> State {
-        let (now, partners) = (self.now, self.peers.partners().count());
+        let now = self.now;
+        let partners = self.peers.partners().count();
+
         match self.state {
             State::Active if is_held => self.keep_or_release(),
             // Keepalived has not added the address yet.

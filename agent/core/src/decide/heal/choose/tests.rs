@@ -342,8 +342,8 @@ fn a_dead_server_without_a_spare_does_not_hide_the_advice_for_another() {
     world.dies(2);
     world.dies(3);
     world.node(3).held.volumes = true;
-    let (phase, why) = (Phase::Joining, "name-held".into());
-    world.hears(Claim { name: name(3), phase, why, ..claim(9, Role::Undecided) }, true);
+    let newcomer = Claim { name: name(3), phase: Phase::Joining, ..claim(9, Role::Undecided) };
+    world.hears(Claim { why: "name-held".into(), ..newcomer }, true);
 
     let why = world.at(10_000).why;
 
