@@ -89,7 +89,7 @@ fn read_keys(context: &Context<'_>) -> KeysSeen {
     let k3s = context.k3s();
     let settings = own::with_users_keys(&context.settings.k3s, &k3s.paths).0;
     KeysSeen {
-        count: key_file::count(&k3s.paths).assume_absent("no step is taken without a count"),
+        count: key_file::count(&k3s.paths),
         wanted: encryption::is_wanted(&settings, &k3s.paths),
         obstacle: encryption::obstacle(&settings, &k3s.paths, &k3s.version()),
         on_disk: k3s.on_disk.0.as_ref().and_then(Started::keys),

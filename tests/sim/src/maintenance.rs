@@ -6,12 +6,13 @@ use std::time::Duration;
 use muster_core::decide::Readings;
 use muster_core::decide::heal::Order;
 use muster_core::engine::Outcome;
-use muster_core::types::{KeyState, KeyStep};
+use muster_core::types::{KeyState, KeyStep, Known};
 use muster_features::muster_upgrade::MusterUpgrade;
 use muster_features::reboots::Reboots;
 use muster_features::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
 
 use crate::control::Control;
+use crate::kube::Node;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
@@ -62,7 +63,7 @@ impl World {
         secrets.keys = KeysSeen {
             on_disk: Some(key_state(own.keys_on_disk)),
             at_start: Some(key_state(at_start)),
-            count: (own.keys_on_disk >= FIRST_KEY).then_some(1),
+            count: if own.keys_on_disk >= FIRST_KEY { Known::Yes(1) } else { Known::Absent },
             ..KeysSeen::default()
         };
         secrets.request.clone_from(&own.keys_request);
@@ -143,11 +144,14 @@ impl World {
     }
 
     pub fn reboot(&mut self, number: u8) {
+        // The turn of a destroyed machine ends when a person removes it.
+        let is_removed =
+            |node: &Node| node.deleting.is_some() && self.machines[usize::from(node.number) - 1].gone;
         let other = self.etcds[self.current()]
             .kube
             .nodes
             .values()
-            .find(|node| node.number != number && node.order == Some(Order::Reboot));
+            .find(|node| node.number != number && node.order == Some(Order::Reboot) && !is_removed(node));
         if let Some(other) = other.map(|node| node.number) {
             self.broken(|| format!("node{number} reboots in the turn of node{other}"));
         }

@@ -93,17 +93,29 @@ impl Feature for SecretsKey {
 }
 
 /// The keys of this server; none where Secrets are not encrypted.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeysSeen {
     pub on_disk: Option<KeyState>,
     /// The keys on disk just before k3s started.
     pub at_start: Option<KeyState>,
-    /// How many keys are on the disk; none without a readable file.
-    pub count: Option<usize>,
+    /// How many keys are on the disk; absent without a file.
+    pub count: Known<usize>,
     /// Whether the settings ask for encryption.
     pub wanted: bool,
     /// Why k3s cannot take the steps here.
     pub obstacle: Option<&'static str>,
+}
+
+impl Default for KeysSeen {
+    fn default() -> Self {
+        Self { on_disk: None, at_start: None, count: Known::Absent, wanted: false, obstacle: None }
+    }
+}
+
+impl KeysSeen {
+    fn may_have_keys(&self) -> bool {
+        !matches!(self.count, Known::Absent | Known::Yes(0))
+    }
 }
 
 /// The driver's keys, if its k3s is certain to use them.
@@ -148,8 +160,8 @@ fn awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
     // Every later change has two keys until it ends.
-    let begun = keys.count == Some(1) && state.next_step() != Some(KeyStep::Prepare);
-    (!is_driven(seen) && (begun || keys.wanted && keys.count == Some(0))).then_some(state)
+    let begun = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
+    (!is_driven(seen) && (begun || keys.wanted && keys.count == Known::Yes(0))).then_some(state)
 }
 
 /// Why no server starts as the driver for the first key.
@@ -175,10 +187,16 @@ fn rewrites_secrets(seen: View<'_, SecretsKey>) -> bool {
     seen.find_node(&seen.node.name).and_then(|node| node.keys.as_ref()).is_some_and(KeyState::is_rewriting)
 }
 
+/// The keys that this server could lose. If its files cannot be read, its Node still shows them.
+fn own_keys(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
+    let keys = &seen.own.keys;
+    let shown = || seen.find_node(&seen.node.name)?.keys.as_ref();
+    keys.on_disk.as_ref().or_else(shown).filter(|_| keys.may_have_keys())
+}
+
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
 fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
-    let keys = &seen.own.keys;
-    let own = keys.on_disk.as_ref().filter(|_| keys.count > Some(0))?;
+    let own = own_keys(seen)?;
     let is_voter = |name: &str| name != seen.node.name && has_vote(seen.kernel.members(), name);
     let others = seen.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
@@ -199,7 +217,7 @@ fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState
 fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
     seen.own.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
     let (name, theirs) = with_other_keys(seen)?;
-    let own = seen.own.keys.on_disk.as_ref()?;
+    let own = own_keys(seen)?;
     let next = match theirs {
         Some(theirs) if !own.is_start() || !theirs.is_start() => {
             "if k3s secrets-encrypt rotate-keys ran on one server, restart k3s on the others, one at a time"
@@ -218,7 +236,7 @@ fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
 fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
     match (keys_differ(seen), seen.nodes) {
         (Some(why), _) => Known::Yes(why),
-        (None, Known::Unknown(unread)) if seen.own.keys.count > Some(0) => Known::Unknown(unread.clone()),
+        (None, Known::Unknown(unread)) if seen.own.keys.may_have_keys() => Known::Unknown(unread.clone()),
         _ if with_other_keys(seen).is_some() => {
             Known::unknown("the keys of the other servers", "their Nodes may be out of date")
         }
@@ -286,7 +304,7 @@ fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> 
     if let Some(since) = seen.own.since.keys_behind {
         let has_restarted = restart.restarted.is_some_and(|at| at > since);
         let hold = "k3s has restarted, and still has the old ones. See journalctl -u k3s, then: systemctl restart k3s";
-        let unset = seen.own.keys.count == Some(0) && !seen.own.keys.wanted;
+        let unset = seen.own.keys.count == Known::Yes(0) && !seen.own.keys.wanted;
         let hold = if unset {
             Some("set secrets-encryption on this server, too")
         } else {

@@ -28,7 +28,7 @@ fn servers(count: usize, shown: [&str; 3]) -> Observed {
     (heal.lease, heal.turn) = (holder.clone(), holder);
     let (on_disk, at_start) = (state(shown[0]), state(shown[0]));
     facts_of::<SecretsKey>(&mut seen).keys =
-        KeysSeen { on_disk, at_start, count: Some(count), wanted: true, obstacle: None };
+        KeysSeen { on_disk, at_start, count: Known::Yes(count), wanted: true, obstacle: None };
     let nodes = (1..).zip(shown).map(|(number, keys)| NodeSeen { keys: state(keys), ..node(number) });
     heal_of(&mut seen).nodes = Known::Yes(nodes.collect());
     facts_of::<SecretsKey>(&mut seen).since.keys_differ = Some(Duration::ZERO);
@@ -166,7 +166,7 @@ fn a_server_that_may_have_the_only_key_does_not_leave() {
         let mut seen = leaving(3);
         seen.now += Duration::from_secs(60);
         facts_of::<SecretsKey>(&mut seen).keys =
-            KeysSeen { on_disk: state(shown[0]), count: Some(1), ..KeysSeen::default() };
+            KeysSeen { on_disk: state(shown[0]), count: Known::Yes(1), ..KeysSeen::default() };
         let nodes = (1..).zip(shown).map(|(number, keys)| NodeSeen { keys: state(keys), ..node(number) });
         heal_of(&mut seen).nodes = Known::Yes(nodes.collect());
         seen
@@ -179,4 +179,13 @@ fn a_server_that_may_have_the_only_key_does_not_leave() {
     assert!(refusal.starts_with("leave-refused") && refusal.contains("muster secrets repair"), "{refusal}");
     heal_of(&mut differ).nodes = Known::unknown("the Nodes", "no answer");
     assert!(stays(&differ).unwrap().contains("the Nodes"));
+
+    for count in [Known::Yes(1), Known::unknown("the file of keys", "Input/output error")] {
+        for (shown, is_held) in [(["start-a"; 3], false), (["start-a", "start-b", "start-b"], true)] {
+            let mut unread = with_keys(shown);
+            facts_of::<SecretsKey>(&mut unread).keys =
+                KeysSeen { count: count.clone(), ..KeysSeen::default() };
+            assert_eq!(stays(&unread).is_some(), is_held, "{count:?} {shown:?}");
+        }
+    }
 }

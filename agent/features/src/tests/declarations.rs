@@ -77,8 +77,11 @@ fn each_hazard_of_a_feature_follows_from_its_facts_alone() {
     let causes: [(Hazard, Change); 4] = [
         (Hazard::KeysDiffer, |seen| {
             let key = facts_of::<SecretsKey>(seen);
-            key.keys =
-                KeysSeen { on_disk: Some(KeyState("start-a".into())), count: Some(1), ..KeysSeen::default() };
+            key.keys = KeysSeen {
+                on_disk: Some(KeyState("start-a".into())),
+                count: Known::Yes(1),
+                ..KeysSeen::default()
+            };
             key.since.keys_differ = Some(Duration::ZERO);
         }),
         (Hazard::MusterOnTrial, |seen| {

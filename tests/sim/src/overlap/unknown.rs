@@ -69,7 +69,7 @@ impl Fact {
             Self::Release => heal.restart.release.runs = None,
             Self::Keys => {
                 let keys = &mut seen.features.get_mut::<SecretsKey>().keys;
-                (keys.on_disk, keys.count) = (None, None);
+                (keys.on_disk, keys.count) = (None, unread());
             }
             Self::StoredPasswords => {
                 seen.features.get_mut::<Passwords>().ids.iter_mut().for_each(|own| own.stored = None)
