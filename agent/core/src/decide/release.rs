@@ -7,10 +7,10 @@
 use std::net::IpAddr;
 
 use super::heal::ReleaseSeen;
-use crate::gossip::{PeerView, Role};
+use crate::gossip::{Claim, PeerView, Role};
 use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
-use crate::types::{Rule, Upgrade, Why};
+use crate::types::{Phase, Rule, Upgrade, Why};
 
 /// The release that Muster 0.1.0 installed if the configuration named none. Its agents do not report their
 /// k3s release.
@@ -101,9 +101,13 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     }
 
     let cluster = record.certificate.is_some();
+    // A server that waits to join may still have its image's release. Two of them would keep each other on it.
+    let is_new = |claim: &Claim| claim.phase == Phase::Joining && !claim.votes();
+    let has_better_example =
+        !record.is_member() && peers.live().any(|claim| claim.role == Role::Server && !is_new(claim));
     let servers: Vec<Option<String>> = peers
         .live()
-        .filter(|claim| !cluster || claim.role == Role::Server)
+        .filter(|claim| !cluster || claim.role == Role::Server && !(has_better_example && is_new(claim)))
         // Before a cluster exists, only machines that report no release count. They run their program's
         // default.
         .filter(|claim| cluster || claim.k3s_version.is_none())
@@ -116,8 +120,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
     };
     if matches!(record.data, Data::Joining { role: Role::Agent, .. })
-        && servers.len() < here.servers
-        && let Some(release) = of_a_silent_server(&servers, peers)
+        && let Some(release) = find_older_release(here, &servers, peers)
     {
         return Aim::Have(release.to_owned());
     }
@@ -315,10 +318,21 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     silent.map(|claim| claim.name.clone())
 }
 
-/// The release of a silent server, if it is one step behind all live ones. Its API may still serve, so a new
-/// kubelet must not be newer.
-fn of_a_silent_server<'a>(live: &[Option<String>], peers: &'a PeerView) -> Option<&'a str> {
+/// The release to which a joining agent goes back, because its kubelet must not be newer than any server.
+fn find_older_release<'a>(
+    here: &OwnRelease<'_>,
+    live: &'a [Option<String>],
+    peers: &'a PeerView,
+) -> Option<&'a str> {
     let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
+    let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
+
+    let silent = of_a_silent_server(lowest, peers).filter(|_| live.len() < here.servers);
+    silent.or(is_ahead.then_some(lowest))
+}
+
+/// The release of a silent server, if it is one step behind the `lowest` live one. Its API may still serve.
+fn of_a_silent_server<'a>(lowest: &str, peers: &'a PeerView) -> Option<&'a str> {
     let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
     let is_behind =
         |release: &&str| Release::parse(release) < Release::parse(lowest) && step(release, lowest).is_ok();
