@@ -112,16 +112,17 @@ impl NodeSeen {
         self.identity.as_deref() == Some(machine.as_str())
     }
 
-    /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or a
-    /// promoted agent. The Node then stays, with its labels, taints and pods.
+    /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or an
+    /// agent, promoted or not. The Node then stays, with its labels, taints and pods.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
         // It may have chosen to be a server again, and still ask for its name.
         let has_no_data =
             matches!(claim.role, Role::Undecided | Role::Agent) || claim.asks() == Some(Ask::Name);
         let has_given_up = self.belongs_to(&claim.owner) && has_no_data;
-        let is_promoted = claim.role == Role::Server && self.is_an_agents_at(claim.address);
+        let ran_as_agent =
+            matches!(claim.role, Role::Server | Role::Agent) && self.is_an_agents_at(claim.address);
 
-        self.name == claim.name && (has_given_up || is_promoted)
+        self.name == claim.name && (has_given_up || ran_as_agent)
     }
 
     /// Whether no server has ever run under it. A member of its name then belongs to an earlier machine.

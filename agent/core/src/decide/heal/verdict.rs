@@ -197,9 +197,11 @@ fn of_member(
         && living().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
     let waits = asks && !mine && living().all(|claim| is_none(claim) || joins(claim));
-    // A server that gave up its data before it wrote its mark: its kubelet is silent, and all live machines
-    // there report having no data.
-    let unmarked = node.is_some_and(|node| node.identity.is_none() && node.is_left_behind());
+    // No mark names the member's machine: its kubelet is silent or an agent has the Node now, and all live
+    // machines there report having no data.
+    let runs_agent = |node: &NodeSeen| node.is_an_agents() && living().any(|claim| claim.role == Role::Agent);
+    let unmarked =
+        node.is_some_and(|node| node.identity.is_none() && node.is_left_behind() || runs_agent(node));
     let there = || of_it.iter().copied().filter(|peer| peer.live);
     let gave_up = unmarked
         && !mine

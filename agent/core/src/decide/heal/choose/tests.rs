@@ -829,6 +829,18 @@ fn a_demoted_server_stays_cordoned_until_it_runs_as_an_agent() {
 }
 
 #[test]
+fn a_member_is_removed_if_an_agent_runs_under_its_name_and_address() {
+    let mut world = world(3, 0);
+    *world.node(3) = NodeSeen { identity: None, ..node(3, false) };
+    world.hears(claim(3, Role::Agent), true);
+    assert_eq!(world.at(10).remedy, None, "a server answers there");
+
+    world.seen.reach.insert(address(3), Reach::Refuses);
+    let remedy = world.at(10).remedy.map(|(_, remedy)| remedy);
+    assert!(matches!(remedy, Some(Remedy::RemoveMember { loss: Loss::GivenUp, .. })), "{remedy:?}");
+}
+
+#[test]
 fn a_promoted_agent_keeps_its_node_when_a_former_member_has_its_name() {
     let mut world = world(3, 0);
     *world.node(3) = NodeSeen { identity: None, ..node(3, false) };
