@@ -29,21 +29,31 @@ impl Observed {
 }
 
 /// A server may get its vote and fail before this one has saved the new list. That is assumed of those that fell
-/// silent when this server lost its vote.
+/// silent when this server lost its vote, and of one that has stopped its etcd for a recovery.
 fn list_late_voters(seen: &Observed) -> impl Iterator<Item = &Claim> {
     let lost_at = seen.watch.stalled_since.filter(|at| {
         seen.k3s.voter == Known::Yes(false)
             && seen.datastore() == Datastore::Etcd
             && seen.now >= *at + ELECTION_TIMEOUT
     });
-    let is_suspect = move |claim: &&Claim| {
+    // A later server of the same name would count as this voter, and hide a lost quorum.
+    let has_successor = |claim: &Claim| {
+        seen.live().any(|live| live.name == claim.name && live.role == Role::Server && live.no_vote.is_none())
+    };
+    let known_recovery = number(seen.record.recovery.as_ref());
+    let recovers =
+        move |claim: &Claim| claim.is_recovering() && number(claim.recovery.as_ref()) > known_recovery;
+    let is_suspect = move |claim: &Claim| {
         let times = seen.silent_since(claim).zip(lost_at);
         claim.role == Role::Server
-            && number(claim.recovery.as_ref()) == number(seen.record.recovery.as_ref())
+            && number(claim.recovery.as_ref()) == known_recovery
             && times.is_some_and(|(silent, lost)| silent.abs_diff(lost) < ELECTION_TIMEOUT)
+            && !has_successor(claim)
     };
 
     let certificate = seen.record.certificate.iter().filter(move |_| lost_at.is_some());
     let claims = certificate.flat_map(|certificate| seen.of_cluster(certificate));
-    claims.filter_map(|(claim, live)| (!live).then_some(claim)).filter(is_suspect)
+    claims
+        .filter(move |(claim, live)| if *live { recovers(claim) } else { is_suspect(claim) })
+        .map(|(claim, _)| claim)
 }
