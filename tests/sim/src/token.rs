@@ -120,6 +120,7 @@ impl World {
         let own = &mut machine.maintenance.tokens;
         (own.claim, own.also_accepts) = (next.claim(id), next.tokens().1.as_ref().map(id));
         (own.change, own.next) = (Some(public(&next)), Some(next));
+        own.received = None;
         Arc::make_mut(&mut machine.ears.view).retired = false;
         machine.next = machine.next.min(now);
     }
@@ -177,10 +178,11 @@ impl World {
         }
     }
 
-    /// Whether a machine can read another one's datagram. If it has retired that token, it tells the sender.
+    /// Whether a machine gets another one's claims. They come in an exchange, so each must read the other. A
+    /// machine that has retired the sender's token tells it so.
     pub fn opens(&mut self, from: u8, to: u8) -> bool {
         if self.tokens(to).accepts(self.tokens(from)) {
-            return true;
+            return self.tokens(from).accepts(self.tokens(to));
         }
         if successor::is_older(&self.token_of(from), &self.token_of(to)) {
             Arc::make_mut(&mut self.machine(from).ears.view).retired = true;

@@ -27,8 +27,8 @@ pub enum Stage {
 pub struct NextToken {
     pub token: Secret,
     pub stage: Stage,
-    /// The machines that get it: those that were members when it was made. Empty until the agent has listed
-    /// them.
+    /// The machines that get it: those that were members when it was made, or came before it was done. Empty
+    /// until the agent has listed them.
     pub members: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,

@@ -80,7 +80,7 @@ type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>
 
 /// The first matching rule decides. A token's members are listed before it advances, so that it waits for the
 /// right machines.
-const CHANGING: [TokenRule; 5] = [accepts, lists_members, advances, restarts, asks];
+const CHANGING: [TokenRule; 6] = [accepts, lists_members, lists_newcomers, advances, restarts, asks];
 
 fn change(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
     let own = seen.own.tokens.as_ref().filter(|_| seen.record.certificate.is_some())?;
@@ -107,6 +107,16 @@ fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
     let known = heard.chain(seen.record.peers.keys()).filter(|id| !next.leaked || is_live(id));
     Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
+}
+
+/// A machine that boots during the change may still join with the old token, and would then be shut out.
+fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
+    let cluster = &seen.record.certificate.as_ref()?.cluster_id;
+    let may_join = |claim: &&Claim| claim.certificate.is_none() || claim.is_of(cluster);
+    let live: BTreeSet<NodeId> = seen.live().filter(may_join).map(|claim| claim.owner.clone()).collect();
+
+    (is_server(seen.record) && !live.is_subset(&next.members)).then(|| TokenStep::List(&live | &next.members))
 }
 
 fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {

@@ -141,6 +141,24 @@ fn a_machine_that_is_off_gets_the_new_token_unless_the_old_one_has_leaked() {
 }
 
 #[test]
+fn a_machine_that_comes_during_the_change_gets_the_new_token_unless_the_old_one_has_leaked() {
+    for (stage, leaked, is_listed) in [
+        (Stage::Known, false, true),
+        (Stage::Used, false, true),
+        (Stage::Done, false, false),
+        (Stage::Known, true, false),
+    ] {
+        let next = Some(TokenChange { members: [id(1), id(2)].into(), leaked, ..change_to(NEW, stage) });
+        let taken = step(TokenSeen { next, ..TokenSeen::default() }, &[None, None]);
+        assert_eq!(
+            taken == Some(TokenStep::List((1..=3).map(id).collect())),
+            is_listed,
+            "{stage:?}: {taken:?}"
+        );
+    }
+}
+
+#[test]
 fn a_received_token_never_replaces_a_newer_one() {
     for (own, given, succeeds, accepted) in [
         (Stage::Known, change_to("b", Stage::Used), false, true),
