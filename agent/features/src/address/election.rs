@@ -273,11 +273,17 @@ impl Election {
             rank: if self.is_held { self.ranking.as_holder(self.now) } else { self.ranking.proven(self.now) },
             holds: self.is_held,
             successor,
-            sees_holder: self.holder().is_some() || successor.is_some(),
+            sees_holder: self.vouches_for_holder() || successor.is_some(),
             hears: self.peers.list_heard(),
             was_alone: self.peers.was_alone(self.now),
             verdict: self.verdict(),
         }
+    }
+
+    fn vouches_for_holder(&self) -> bool {
+        self.is_held
+            || matches!(self.state, State::Deferring { .. })
+            || self.now < self.lookout.vouches_until()
     }
 
     fn verdict(&self) -> Option<Verdict> {

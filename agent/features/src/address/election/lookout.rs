@@ -66,6 +66,8 @@ pub(super) struct Lookout {
     began: Duration,
     /// The last sign of a living holder.
     alive_at: Option<Duration>,
+    /// The same without ARP, which may come from a cache.
+    proven_at: Option<Duration>,
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
     /// The card that had the address last, and when ARP showed that.
@@ -99,6 +101,7 @@ impl Lookout {
             self.has_moved |= self.card != Some(peer.advert.from.card);
             self.card = Some(peer.advert.from.card);
             self.alive_at = self.alive_at.max(Some(peer.heard_at));
+            self.proven_at = self.proven_at.max(Some(peer.heard_at));
         }
     }
 
@@ -106,6 +109,7 @@ impl Lookout {
         self.answer = Some((now, answer));
         if answer == Answer::Given {
             self.alive_at = Some(now);
+            self.proven_at = Some(now);
             self.has_moved = false;
         }
         if answer == Answer::Missing && std::mem::take(&mut self.has_moved) {
@@ -152,6 +156,12 @@ impl Lookout {
         (now < self.alive_at? + self.patience()).then_some(Holder::Mute(self.card))
     }
 
+    /// Until when this machine tells the others that the address has a holder. It stops one advert before it gives
+    /// the holder up itself, because its last advert still counts if it fails, too.
+    pub(super) fn vouches_until(&self) -> Duration {
+        self.proven_at.map_or(Duration::ZERO, |at| at + self.patience() - ADVERT_INTERVAL)
+    }
+
     pub(super) fn verdict(&self) -> Option<Verdict> {
         Some(Verdict { holder: self.peer?, is_reached: self.is_reached? })
     }
@@ -189,9 +199,14 @@ impl Lookout {
         Some(Check::Fresh)
     }
 
-    pub(super) fn deadlines(&self) -> [Duration; 3] {
+    pub(super) fn deadlines(&self) -> [Duration; 4] {
         let next_check = self.checked_at.unwrap_or_default() + ADVERT_INTERVAL;
-        [next_check, self.silent_since() + LATE_TIME, self.silent_since() + self.patience()]
+        [
+            next_check,
+            self.silent_since() + LATE_TIME,
+            self.vouches_until(),
+            self.silent_since() + self.patience(),
+        ]
     }
 
     fn patience(&self) -> Duration {

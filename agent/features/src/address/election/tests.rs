@@ -189,7 +189,35 @@ fn a_holder_that_dies_as_a_split_ends_is_replaced_although_the_switch_still_name
 
         switch.cut_power(0);
         switch.machines[1].port = Port::Works;
-        expect(switch, &[1], 3_000);
+        expect(switch, &[2], 2_000);
+    }
+}
+
+#[test]
+fn a_second_power_cut_leaves_no_gap_of_three_seconds() {
+    for arp in SWITCHES {
+        for steps in (0..180).step_by(10) {
+            let switch = &mut Switch::new(arp, 3);
+            switch.cut_power(0);
+            let before = switch.run_steps(steps).outage;
+            switch.cut_power(1);
+            expect(switch, &[2], 3_000 - before.as_millis());
+        }
+    }
+}
+
+#[test]
+fn a_machine_that_starts_as_the_holder_dies_delays_nobody() {
+    for arp in SWITCHES {
+        for steps in (0..180).step_by(10) {
+            let switch = &mut Switch::new(arp, 4);
+            switch.cut_power(1);
+            switch.run(5);
+            switch.cut_power(0);
+            let before = switch.run_steps(steps).outage;
+            switch.start(identity(1));
+            expect(switch, &[2], 2_000 - before.as_millis());
+        }
     }
 }
 

@@ -48,8 +48,10 @@ impl Election {
     }
 
     pub(super) fn skew(&self) -> Duration {
-        let own = self.advert().order_as_candidate();
-        SKEW_TIME * self.peers.candidates().filter(|peer| peer.order_as_candidate() > own).count() as u32
+        // A machine that has just come listens first, so the others do not wait for it.
+        let order = |one: &Advert| (!one.was_alone, one.order_as_candidate());
+        let own = order(&self.advert());
+        SKEW_TIME * self.peers.candidates().filter(|peer| order(peer) > own).count() as u32
     }
 
     fn competes(&self) -> bool {
