@@ -69,7 +69,7 @@ impl World {
         self.machines.iter().filter(|machine| machine.up).any(|machine| {
             let record = &machine.record;
             let votes = record.register.accepted.as_ref().map(|accepted| &accepted.certificate);
-            let named = record.certificate.as_ref().or(votes);
+            let named = record.certificate.as_ref().or(votes).or(record.restored.as_ref());
             named.is_some_and(|named| !lives(named)) && silent.contains(&machine.rule())
         })
     }

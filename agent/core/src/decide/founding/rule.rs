@@ -424,11 +424,7 @@ fn value(
                 "give every machine the settings with which it approved that cluster. If that is impossible: muster founding annul",
             );
         };
-        let (name, address) = (&first.founder_name, first.founder_address);
-        let detail =
-            format!("{name} at {address} was approved and may have created the cluster, but does not answer");
-        let next = "waits for it, or for one more machine that has not approved it. Only if that machine is \
-                    destroyed: muster founding annul";
+        let (detail, next) = explain_silent_founder(own, first);
         let moves = adopt.iter().map(|c| Move::Check(c.founder_address)).collect();
         return Judgement {
             moves,
@@ -436,6 +432,19 @@ fn value(
         };
     }
     own_value(own, voters, terms)
+}
+
+fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'static str) {
+    if approved.founder == own.id && own.provisional.is_absent() {
+        let detail = "this machine's cluster was approved, and its data is gone from here";
+        return (detail.to_owned(), "if no other machine has joined it: muster founding annul");
+    }
+    let (name, address) = (&approved.founder_name, approved.founder_address);
+    let detail =
+        format!("{name} at {address} was approved and may have created the cluster, but does not answer");
+    let next = "waits for it, or for one more machine that has not approved it. Only if that machine is \
+                destroyed: muster founding annul";
+    (detail, next)
 }
 
 /// Starts this machine's provisional cluster, and proposes it when it is up.

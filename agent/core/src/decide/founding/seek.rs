@@ -20,6 +20,9 @@ use crate::types::{CaHash, Known, Phase, Rule, Why};
 /// The reasons of a founding that waits for more voters.
 const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromises, Rule::WaitingForVotes];
 
+/// How often a nominee moves a useless cluster aside.
+const MOST_ATTEMPTS: u64 = 3;
+
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
 impl LiveCheck for Checks<'_> {
@@ -74,7 +77,8 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::gives_way(seen) {
         return plan;
     }
-    if let Some(plan) = starts_again(seen).or_else(|| restore::change_backup(seen, settings)) {
+    let begins_again = starts_again(seen).or_else(|| restores_again(seen));
+    if let Some(plan) = begins_again.or_else(|| restore::change_backup(seen, settings)) {
         return plan;
     }
     let own = own(seen, settings);
@@ -161,7 +165,6 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
 /// A cluster that lost its power before k3s had saved its keys can never start. It was never ready, so it was
 /// never proposed, and nobody has voted for it.
 fn starts_again(seen: &Observed) -> Option<Plan> {
-    const MOST_ATTEMPTS: u64 = 3;
     let record = &seen.record;
     let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
         && record.register.accepted.is_none()
@@ -175,6 +178,20 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
     let reason = "its new cluster cannot start, and no machine has approved it";
     (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
+}
+
+/// A k3s that has lost the restored data creates an empty cluster. Nobody approves that one, and no other machine
+/// may restore the backup any more.
+fn restores_again(seen: &Observed) -> Option<Plan> {
+    let record = &seen.record;
+    let restored = record.restored.as_ref().filter(|restored| restored.era == record.era)?;
+    let is_another_cluster = matches!(record.data, Data::Provisional { restores: Some(_), .. })
+        && *serves(seen)? != restored.ca_hash;
+    let reason = "k3s no longer has the cluster that this machine has restored";
+
+    let withdrawn = Record { proposal: None, ..Record::clone(record) };
+    (is_another_cluster && record.discarded < MOST_ATTEMPTS)
+        .then(|| discards(&withdrawn, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
 fn own(seen: &Observed, settings: &Settings) -> Own {
