@@ -12,8 +12,7 @@ use muster_core::decide::admission::requirements::KeyRotation;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::own;
-use muster_core::order::rollout::{Rotation, read_rotation};
-use muster_core::order::{Blocker, Cause, State};
+use muster_core::order::rollout::read_key_rotation;
 use muster_core::types::Known;
 use muster_features::secrets_key::KeysRequest;
 use muster_k3s::config::own::with_users_keys;
@@ -117,12 +116,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let is_over = || fs::known_there(&requests::path::<KeysRequest>(state_dir)).is_absent();
     let follow = Follow { timeout: Some(ROTATION_TIMEOUT), ..Follow::default() };
     let answer = follow_order(ctx, follow, &mut |status| {
-        let mut receipt = read_rotation(status, Rotation::Key, is_over());
-        if receipt.state == State::Done && !state().is_some_and(|now| now.is_finished_since(&from)) {
-            let blocker = Blocker::new(Cause::Cancelled, "this machine stopped being a server");
-            receipt.state = State::Refused(blocker.with_advice("run the command on another one"));
-        }
-        receipt
+        read_key_rotation(status, is_over(), &from, state().as_ref())
     })?;
 
     match answer.code {

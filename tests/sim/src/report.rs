@@ -17,7 +17,7 @@ use crate::{Cli, Output};
 /// A run with at least this many histories must cover everything that its suite lists.
 const LARGE_RUN: u64 = 400;
 /// How many violations are printed, and how many stuck histories.
-const SHOWN: usize = 8;
+const SHOWN: usize = 40;
 
 struct Report<'a> {
     cli: &'a Cli,

@@ -76,8 +76,17 @@ fn histories_that_went_wrong_once_end_well() {
         611_654_545_425,
     ]
     .map(Script::of);
-    let restoring = [139, 240, 867_903_409, 601_009_618_940, 601_009_634_618, 92_152_618_385]
-        .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
+    let restoring = [
+        139,
+        240,
+        867_903_409,
+        601_009_618_940,
+        601_009_634_618,
+        92_152_618_385,
+        92_152_620_639,
+        92_152_623_165,
+    ]
+    .map(|seed| Script { kind: Kind::Restoring, ..Script::of(seed) });
     let healing = [
         713_975_932_168,
         561_163_391_562,
@@ -88,10 +97,28 @@ fn histories_that_went_wrong_once_end_well() {
         760_032_747_476,
         760_032_754_431,
         760_032_774_770,
+        760_032_755_635,
+        379_601_628_791,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
-    for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery) {
+    let overlapping = [
+        243_466_060_067,
+        243_466_060_127,
+        243_466_060_271,
+        243_466_060_415,
+        243_466_060_509,
+        243_466_060_584,
+        243_466_061_193,
+        243_466_061_406,
+        243_466_063_215,
+        243_466_063_529,
+        301_166_881_270,
+        301_166_884_596,
+        301_166_885_396,
+    ]
+    .map(|seed| Script { kind: Kind::Overlapping, ..Script::of(seed) });
+    for script in founding.into_iter().chain(restoring).chain(healing).chain(recovery).chain(overlapping) {
         let history = run(script);
         assert!(history.violation.is_none() && !history.stuck, "{}: {:?}", history.seed, history.violation);
     }

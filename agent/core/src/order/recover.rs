@@ -56,6 +56,10 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
         );
     };
 
+    if record.is_member() && !record.is_member_server() {
+        let blocker = Blocker::new(Cause::Cancelled, "this machine has become an agent");
+        return Receipt::new(id, State::Refused(blocker.with_advice("see muster status")));
+    }
     if !record.is_member_server() || status.phase != Phase::Serving {
         let unfenced = find_own_blocker(status, Cause::Machine, &[Rule::RecoveryWaitsForFence]);
         let steps = Step::sequence(&STEPS, usize::from(unfenced.is_none()), describe_work(status));

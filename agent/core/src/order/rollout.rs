@@ -5,7 +5,9 @@ use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
 use crate::gossip::Role;
 use crate::status::pause::names;
 use crate::status::{Status, StatusPeer};
-use crate::types::{MusterProgress, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, brief, listed};
+use crate::types::{
+    KeyState, MusterProgress, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, brief, listed,
+};
 
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
 const AGENT_PATIENCE: u64 = 120;
@@ -215,6 +217,16 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
     let other_work = (status.phase != Phase::Serving).then(|| describe_idle_machine(&status.own()));
     let blocker = find_own_blocker(status, Cause::Turn, &[rule]).or(other_work);
     Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
+}
+
+/// The request also ends when its server leaves. Only the keys that it has `now` show that `from` was replaced.
+pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: Option<&KeyState>) -> Receipt {
+    let mut receipt = read_rotation(status, Rotation::Key, is_over);
+    if receipt.state == State::Done && !now.is_some_and(|now| now.is_finished_since(from)) {
+        let blocker = Blocker::new(Cause::Cancelled, "this machine stopped being a server");
+        receipt.state = State::Refused(blocker.with_advice("run the command on another one"));
+    }
+    receipt
 }
 
 /// A pause, or its end, is done when the live servers have it.

@@ -8,12 +8,13 @@ use std::time::Duration;
 use muster_core::config::Stage;
 use muster_core::decide::heal::Order as Turn;
 use muster_core::decide::{Observed, Report, issue_receipts};
+use muster_core::ledger::Data as Kept;
 use muster_core::order::leave::LeaveOrder;
 use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
-use muster_core::types::{MusterRelease, MusterStage, Pause, Phase, Upgrade};
+use muster_core::types::{KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 use muster_features::secrets_key::SecretsKey;
 use muster_features::token::Token;
@@ -21,6 +22,8 @@ use muster_features::token::Token;
 use super::procedure::Procedure;
 use crate::control::Control;
 use crate::features::view_of;
+use crate::machine::{Data, Machine};
+use crate::maintenance::key_state;
 use crate::repair_orders::DELIVERY_LIMIT;
 use crate::world::World;
 
@@ -45,7 +48,11 @@ enum Order {
     UpgradeMuster(MusterRelease),
     TakeOver,
     Pause(Pause),
-    Rotate(Rotation),
+    RotateKey {
+        from: KeyState,
+    },
+    RotateToken,
+    RotatePasswords,
     Recover {
         after: u64,
     },
@@ -92,7 +99,11 @@ impl Orders {
                 .filter(|order| Some(order) > seen.record.wanted())
                 .map(Order::UpgradeK3s),
             requests.pause.clone().map(Order::Pause),
-            view_of::<SecretsKey>(seen).own.request.as_ref().map(|_| Order::Rotate(Rotation::Key)),
+            view_of::<SecretsKey>(seen)
+                .own
+                .request
+                .as_ref()
+                .map(|request| Order::RotateKey { from: request.from.clone() }),
             requests.recover.as_ref().map(|request| Order::Recover { after: request.after }),
         ];
         orders.into_iter().flatten().for_each(|order| self.follow(order, number));
@@ -105,8 +116,8 @@ impl World {
         let order = match procedure {
             Procedure::Reboots => Order::Reboot,
             Procedure::Adopt => Order::TakeOver,
-            Procedure::Token => Order::Rotate(Rotation::Token),
-            Procedure::Passwords => Order::Rotate(Rotation::Passwords),
+            Procedure::Token => Order::RotateToken,
+            Procedure::Passwords => Order::RotatePasswords,
             Procedure::UpgradeMuster => {
                 Order::UpgradeMuster(self.machine(target).maintenance.program.progress.clone()?.release)
             }
@@ -165,9 +176,11 @@ impl World {
         let target = || &self.machines[usize::from(followed.target) - 1];
         match followed.order {
             Order::Leave(_) | Order::Remove(_) => target().gone || target().healer.leave.is_none(),
-            Order::Pause(_) | Order::Rotate(_) | Order::Recover { .. } => {
-                target().gone || target().record.certificate.is_none()
-            }
+            Order::Pause(_)
+            | Order::RotateKey { .. }
+            | Order::RotateToken
+            | Order::RotatePasswords
+            | Order::Recover { .. } => target().gone || target().record.certificate.is_none(),
             Order::Reboot | Order::UpgradeK3s(_) | Order::UpgradeMuster(_) | Order::TakeOver => false,
         }
     }
@@ -198,8 +211,24 @@ impl World {
             Order::UpgradeMuster(order) => rollout::read_muster_upgrade(status, order),
             Order::TakeOver => rollout::read_take_over(status, 1),
             Order::Pause(order) => rollout::read_pause(status, order),
-            Order::Rotate(rotation) => {
-                rollout::read_rotation(status, *rotation, self.is_rotated(*rotation, seen))
+            Order::RotateKey { from } => {
+                let own = view_of::<SecretsKey>(seen).own;
+                // The command reads the file itself.
+                let machine = self.machine(followed.target);
+                let has_data = matches!(machine.disk.data, Data::Server { .. });
+                let now = has_data.then(|| key_state(machine.maintenance.keys_on_disk));
+                rollout::read_key_rotation(status, own.request.is_none(), from, now.as_ref())
+            }
+            Order::RotateToken => {
+                let next = view_of::<Token>(seen).own.tokens.as_ref().and_then(|token| token.next.as_ref());
+                rollout::read_rotation(
+                    status,
+                    Rotation::Token,
+                    next.is_none_or(|next| next.stage == Stage::Done),
+                )
+            }
+            Order::RotatePasswords => {
+                rollout::read_rotation(status, Rotation::Passwords, self.has_new_passwords())
             }
             Order::Recover { after } => recover::read_recovery(
                 status,
@@ -208,15 +237,6 @@ impl World {
                 seen.heal.requests.recover.is_some(),
             ),
         })
-    }
-
-    fn is_rotated(&self, rotation: Rotation, seen: &Observed) -> bool {
-        let next_token = view_of::<Token>(seen).own.tokens.as_ref().and_then(|token| token.next.as_ref());
-        match rotation {
-            Rotation::Key => view_of::<SecretsKey>(seen).own.request.is_none(),
-            Rotation::Token => next_token.is_none_or(|next| next.stage == Stage::Done),
-            Rotation::Passwords => self.has_new_passwords(),
-        }
     }
 
     fn list_reboot_nodes(&self) -> Vec<RebootNode> {
@@ -262,7 +282,14 @@ impl World {
 
         match &followed.order {
             Order::Leave(_) | Order::Remove(_) => {
-                machine.k3s.is_none() && etcd.members.iter().all(|member| member.number != number)
+                // A recovery that this machine has followed drops all members but its survivor.
+                let resets = |one: &Machine| {
+                    matches!(one.record.data, Kept::Recovering { .. })
+                        && one.record.recovery == machine.record.recovery
+                };
+                let is_given_up = machine.disk.data == Data::Empty && self.machines.iter().any(resets);
+                machine.k3s.is_none()
+                    && (is_given_up || etcd.members.iter().all(|member| member.number != number))
             }
             Order::Recover { after } => {
                 is_server && machine.record.recovery.as_ref().is_some_and(|recovery| recovery.number > *after)
@@ -276,9 +303,9 @@ impl World {
             Order::Pause(order) => {
                 !is_server || machine.record.pause.as_ref().is_some_and(|own| own.number >= order.number)
             }
-            Order::Rotate(Rotation::Key) => !is_server || machine.maintenance.keys_loaded == etcd.kube.keys,
-            Order::Rotate(Rotation::Passwords) => self.has_new_passwords(),
-            Order::Rotate(Rotation::Token) => self.token_of(number) == self.token_of(followed.target),
+            Order::RotateKey { .. } => !is_server || machine.maintenance.keys_loaded == etcd.kube.keys,
+            Order::RotatePasswords => self.has_new_passwords(),
+            Order::RotateToken => self.token_of(number) == self.token_of(followed.target),
         }
     }
 
@@ -314,9 +341,12 @@ impl Followed {
     fn is_watched_from(&self, number: u8, seen: &Observed, report: &Report) -> bool {
         let is_serving_server = seen.record.is_member_server() && report.plan.phase == Phase::Serving;
         match self.order {
-            Order::Leave(_) | Order::Pause(_) | Order::Rotate(_) | Order::Recover { .. } => {
-                number == self.target
-            }
+            Order::Leave(_)
+            | Order::Pause(_)
+            | Order::RotateKey { .. }
+            | Order::RotateToken
+            | Order::RotatePasswords
+            | Order::Recover { .. } => number == self.target,
             Order::Remove(_) => number != self.target && is_serving_server,
             Order::Reboot | Order::UpgradeK3s(_) | Order::UpgradeMuster(_) | Order::TakeOver => {
                 is_serving_server
