@@ -105,6 +105,10 @@ impl Releases {
         *self.of(number) = Self::default().of(1).clone();
     }
 
+    pub fn delete_request(&mut self, number: u8) {
+        self.of(number).word = None;
+    }
+
     /// The release that a machine reports as running.
     pub fn said(&mut self, number: u8) -> String {
         self.of(number).runs.to_owned()

@@ -14,7 +14,7 @@ use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
-use muster_core::types::{KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
+use muster_core::types::{KeyState, MusterRelease, Pause, Phase, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 use muster_features::secrets_key::SecretsKey;
 use muster_features::token::Token;
@@ -298,7 +298,7 @@ impl World {
             Order::UpgradeK3s(order) => {
                 self.releases.as_mut().is_some_and(|all| all.said(number) == order.release)
             }
-            Order::UpgradeMuster(_) => machine.maintenance.program.is_at(MusterStage::Done),
+            Order::UpgradeMuster(order) => machine.maintenance.program.has_followed(order),
             Order::TakeOver => machine.record.adopting().is_none(),
             Order::Pause(order) => {
                 !is_server || machine.record.pause.as_ref().is_some_and(|own| own.number >= order.number)
