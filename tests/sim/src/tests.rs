@@ -103,6 +103,7 @@ fn histories_that_went_wrong_once_end_well() {
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
     let overlapping = [
+        49_070_143_756,
         53_186_720_813,
         53_186_723_376,
         243_466_060_067,

@@ -131,6 +131,10 @@ fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Opti
 
 fn restarts(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
+    // Only the restart brings k3s's new passwords, and the servers may have deleted the old ones by its join.
+    if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
+        return Some(TokenStep::RestartAfter(Duration::ZERO));
+    }
     let place = awaited(seen, next).iter().filter(|claim| claim.owner < seen.node.id).count();
     let wait = RESTART_SPACING * (1 + u32::try_from(place.min(9)).unwrap_or_default());
     (!own.restarts).then_some(TokenStep::RestartAfter(wait))
