@@ -2,6 +2,7 @@
 
 use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
+use crate::gossip::Role;
 use crate::ledger::{Data, Record, RecoveryStep};
 use crate::status::{Status, StatusPeer};
 use crate::types::recovery::number;
@@ -56,7 +57,7 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
         );
     };
 
-    if record.is_member() && !record.is_member_server() {
+    if matches!(record.data, Data::Member { role: Role::Agent, .. }) {
         let blocker = Blocker::new(Cause::Cancelled, "this machine has become an agent");
         return Receipt::new(id, State::Refused(blocker.with_advice("see muster status")));
     }

@@ -8,7 +8,7 @@ use super::*;
 use crate::decide::heal::LeaveRequest;
 use crate::gossip::testing::{claim, signer};
 use crate::gossip::{Claim, Role};
-use crate::ledger::{Data, Record};
+use crate::ledger::{Data, Record, RecoveryStep};
 use crate::status::pause::StatusPause;
 use crate::status::{PhaseTime, Status, testing};
 use crate::types::{ClusterId, Hazard, MusterRelease, MusterStage, Pause, Phase, Rule, Upgrade, Why};
@@ -224,6 +224,15 @@ fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, true)), Some(Cause::Undelivered));
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, false)), Some(Cause::Cancelled));
     assert_eq!(recover::read_recovery(&status, Some(&after), 0, false).state, State::Done);
+
+    let read = |data| recover::read_recovery(&status, Some(&after.with_data(data)), 0, false);
+    let resetting =
+        Data::Recovering { cluster: cluster_id(), number: 1, attempt: 1, step: RecoveryStep::Resetting };
+    assert!(!read(resetting).state.is_final());
+    assert_eq!(
+        cause(&read(Data::Member { role: Role::Agent, cluster: cluster_id() })),
+        Some(Cause::Cancelled)
+    );
 
     status.peers[0].phase = Phase::Joining;
     assert!(!recover::read_recovery(&status, Some(&after), 0, false).state.is_final());

@@ -316,6 +316,13 @@ impl World {
         {
             self.broken(|| format!("an order is done, and {lack}: {:?}", followed.order));
         }
+        let goes_on = matches!(followed.order, Order::Recover { .. })
+            && matches!(self.machine(followed.target).record.data, Kept::Recovering { .. });
+        if goes_on && matches!(&receipt.state, State::Refused(blocker) if blocker.cause == Cause::Cancelled) {
+            self.broken(|| {
+                format!("a recovery goes on, and its receipt says that it is cancelled: {receipt:?}")
+            });
+        }
         if receipt.state.is_final() {
             self.coverage.fault(if receipt.state == State::Done { "order-done" } else { "order-refused" });
             return false;
