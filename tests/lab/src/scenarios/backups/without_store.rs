@@ -261,9 +261,10 @@ fn save_with(server: &Host, program: &Path, word: &str) -> Result<Saved> {
     server.write_mode("/root/muster", fs::read(program)?, 0o755)?;
     run(server, "/root/muster up --servers 1")?;
     label(server, word)?;
+    // The names of two backups of one second do not show their order.
     run(
         server,
-        "muster backup now && cp $(ls /var/lib/muster/backups/*.muster-backup | tail -1) /root/last",
+        "muster backup now && cp $(ls -t /var/lib/muster/backups/*.muster-backup | head -1) /root/last",
     )?;
     Ok(Saved {
         backup: server.read("/root/last").context("no backup")?,
