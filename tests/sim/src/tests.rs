@@ -99,6 +99,8 @@ fn histories_that_went_wrong_once_end_well() {
         760_032_774_770,
         760_032_755_635,
         379_601_628_791,
+        251_014_005_160,
+        251_014_021_584,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
