@@ -21,6 +21,7 @@ use crate::writer::{self, Writer};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-zones", "zones and labels on every Node; a server dies, and the spare of the zone without servers takes its place", zones),
     Scenario::new("heal-member-without-node", "a dead server's Node is gone and its member is not: etcd itself removes it, a spare takes its place", member_without_node).after("volumes-of-a-dead-agent"),
+    Scenario::new("heal-returns-as-agent", "a server is reimaged as an agent, and only its Node is deleted: its member is removed, and the agent keeps its new Node", returns_as_agent).long(),
     Scenario::new("heal-certificates", "k3s's certificates are about to end: one server after the other restarts, and each votes before the next", certificates).long(),
     Scenario::new("heal-surplus", "five servers of which three are wanted from now on: two are drained and become agents, one after the other", surplus).long(),
 ];
@@ -192,14 +193,9 @@ fn leaf_days(host: &Host) -> Result<i64> {
     Ok((ends - i64::try_from(now)?) / 86_400)
 }
 
-pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().servers(3).agents(1).up()?;
-    let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
-    let rest = without(&lab, &dead);
-    dead.power_cut()?;
-    crate::ends::declare(&dead)?;
-    // Delete it directly from etcd, where no controller intervenes. This is like deleting a Node past its
-    // finalizers, or a machine that dies before its kubelet has registered.
+/// Deletes a Node directly from etcd, where no controller intervenes. This is like deleting it past its finalizers,
+/// or a machine that dies before its kubelet has registered.
+fn delete_only_node(ctx: &Context, dead: &Host, rest: &[Host]) -> Result<()> {
     let line = format!(
         "T=/var/lib/rancher/k3s/server/tls/etcd; K=$(printf %s /registry/minions/{} | base64 -w0); \
          for P in 2382 2379; do curl -sf -m 5 -o /dev/null --cacert $T/server-ca.crt --cert $T/client.crt --key $T/client.key \
@@ -213,6 +209,47 @@ pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
     ensure!(!nodes.contains_key(&dead.name), "its Node is still there: {nodes:?}");
     let members = probe::members(server)?;
     ensure!(members.voters.len() == 3, "its member went with its Node: {members:?}");
+    Ok(())
+}
+
+fn returns_as_agent(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let former = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
+    let (name, rest) = (&former.name, without(&lab, &former));
+    former.shell("muster pause --for 1h --reason 'a new image'")?;
+    former.wipe()?;
+    delete_only_node(ctx, &former, &rest)?;
+    kubectl(
+        &rest,
+        &format!("kubectl -n kube-system delete secret {name}.node-password.k3s --ignore-not-found"),
+    )?;
+
+    reconfigure(ctx, &former, "role = \"agent\"")?;
+    former.start()?;
+    let read_uid = || {
+        let node: Value =
+            serde_json::from_str(&kubectl(&rest, &format!("kubectl get node {name} -o json"))?)?;
+        node["metadata"]["uid"].as_str().map(str::to_owned).context("its Node has no uid")
+    };
+    let uid = ctx.until("it runs as an agent", FILLED, || {
+        Ok(former.shell("muster health --ready").and_then(|_| read_uid()).ok())
+    })?;
+    voters(ctx, &rest, &|names| names.contains(name), "the pause keeps its former member", NOTICED)?;
+
+    kubectl(&rest, "muster resume")?;
+    let full = |names: &[String]| names.len() == 3 && !names.contains(name);
+    voters(ctx, &rest, &full, "the member is removed, and a spare votes in its place", NOTICED + FILLED)?;
+    ensure!(read_uid()? == uid, "the agent has lost its Node");
+    Ok(())
+}
+
+pub(super) fn member_without_node(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).agents(1).up()?;
+    let dead = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?.clone();
+    let rest = without(&lab, &dead);
+    dead.power_cut()?;
+    crate::ends::declare(&dead)?;
+    delete_only_node(ctx, &dead, &rest)?;
     let began = Instant::now();
     let full = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
     voters(ctx, &rest, &full, "the member is removed, and a spare votes in its place", NOTICED + FILLED)?;
