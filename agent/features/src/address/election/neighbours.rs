@@ -32,6 +32,8 @@ struct Rival {
 pub(super) struct Neighbours {
     router: Option<Hardware>,
     rival: Option<Rival>,
+    /// The last sign of a rival that is gone.
+    rival_left_at: Duration,
     next_probe: Option<Duration>,
     probed_at: Duration,
     next_announcement: Duration,
@@ -72,13 +74,18 @@ impl Neighbours {
     }
 
     pub(super) fn expire(&mut self, now: Duration) {
-        if self.rival.take_if(|rival| now >= rival.heard_at + RIVAL_LIFETIME).is_some() {
+        if let Some(gone) = self.rival.take_if(|rival| now >= rival.heard_at + RIVAL_LIFETIME) {
+            self.rival_left_at = gone.heard_at;
             self.announce_from(now);
         }
     }
 
     pub(super) fn rival(&self) -> Option<Hardware> {
         self.rival.map(|rival| rival.card)
+    }
+
+    pub(super) fn rival_left_at(&self) -> Duration {
+        self.rival_left_at
     }
 
     pub(super) fn is_outlasted(&self, own: Hardware, is_alone: bool) -> bool {

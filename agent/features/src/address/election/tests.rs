@@ -194,6 +194,15 @@ fn a_holder_that_dies_as_a_split_ends_is_replaced_although_the_switch_still_name
 }
 
 #[test]
+fn a_machine_that_defers_does_not_take_its_own_deafness_for_the_end_of_its_rival() {
+    let switch = &mut Switch::new(Arp::Suppresses, 3);
+    switch.machines[1].port = Port::Split;
+    switch.run(30);
+    switch.machines[1].port = Port::Deaf;
+    assert_eq!(expect(switch, &[0], 0).with_two_holders, Duration::ZERO);
+}
+
+#[test]
 fn a_second_power_cut_leaves_no_gap_of_three_seconds() {
     for arp in SWITCHES {
         for steps in (0..180).step_by(10) {

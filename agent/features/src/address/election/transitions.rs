@@ -89,7 +89,8 @@ impl Election {
         }
 
         // If everything fell silent together with the holder, the fault is here.
-        let receives = self.received_at > Some(self.lookout.silent_since() + 2 * ADVERT_INTERVAL);
+        let silent_since = self.lookout.silent_since().max(self.neighbours.rival_left_at());
+        let receives = self.received_at > Some(silent_since + 2 * ADVERT_INTERVAL);
         let has_partner = self.peers.partners().next().is_some();
         if receives || has_partner || !self.conditions.has_peers { State::Active } else { State::Isolated }
     }
