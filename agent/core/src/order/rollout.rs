@@ -124,10 +124,15 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
     let machines = awaited_machines(status);
     let steps = Vec::from_iter(machines.iter().map(|one| describe_muster_step(one, order)));
 
-    if status.wanted.muster.as_ref().is_some_and(|own| own.release > *order && own.release.is_cancellation())
+    if let Some(later) = status.wanted.muster.as_ref().map(|own| &own.release)
+        && later > order
+        && (later.is_cancellation() || later.version != order.version)
     {
-        let blocker = Blocker::new(Cause::Cancelled, "the upgrade was cancelled");
-        return Receipt { id, state: State::Refused(blocker), steps };
+        let detail = match later.is_cancellation() {
+            true => "the upgrade was cancelled".to_owned(),
+            false => format!("another command has ended this upgrade, and asks for Muster {}", later.version),
+        };
+        return Receipt { id, state: State::Refused(Blocker::new(Cause::Cancelled, detail)), steps };
     }
 
     let failed = list_at_stage(&machines, order, MusterStage::Failed);

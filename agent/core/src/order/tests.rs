@@ -201,6 +201,18 @@ fn an_upgrade_of_muster_ends_when_every_machine_has_finished_this_order_or_one_h
 }
 
 #[test]
+fn an_upgrade_of_muster_ends_with_a_later_order_for_another_version() {
+    let order =
+        MusterRelease { number: 1, version: "9.0.0".into(), cluster: cluster_id(), sums: Default::default() };
+    for (version, is_ended) in [("9.0.0", false), ("9.0.1", true)] {
+        let mut status = cluster("0.4.0");
+        let later = MusterRelease { number: 2, version: version.into(), ..order.clone() };
+        status.wanted.muster = Some(later.at(MusterStage::Trial, ""));
+        assert_eq!(cause(&rollout::read_muster_upgrade(&status, &order)) == Some(Cause::Cancelled), is_ended);
+    }
+}
+
+#[test]
 fn a_pause_is_done_when_the_servers_have_this_order() {
     let order = Pause::after(0, 100, cluster_id(), "node1", "", 60);
     let read = |by: &str, unaware| {
