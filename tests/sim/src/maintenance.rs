@@ -12,7 +12,6 @@ use muster_features::reboots::Reboots;
 use muster_features::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
 
 use crate::control::Control;
-use crate::kube::Node;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
@@ -144,14 +143,11 @@ impl World {
     }
 
     pub fn reboot(&mut self, number: u8) {
-        // The turn of a destroyed machine ends when a person removes it.
-        let is_removed =
-            |node: &Node| node.deleting.is_some() && self.machines[usize::from(node.number) - 1].gone;
         let other = self.etcds[self.current()]
             .kube
             .nodes
             .values()
-            .find(|node| node.number != number && node.order == Some(Order::Reboot) && !is_removed(node));
+            .find(|node| node.number != number && node.order == Some(Order::Reboot));
         if let Some(other) = other.map(|node| node.number) {
             self.broken(|| format!("node{number} reboots in the turn of node{other}"));
         }

@@ -193,7 +193,6 @@ impl World {
             let left = voters.len() - 1;
             let nodes = &self.etcds[cluster].kube.nodes;
             let goes = |m: &Member| nodes.values().any(|n| n.member == Some(m.id) && n.deleting.is_some());
-            let hanging = voters.iter().filter(|m| m.id != member.id && goes(m) && lately(m)).count();
             let stay = voters.iter().filter(|m| m.id != member.id && !goes(m));
             let (stay, well) = stay.fold((0, true), |(all, well), m| (all + 1, well && lately(m)));
             if left == 0 {
@@ -225,21 +224,10 @@ impl World {
             if self.recovers.is_some() {
                 // Losses are counted for one cluster, and there may be two.
             } else if quiet && let Some(heals) = &mut self.heals {
-                // A server that has outlived the first removal is a later loss.
-                let is_new = !heals.counted.contains(&member.id);
-                if is_new && heals.dead_removed > 0 && served > heals.first_removed {
-                    heals.count_anew(voters.len());
-                }
-                if heals.dead_removed == 0 {
-                    heals.first_removed = now;
-                }
-                // Next to a server that is known to be destroyed, one whose deletion hangs still counts.
-                let is_declared = nodes.values().any(|node| node.member == Some(member.id) && node.freed);
-                let hanging = if machine.gone && (heals.cloud || is_declared) { hanging } else { 0 };
                 // Deleting the Node and then its member counts as one removal.
                 heals.dead_removed += usize::from(heals.counted.insert(member.id));
                 let before = voters.len() + heals.dead_removed + heals.by_hand - 1;
-                let most = ((heals.voters_then + hanging).min(before).max(1) - 1) / 2;
+                let most = (heals.voters_then.min(before).max(1) - 1) / 2;
                 if heals.dead_removed > most {
                     let removed = heals.dead_removed;
                     broken = Some(format!(

@@ -27,8 +27,6 @@ pub struct Heals {
     pub filled_ms: Vec<u64>,
     /// Dead voters removed since a voter was added.
     pub dead_removed: usize,
-    /// When the first of them was removed.
-    pub first_removed: Duration,
     /// Dead voters that a person removed since then.
     pub by_hand: usize,
     /// Members whose removal is counted.

@@ -12,8 +12,6 @@ pub struct Program {
     pub progress: Option<MusterProgress>,
     /// The memory of the installed program, while it runs the new one.
     pub trial: Option<MusterTrial>,
-    /// The number of the last release that has passed its trial.
-    passed: u64,
 }
 
 impl Program {
@@ -21,16 +19,8 @@ impl Program {
         self.progress.as_ref().is_some_and(|own| own.stage == stage)
     }
 
-    /// It may have fetched a later release since.
-    pub fn has_followed(&self, order: &MusterRelease) -> bool {
-        self.is_at(MusterStage::Done) || self.passed >= order.number
-    }
-
     fn reach(&mut self, stage: MusterStage, cause: &str) {
         self.progress = self.progress.take().map(|own| own.release.at(stage, cause));
-        if let Some(own) = self.progress.as_ref().filter(|_| stage == MusterStage::Done) {
-            self.passed = own.release.number;
-        }
     }
 }
 

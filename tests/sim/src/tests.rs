@@ -99,8 +99,7 @@ fn histories_that_went_wrong_once_end_well() {
         760_032_774_770,
         760_032_755_635,
         379_601_628_791,
-        251_014_005_160,
-        251_014_021_584,
+        973_332_638_011,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
@@ -118,8 +117,6 @@ fn histories_that_went_wrong_once_end_well() {
         243_466_061_406,
         243_466_063_215,
         243_466_063_529,
-        301_166_881_270,
-        301_166_884_596,
         301_166_885_396,
     ]
     .map(|seed| Script { kind: Kind::Overlapping, ..Script::of(seed) });

@@ -14,7 +14,7 @@ use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
-use muster_core::types::{KeyState, MusterRelease, Pause, Phase, Upgrade};
+use muster_core::types::{KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 use muster_features::secrets_key::SecretsKey;
 use muster_features::token::Token;
@@ -22,7 +22,7 @@ use muster_features::token::Token;
 use super::procedure::Procedure;
 use crate::control::Control;
 use crate::features::view_of;
-use crate::machine::{Data, Machine};
+use crate::machine::Data;
 use crate::maintenance::key_state;
 use crate::repair_orders::DELIVERY_LIMIT;
 use crate::world::World;
@@ -282,14 +282,7 @@ impl World {
 
         match &followed.order {
             Order::Leave(_) | Order::Remove(_) => {
-                // A recovery that this machine has followed drops all members but its survivor.
-                let resets = |one: &Machine| {
-                    matches!(one.record.data, Kept::Recovering { .. })
-                        && one.record.recovery == machine.record.recovery
-                };
-                let is_given_up = machine.disk.data == Data::Empty && self.machines.iter().any(resets);
-                machine.k3s.is_none()
-                    && (is_given_up || etcd.members.iter().all(|member| member.number != number))
+                machine.k3s.is_none() && etcd.members.iter().all(|member| member.number != number)
             }
             Order::Recover { after } => {
                 is_server && machine.record.recovery.as_ref().is_some_and(|recovery| recovery.number > *after)
@@ -298,7 +291,7 @@ impl World {
             Order::UpgradeK3s(order) => {
                 self.releases.as_mut().is_some_and(|all| all.said(number) == order.release)
             }
-            Order::UpgradeMuster(order) => machine.maintenance.program.has_followed(order),
+            Order::UpgradeMuster(_) => machine.maintenance.program.is_at(MusterStage::Done),
             Order::TakeOver => machine.record.adopting().is_none(),
             Order::Pause(order) => {
                 !is_server || machine.record.pause.as_ref().is_some_and(|own| own.number >= order.number)
