@@ -327,7 +327,7 @@ fn find_older_release<'a>(
     let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
     let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
 
-    let silent = of_a_silent_server(lowest, peers).filter(|_| live.len() < here.servers);
+    let silent = if live.len() < here.servers { of_a_silent_server(lowest, peers) } else { None };
     silent.or(is_ahead.then_some(lowest))
 }
 

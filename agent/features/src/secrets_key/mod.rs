@@ -190,8 +190,10 @@ fn rewrites_secrets(seen: View<'_, SecretsKey>) -> bool {
 /// The keys that this server could lose. If its files cannot be read, its Node still shows them.
 fn own_keys(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let keys = &seen.own.keys;
-    let shown = || seen.find_node(&seen.node.name)?.keys.as_ref();
-    keys.on_disk.as_ref().or_else(shown).filter(|_| keys.may_have_keys())
+    if !keys.may_have_keys() {
+        return None;
+    }
+    keys.on_disk.as_ref().or_else(|| seen.find_node(&seen.node.name)?.keys.as_ref())
 }
 
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.

@@ -439,7 +439,7 @@ fn explain_silent_founder(own: &Own, approved: &Certificate) -> (String, &'stati
         let detail = "this machine's cluster was approved, and its data is gone from here";
         return (detail.to_owned(), "if no other machine has joined it: muster founding annul");
     }
-    let (name, address) = (&approved.founder_name, approved.founder_address);
+    let Certificate { founder_name: name, founder_address: address, .. } = approved;
     let detail =
         format!("{name} at {address} was approved and may have created the cluster, but does not answer");
     let next = "waits for it, or for one more machine that has not approved it. Only if that machine is \
