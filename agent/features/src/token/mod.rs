@@ -103,7 +103,8 @@ fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
     // Include machines that are off: they ask when they return.
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-    let heard = seen.heard().filter(|claim| claim.is_of(cluster)).map(|claim| &claim.owner);
+    let heard =
+        seen.heard().filter(|claim| claim.is_of(cluster) && !claim.token.worker).map(|claim| &claim.owner);
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
     let known = heard.chain(seen.record.peers.keys()).filter(|id| !next.leaked || is_live(id));
     Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
@@ -113,7 +114,8 @@ fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
 fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
-    let may_join = |claim: &&Claim| claim.certificate.is_none() || claim.is_of(cluster);
+    let may_join =
+        |claim: &&Claim| !claim.token.worker && (claim.certificate.is_none() || claim.is_of(cluster));
     let live: BTreeSet<NodeId> = seen.live().filter(may_join).map(|claim| claim.owner.clone()).collect();
 
     (is_server(seen.record) && !live.is_subset(&next.members)).then(|| TokenStep::List(&live | &next.members))

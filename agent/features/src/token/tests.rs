@@ -4,7 +4,7 @@ use muster_core::gossip::testing::claim;
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{decide, facts_of, find_step, healer, settings, view};
+use crate::testing::{decide, facts_of, find_step, healer, hears, server, settings, view};
 
 pub(super) const NEW: &str = "new";
 
@@ -155,6 +155,21 @@ fn a_machine_that_comes_during_the_change_gets_the_new_token_unless_the_old_one_
             is_listed,
             "{stage:?}: {taken:?}"
         );
+    }
+}
+
+#[test]
+fn a_worker_never_gets_the_new_token() {
+    let ours = settings(&[]);
+    for listed in [BTreeSet::new(), [id(1)].into()] {
+        let (mut seen, born) = healer(&ours);
+        let token = TokenClaim { worker: true, ..TokenClaim::default() };
+        hears(&mut seen, Claim { role: Role::Agent, token, ..server(4, &born, &ours) }, &ours);
+        let next = Some(TokenChange { members: listed, ..change_to(NEW, Stage::Known) });
+        facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next, ..TokenSeen::default() });
+        view(&mut seen).peers.get_mut(&id(4)).unwrap().quiet = true;
+
+        assert_eq!(find_step(&decide(&seen, &ours)), Some(TokenStep::List((1..=3).map(id).collect())));
     }
 }
 

@@ -232,6 +232,8 @@ fn restrict_to_worker(claim: &mut Claim) {
     (claim.voter, claim.api, claim.door, claim.backup) = (None, None, PermissionClaim::default(), None);
     // A worker reserves no server's place, and counts as no copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
+    // Otherwise it could get a new cluster token by denying that it is a worker.
+    claim.token.worker = true;
     if claim.role == Role::Server {
         claim.role = Role::Undecided;
     }
@@ -312,6 +314,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_key_of_a_poll_shows_a_worker_whatever_it_claims() {
+        for (lane, is_worker) in [(Lane::Workers, true), (Lane::Group, false)] {
+            let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
+            clients.hear("lab", Instant::now(), (&id, at(1), lane), &asks(1, &claim(&id, 1, 1)));
+            assert_eq!(clients.claim(&id).unwrap().token.worker, is_worker);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_worker_cannot_speak_for_a_machine_with_the_cluster_token() {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let certified =
@@ -367,7 +378,10 @@ mod tests {
         let mut humble = bold.clone();
         restrict_to_worker(&mut humble);
         let heard = confirmed(&Arc::new(humble), &[]);
-        let works = |claim: Claim| Claim { eligible: false, wants: WantedRole::Agent, ..claim };
+        let works = |mut claim: Claim| {
+            claim.token.worker = true;
+            Claim { eligible: false, wants: WantedRole::Agent, ..claim }
+        };
         assert_eq!(*heard, works(Claim { role: Role::Undecided, ..claim(&id, 1, 1) }));
         // A certificate that a member also claims is kept.
         let member =
