@@ -209,6 +209,15 @@ pub fn delete_data_dir(host: &Host) -> Result<()> {
     host.write(RECEIPT, serde_json::to_vec(&receipt)?)
 }
 
+/// The cluster has gone back to a backup from before this host existed, so its object and marks are no longer expected.
+///
+/// # Errors
+/// The host has got no belongings, or its disk cannot be changed.
+pub fn forget_stored(host: &Host) -> Result<()> {
+    let receipt = Receipt::read(host).context("the host has got no belongings")?;
+    host.write(RECEIPT, serde_json::to_vec(&Receipt { cluster: None, ..receipt })?)
+}
+
 /// Whether the host has got belongings, and the lab has neither ended it nor replaced its disk.
 fn must_have_belongings(host: &Host) -> bool {
     let Some(text) = host.read(RECEIPT) else { return false };

@@ -9,6 +9,7 @@ use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
 use serde_json::{Value, json};
 
 use super::heal::role;
+use crate::belongings;
 use crate::bucket::{Bucket, Mood};
 use crate::cloud::{Cloud, Lifecycle};
 use crate::conf::K3S_SOURCE;
@@ -390,7 +391,9 @@ fn restore_newest(ctx: &mut Context) -> Result<()> {
 
     let done = server.inside(&["muster", "recover", "--from", &first, "--yes"], ctx.limit(120))?;
     ensure!(done.success(), "{}{}", done.stdout, done.stderr);
-    await_label(ctx, "first").map(drop)
+    await_label(ctx, "first")?;
+    belongings::forget_stored(server)?;
+    group.await_cluster(ctx)
 }
 
 fn lose_source(ctx: &mut Context) -> Result<()> {
