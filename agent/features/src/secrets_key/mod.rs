@@ -236,6 +236,13 @@ fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
 
 /// Whether this server has a key that another one lacks. That is unknown until the Nodes have caught up.
 fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
+    if let Known::Unknown(unread) = &seen.own.keys.count
+        && own_keys(seen).is_none()
+        && seen.find_node(&seen.node.name).is_none()
+    {
+        return Known::Unknown(unread.clone());
+    }
+
     match (keys_differ(seen), seen.nodes) {
         (Some(why), _) => Known::Yes(why),
         (None, Known::Unknown(unread)) if seen.own.keys.may_have_keys() => Known::Unknown(unread.clone()),
