@@ -102,8 +102,24 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
 
 /// The quorum may need a server that already votes. It becomes a member first, and leaves as one.
 fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
-    case.seen.heal.requests.leave.as_ref().filter(|_| !case.seen.k3s.votes())?;
+    let request = case.seen.heal.requests.leave.as_ref()?;
+    if case.seen.k3s.votes() {
+        return None;
+    }
+
+    if may_vote_unseen(case) {
+        let detail = format!("this server leaves ({}), and etcd may already count its vote", request.reason);
+        let next = "continues when its etcd answers, or the cluster has removed its member";
+        return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
+    }
     RuleResult::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
+}
+
+/// etcd may promote a learner before that one answers. While no server serves, [`votes_by_its_own_log`] decides.
+fn may_vote_unseen(case: &Case<'_>) -> bool {
+    let Case { seen, certificate, .. } = *case;
+    let has_etcd = case.is_server() && seen.datastore() == Datastore::Etcd && !seen.heal.own.wal.is_absent();
+    has_etcd && seen.k3s.learner.is_none() && seen.target(certificate).is_some()
 }
 
 fn has_joined(case: &Case<'_>) -> Option<RuleResult> {

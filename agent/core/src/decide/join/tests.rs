@@ -438,6 +438,40 @@ fn a_machine_with_a_role_starts_k3s_only_with_the_clusters_settings() {
 }
 
 #[test]
+fn a_joining_server_leaves_at_once_only_if_it_is_known_to_have_no_vote() {
+    type Row = (&'static str, fn(&mut Observed), bool);
+    const LEARNER: Learner = Learner { member: 7, runtime_is_up: true, has_crashed: false };
+    let rows: [Row; 5] = [
+        ("its etcd does not answer", |_| {}, false),
+        ("its etcd is not healthy", |seen| seen.k3s.voter = Known::Yes(false), false),
+        (
+            "its disk cannot be read",
+            |seen| Arc::make_mut(&mut seen.heal).own.wal = Known::unknown("wal", "unread"),
+            false,
+        ),
+        ("its etcd has never run", |seen| Arc::make_mut(&mut seen.heal).own.wal = Known::Absent, true),
+        ("its etcd is a learner", |seen| seen.k3s.learner = Some(LEARNER), true),
+    ];
+    let ours = settings(&[]);
+    for (what, change, leaves) in rows {
+        let (mut seen, born) = certified(&ours);
+        record_role(&mut seen, Role::Server);
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
+        seen.k3s.disk_ca = Known::Yes(born.ca_hash.clone());
+        seen.k3s.voter = Known::unknown("etcd", "no answer");
+        Arc::make_mut(&mut seen.heal).own.wal = Known::Yes(());
+        Arc::make_mut(&mut seen.heal).requests.leave = Some(LeaveRequest::new("told"));
+        change(&mut seen);
+
+        let plan = decide(&seen, &ours);
+
+        let discards = plan.commit.is_some_and(|next| matches!(next.data, Data::Discarding { .. }));
+        assert_eq!(discards, leaves, "{what}");
+        assert_eq!(plan.why.iter().any(|why| why.rule == Rule::LeavingWaits), !leaves, "{what}");
+    }
+}
+
+#[test]
 fn a_learner_asks_for_its_vote_only_once_its_k3s_has_started() {
     type Row = (&'static str, fn(&mut Observed), bool);
     const STARTED: Learner = Learner { member: 7, runtime_is_up: true, has_crashed: false };
