@@ -15,9 +15,15 @@ use crate::types::zones::Zones;
 /// the first release do not answer polls.
 const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether this machine gossips before it has seen any peer.
+/// Whether this machine gossips before it has seen any peer. Servers must not poll first: if they start together,
+/// each would take the others for machines that do not gossip, and keep their first claims for minutes.
 pub fn gossips_at_start(settings: &Settings, own: IpAddr, record: &Record) -> bool {
-    settings.may_found(own) && record.role() != Some(Role::Agent)
+    let may_be_founder = settings.may_found(own) && record.role() != Some(Role::Agent);
+    may_be_founder || settings.token.cluster().is_some() && always_gossips(record)
+}
+
+fn always_gossips(record: &Record) -> bool {
+    record.role() != Some(Role::Agent) && record.data != Data::None || record.restores_alone()
 }
 
 /// Whether this machine should gossip now.
@@ -28,7 +34,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     }
     let speaks_now = !seen.peers.asks;
     let undecided = seen.record.data == Data::None;
-    if seen.record.role() != Some(Role::Agent) && !undecided || seen.record.restores_alone() {
+    if always_gossips(&seen.record) {
         return true;
     }
     // A restore needs this machine's vote, even with `founding = "never"`.
@@ -133,6 +139,17 @@ mod tests {
         record(&mut many).data =
             Data::Member { cluster: certificate(2).cluster_id.clone(), role: Role::Server };
         assert!(should_gossip(&many, &settings));
+    }
+
+    #[test]
+    fn a_server_gossips_from_its_start_even_if_it_may_not_found() {
+        let (mut seen, settings) = worker(0);
+        let never = Settings { founding: crate::config::FoundingMode::Never, ..settings };
+        assert!(!gossips_at_start(&never, seen.node.address, &seen.record));
+
+        record(&mut seen).data =
+            Data::Member { cluster: certificate(2).cluster_id.clone(), role: Role::Server };
+        assert!(gossips_at_start(&never, seen.node.address, &seen.record));
     }
 
     #[test]
