@@ -19,6 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("large-workers", "thirteen hosts from one file: ten gossip, the rest asks them, two with a worker token alone; a spare is lost and replaced", |ctx| workers(ctx, 13)).stand_in_only(TOO_MANY_HOSTS),
     Scenario::new("large-lost", "every server and spare loses its power: the workers say so, and one becomes a server when two servers are back", lost).long().stand_in_only(TOO_MANY_HOSTS),
     Scenario::new("large-forged", "whoever holds a worker token answers in a member's name, and is not believed", forged),
+    Scenario::new("servers-restart-together", "Muster restarts at once on three servers that may not found: they gossip, and do not poll each other", restart_together),
     Scenario::new("large-forty", "forty hosts boot at once from one file; ten of them gossip, and a worker replaces a spare that is lost", |ctx| workers(ctx, 40)).long().stand_in_only(TOO_MANY_HOSTS),
 ];
 
@@ -82,6 +83,27 @@ pub(super) fn workers(ctx: &mut Context, hosts: u8) -> Result<()> {
         Ok((now.len() < asks.len()).then_some(()))
     })?;
     ctx.fact_seconds("replaced_seconds", began);
+    Ok(())
+}
+
+fn restart_together(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).default_waits().up()?;
+    all(&lab.hosts, |host| host.write("/etc/muster/conf.d/80-never.toml", "founding = \"never\"\n"))?;
+    let hears_gossip = |host: &Host| {
+        let peers = host.status().unwrap_or_default().peers;
+        peers.iter().filter(|peer| peer.live && !peer.quiet).count() == 2
+    };
+
+    // Whether they poll each other depends on the order of their first ticks.
+    for _ in 0..8 {
+        all(&lab.hosts, |host| {
+            host.shell("systemctl stop muster && rm -f /run/muster/status.json").map(drop)
+        })?;
+        all(&lab.hosts, |host| host.shell("systemctl start muster").map(drop))?;
+        ctx.until("each server gossips with the others", 20, || {
+            Ok(lab.hosts.iter().all(hears_gossip).then_some(()))
+        })?;
+    }
     Ok(())
 }
 
