@@ -316,7 +316,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_key_of_a_poll_shows_a_worker_whatever_it_claims() {
         for (lane, is_worker) in [(Lane::Workers, true), (Lane::Group, false)] {
-            let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
+            let mut clients = Clients::default();
+            let id = signer(1).node_id().clone();
             clients.hear("lab", Instant::now(), (&id, at(1), lane), &asks(1, &claim(&id, 1, 1)));
             assert_eq!(clients.claim(&id).unwrap().token.worker, is_worker);
         }
