@@ -42,6 +42,8 @@ const FORWARD_MS: u64 = 8;
 const GREETING_INTERVAL: Duration = Duration::from_millis(20);
 /// Ticks between two greetings of a member that chitchat has forgotten: a partition may outlast its memory.
 const REMIND_TICKS: u64 = 10;
+/// For how many of its first ticks a member greets the machines that have polled it.
+const CLIENT_GREETING_TICKS: u64 = 3;
 /// Time between two log lines about dropped datagrams.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 /// Pings to a suspect before it gets a full greeting. A greeting also works between new sessions, and with
@@ -452,8 +454,20 @@ impl Driver {
         }
     }
 
+    /// Machines that have polled this one may begin to gossip at the same time. Discovery does not greet
+    /// them, because they are live.
+    fn greet_clients(&mut self) {
+        let clients = self.run.shared.clients().possible_members();
+        for address in self.dice.choose(clients, FANOUT) {
+            self.greet(address);
+        }
+    }
+
     async fn tick(&mut self) -> Result<(), Ended> {
         self.ticks += 1;
+        if self.ticks <= CLIENT_GREETING_TICKS {
+            self.greet_clients();
+        }
         if self.renewal.is_due(system::since_boot(), system::wall_milliseconds()) {
             self.run.shared.link.renew();
             if self.is_small() {

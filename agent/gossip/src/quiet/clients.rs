@@ -176,6 +176,11 @@ impl Clients {
         others.take(4).map(|(_, client)| (Arc::clone(&client.value), client.at)).collect()
     }
 
+    /// The addresses of the live machines whose token allows gossip.
+    pub(crate) fn possible_members(&self) -> Vec<SocketAddr> {
+        self.list.values().filter(|client| client.live && client.trusted).map(|client| client.at).collect()
+    }
+
     /// A machine's own claim.
     pub(crate) fn claim(&self, owner: &NodeId) -> Option<Arc<Claim>> {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))

@@ -284,3 +284,19 @@ async fn a_worker_whose_only_member_stops_gossiping_finds_the_servers() {
     let took = until(&worker, "it knows the servers", |view| live(view, false) == 3).await;
     assert!(took < Duration::from_secs(20), "{took:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn machines_that_have_polled_each_other_meet_when_they_begin_to_gossip() {
+    let network = MemoryNetwork::default();
+    let first = node(&network, 10, Role::Agent, keys()).await;
+    let second = node(&network, 11, Role::Agent, keys()).await;
+    first.meet(at(11));
+    second.meet(at(10));
+    tokio::time::sleep(Duration::from_secs(3)).await;
+
+    first.speak(true);
+    second.speak(true);
+
+    let took = until(&first, "they gossip", |view| live(view, false) == 1).await;
+    assert!(took < Duration::from_secs(3), "{took:?}");
+}
