@@ -13,7 +13,7 @@ use crate::decide::plan::{Act, ask_members, discards};
 use crate::decide::rules::{Case, RuleResult};
 use crate::founding::Certificate;
 use crate::ledger::Record;
-use crate::types::{Rule, Why};
+use crate::types::{Datastore, Rule, Why};
 
 /// Added to the healer's patience, so that the healer withdraws its order first.
 const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
@@ -41,12 +41,17 @@ pub(in crate::decide) fn asks(
     Some(ask_members(server, certificate))
 }
 
-/// Gives up once a server that serves has shown that this machine is no voter. If its etcd has run, it may be
-/// promoted at any moment: it then continues until the cluster removes it, and gives up before it is added
-/// again.
+/// Once its etcd has run, a server may get a vote at any moment, even before that etcd answers. It must not
+/// abandon its join then, because the quorum may need it.
+pub(super) fn may_be_promoted(case: &Case<'_>) -> bool {
+    case.is_server() && case.seen.datastore() == Datastore::Etcd && !case.seen.heal.own.wal.is_absent()
+}
+
+/// Gives up once a server that serves has shown that this machine is no voter. One that may be promoted
+/// continues until the cluster removes it, and gives up before it is added again.
 pub(in crate::decide) fn cannot_become_a_server(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
-    if !is_overdue(seen, settings) || !seen.heal.own.wal.is_absent() {
+    if !is_overdue(seen, settings) || may_be_promoted(case) {
         return None;
     }
     let members = seen.members.yes()?;

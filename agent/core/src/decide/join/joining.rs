@@ -58,12 +58,14 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     plan
 }
 
-/// A learner asks for its vote as soon as its k3s has started, unless the plan ends or stops the join.
+/// A learner asks for its vote as soon as its k3s has started, unless the plan ends or stops the join. One that
+/// must leave does not ask: its machine may be gone in seconds, and a dead learner costs no vote.
 fn promotion(case: &Case<'_>, plan: &Plan) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let learner = seen.k3s.learner.filter(|learner| learner.has_started())?;
     let stops = plan.acts.iter().any(|act| matches!(act, Act::Stop { .. } | Act::Retire { .. }));
-    let continues = plan.phase == Phase::Joining && plan.commit.is_none() && !stops;
+    let must_leave = seen.heal.requests.leave.is_some();
+    let continues = plan.phase == Phase::Joining && plan.commit.is_none() && !stops && !must_leave;
     let is_ours = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
     (case.is_server() && continues && is_ours).then_some(Act::PromoteLearner { member: learner.member })
 }
@@ -107,19 +109,19 @@ fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
 
-    if may_vote_unseen(case) {
-        let detail = format!("this server leaves ({}), and etcd may already count its vote", request.reason);
-        let next = "continues when its etcd answers, or the cluster has removed its member";
+    // While no server serves, `votes_by_its_own_log` decides.
+    if give_up::may_be_promoted(case) && case.seen.target(case.certificate).is_some() {
+        let detail =
+            format!("this server leaves ({}), and etcd may count its vote at any moment", request.reason);
+        let next = "continues when it votes, or the cluster has removed its member";
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
+    // A k3s that runs may have started its etcd since the disk was read.
+    if case.is_server() && case.runs() {
+        let why = Why::new(Rule::Leaving, format!("this server leaves: {}", request.reason), "k3s stops");
+        return RuleResult::plan(acts(Phase::Joining, why, vec![Act::Stop { role: case.role }], FAST_TICK));
+    }
     RuleResult::plan(discard(case.seen, "asked to leave while it was joining".to_owned()))
-}
-
-/// etcd may promote a learner before that one answers. While no server serves, [`votes_by_its_own_log`] decides.
-fn may_vote_unseen(case: &Case<'_>) -> bool {
-    let Case { seen, certificate, .. } = *case;
-    let has_etcd = case.is_server() && seen.datastore() == Datastore::Etcd && !seen.heal.own.wal.is_absent();
-    has_etcd && seen.k3s.learner.is_none() && seen.target(certificate).is_some()
 }
 
 fn has_joined(case: &Case<'_>) -> Option<RuleResult> {

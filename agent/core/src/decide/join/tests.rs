@@ -438,22 +438,43 @@ fn a_machine_with_a_role_starts_k3s_only_with_the_clusters_settings() {
 }
 
 #[test]
-fn a_joining_server_leaves_at_once_only_if_it_is_known_to_have_no_vote() {
-    type Row = (&'static str, fn(&mut Observed), bool);
+fn a_joining_server_abandons_its_join_only_if_its_stopped_k3s_has_never_run_etcd() {
+    #[derive(Debug, PartialEq)]
+    enum Next {
+        Waits,
+        Stops,
+        Discards,
+    }
+    type Row = (&'static str, fn(&mut Observed), Next);
     const LEARNER: Learner = Learner { member: 7, runtime_is_up: true, has_crashed: false };
-    let rows: [Row; 5] = [
-        ("its etcd does not answer", |_| {}, false),
-        ("its etcd is not healthy", |seen| seen.k3s.voter = Known::Yes(false), false),
+    fn without_log(seen: &mut Observed) {
+        Arc::make_mut(&mut seen.heal).own.wal = Known::Absent;
+    }
+    fn stopped(seen: &mut Observed) {
+        seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
+    }
+    let rows: [Row; 7] = [
+        ("its etcd does not answer", |_| {}, Next::Waits),
+        ("its etcd is not healthy", |seen| seen.k3s.voter = Known::Yes(false), Next::Waits),
+        ("its etcd is a learner", |seen| seen.k3s.learner = Some(LEARNER), Next::Waits),
         (
             "its disk cannot be read",
             |seen| Arc::make_mut(&mut seen.heal).own.wal = Known::unknown("wal", "unread"),
-            false,
+            Next::Waits,
         ),
-        ("its etcd has never run", |seen| Arc::make_mut(&mut seen.heal).own.wal = Known::Absent, true),
-        ("its etcd is a learner", |seen| seen.k3s.learner = Some(LEARNER), true),
+        ("its k3s may be starting etcd", without_log, Next::Stops),
+        ("its etcd has run before the stop", stopped, Next::Waits),
+        (
+            "its etcd has never run",
+            |seen| {
+                stopped(seen);
+                without_log(seen);
+            },
+            Next::Discards,
+        ),
     ];
     let ours = settings(&[]);
-    for (what, change, leaves) in rows {
+    for (what, change, next) in rows {
         let (mut seen, born) = certified(&ours);
         record_role(&mut seen, Role::Server);
         seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
@@ -465,9 +486,10 @@ fn a_joining_server_leaves_at_once_only_if_it_is_known_to_have_no_vote() {
 
         let plan = decide(&seen, &ours);
 
-        let discards = plan.commit.is_some_and(|next| matches!(next.data, Data::Discarding { .. }));
-        assert_eq!(discards, leaves, "{what}");
-        assert_eq!(plan.why.iter().any(|why| why.rule == Rule::LeavingWaits), !leaves, "{what}");
+        let discards = plan.commit.is_some_and(|record| matches!(record.data, Data::Discarding { .. }));
+        assert_eq!(discards, next == Next::Discards, "{what}");
+        assert_eq!(plan.acts.contains(&Act::Stop { role: Role::Server }), next == Next::Stops, "{what}");
+        assert_eq!(plan.why.iter().any(|why| why.rule == Rule::LeavingWaits), next == Next::Waits, "{what}");
     }
 }
 

@@ -19,6 +19,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-five-lose-two", "five servers lose two with one spare: both are removed, the spare votes, and the fifth place is said to be free", five_lose_two).long(),
     Scenario::new("heal-odd-nodes", "a dead server's Node has lost k3s's labels, another's has lost its member's name: etcd itself removes both members", odd_nodes).long(),
     Scenario::new("heal-deletion-hangs", "the deletion of a live server's Node never ends, and another server dies: it is replaced once it is declared destroyed", deletion_hangs).long(),
+    Scenario::new("heal-leave-while-joining", "a machine is told to leave at several moments of its join as a server: no member of it stays in etcd", leave_while_joining).long(),
     Scenario::new("heal-flapping", "the link of a server comes and goes: it is never removed", flapping).long(),
     Scenario::new("heal-asymmetric", "a server hears everybody and nobody hears it: replaced; healed, it joins as an agent", asymmetric).long(),
     Scenario::new("heal-imaged-anew", "a server is imaged anew, same name, same address: its old member is removed, and it joins", imaged_anew).long(),
@@ -159,6 +160,33 @@ pub(super) fn asymmetric(ctx: &mut Context) -> Result<()> {
     ctx.fact_seconds("returned_seconds", began);
     ensure!(role(&one) == "agent", "{} came back as {}", one.name, role(&one));
     Ok(())
+}
+
+fn leave_while_joining(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).up()?;
+    let one = lab.hosts[1].clone();
+    let rest = without(&lab, &one);
+    let has_left = |names: &[String]| names.len() == 2 && !names.contains(&one.name);
+    let has_etcd_run = || one.shell("test -d /var/lib/rancher/k3s/server/db/etcd/member/wal").is_ok();
+    one.shell("muster leave --yes")?;
+    ctx.says(&one, "left-cluster", FILLED)?;
+
+    for delay in [0, 500, 1_500].map(Duration::from_millis) {
+        ensure!(!has_etcd_run(), "{} has left, and still has etcd's data", one.name);
+        one.shell("muster leave --cancel")?;
+        ctx.until_every(Duration::from_millis(50), "its etcd runs", FILLED, || {
+            Ok(has_etcd_run().then_some(()))
+        })?;
+        std::thread::sleep(delay);
+
+        one.shell("muster leave --yes")?;
+        ctx.says(&one, "left-cluster", 2 * FILLED)?;
+
+        voters(ctx, &rest, &has_left, "etcd has no member of the machine that left", 5)?;
+    }
+
+    one.shell("muster leave --cancel")?;
+    ctx.formed(&lab, &lab.hosts, 3, 90).map(drop)
 }
 
 pub(super) fn imaged_anew(ctx: &mut Context) -> Result<()> {
