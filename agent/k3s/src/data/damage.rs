@@ -8,7 +8,7 @@
 //! | the node's password | its form, and Muster's copy | Muster, from that copy |
 //! | the name of the etcd member | its form | k3s draws a new one, and etcd renames the member |
 //! | the kubelet's checkpoints, `dynamic-cert.json` | JSON | k3s |
-//! | containerd's databases | every page | containerd starts empty, and gets its images again |
+//! | containerd's databases | every page, and that they know of the layers | containerd starts empty, and gets its images again |
 //! | `data/HASH` | k3s's list of checksums | k3s unpacks itself |
 //! | k3s itself | its ELF segments | Muster fetches it |
 //! | etcd's database, log and `.snap` files | every page, every record, and that they fit together | the other servers |
@@ -309,7 +309,19 @@ fn containerd(part: &Path) -> Checked {
         other if other.starts_with("io.containerd.snapshotter.") => part.join("metadata.db"),
         _ => return Ok(None),
     };
-    Ok(is_broken_database(&database)?.then_some((database, "fails its check")))
+    if is_broken_database(&database)? {
+        return Ok(Some((database, "fails its check")));
+    }
+    Ok(has_forgotten_layers(part, &database)?.then_some((database, "lists none of the images' layers")))
+}
+
+/// containerd makes a new database of an empty file, and then starts no pod from the images that it has.
+fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
+    // The first layer has its directory before the database has a bucket.
+    if entries(&part.join("snapshots"))?.len() < 2 {
+        return Ok(false);
+    }
+    Ok(query(database, Bolt::buckets)?.is_some_and(|buckets| buckets.is_empty()))
 }
 
 /// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the

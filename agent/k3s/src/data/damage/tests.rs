@@ -195,6 +195,25 @@ fn a_program_must_be_as_long_as_its_segments() {
 }
 
 #[test]
+fn a_new_database_next_to_old_layers_is_damaged() {
+    let root = tempfile::tempdir().unwrap();
+    let (paths, _) = server(root.path());
+    let snapshotter = paths.data_dir.join("agent/containerd/io.containerd.snapshotter.v1.overlayfs");
+    let list = snapshotter.join("metadata.db");
+
+    put(&snapshotter.join("snapshots/1/fs/pause"), b"a layer");
+    Writer::new(fs::create_new(&list).unwrap()).unwrap().finish().unwrap();
+    assert_eq!(damaged(&paths, ALL), [], "containerd may be about to record its first layer");
+
+    put(&snapshotter.join("snapshots/2/fs/sh"), b"a layer");
+    let found = damaged(&paths, ALL);
+    assert_eq!(Vec::from_iter(found.iter().map(|file| &file.path)), [&list]);
+
+    database(&list, 1);
+    assert_eq!(damaged(&paths, ALL), []);
+}
+
+#[test]
 fn a_repair_keeps_what_it_moves_and_gives_the_node_its_password_back() {
     let root = tempfile::tempdir().unwrap();
     let (paths, files) = server(root.path());

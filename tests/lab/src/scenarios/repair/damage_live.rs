@@ -34,10 +34,20 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .real_only(NEEDS_PODS)
     .long(),
+    Scenario::new(
+        "damage-layers",
+        "containerd makes a new list of its layers before Muster looks: PostgreSQL returns with its rows",
+        lose_list_of_layers,
+    )
+    .real_only(NEEDS_PODS)
+    .long(),
 ];
 
 const CONTAINERD_DATABASE: &str =
     "/var/lib/rancher/k3s/agent/containerd/io.containerd.metadata.v1.bolt/meta.db";
+
+const LIST_OF_LAYERS: &str =
+    "/var/lib/rancher/k3s/agent/containerd/io.containerd.snapshotter.v1.overlayfs/metadata.db";
 
 const HELPER_FAILS: &str = "/etc/systemd/system/muster-end-pods.service.d/fails.conf";
 
@@ -152,6 +162,19 @@ fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
         host.shell("find /var/lib/rancher/k3s-discarded-*/agent/containerd -name blobs -o -name snapshots")?;
     ensure!(layers.is_empty(), "image layers were kept: {layers}");
     Ok(())
+}
+
+fn lose_list_of_layers(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().with_add_ons().with_workloads().configure(keep_only_service_lb).up()?;
+    let host = &lab.hosts[0];
+    ctx.verify_workloads(host, &lab.hosts)?;
+
+    host.power_cut()?;
+    ensure!(host.path(LIST_OF_LAYERS).exists(), "containerd has no {LIST_OF_LAYERS}");
+    // An empty file has the same effect, but Muster may see it first.
+    host.unlink(LIST_OF_LAYERS);
+    host.start()?;
+    await_repair(ctx, &lab, "boot")
 }
 
 fn await_repair(ctx: &mut Context, lab: &Lab, round: &str) -> Result<()> {
