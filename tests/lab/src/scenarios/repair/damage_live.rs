@@ -36,8 +36,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long(),
     Scenario::new(
         "damage-layers",
-        "containerd makes a new list of its layers before Muster looks: PostgreSQL returns with its rows",
-        lose_list_of_layers,
+        "containerd makes each of its databases anew before Muster looks: PostgreSQL returns with its rows",
+        lose_databases,
     )
     .real_only(NEEDS_PODS)
     .long(),
@@ -164,17 +164,26 @@ fn repair_under_workloads(ctx: &mut Context) -> Result<()> {
     Ok(())
 }
 
-fn lose_list_of_layers(ctx: &mut Context) -> Result<()> {
+fn lose_databases(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().with_add_ons().with_workloads().configure(keep_only_service_lb).up()?;
     let host = &lab.hosts[0];
     ctx.verify_workloads(host, &lab.hosts)?;
 
+    boot_without(host, LIST_OF_LAYERS)?;
+    await_repair(ctx, &lab, "layers")?;
+
+    boot_without(host, CONTAINERD_DATABASE)?;
+    ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    ctx.verify_workloads(host, &lab.hosts)?;
+    host.shell("muster health --ready --wait 200").map(drop)
+}
+
+/// An empty database has the same effect, but Muster may see that before containerd does.
+fn boot_without(host: &Host, database: &str) -> Result<()> {
     host.power_cut()?;
-    ensure!(host.path(LIST_OF_LAYERS).exists(), "containerd has no {LIST_OF_LAYERS}");
-    // An empty file has the same effect, but Muster may see it first.
-    host.unlink(LIST_OF_LAYERS);
-    host.start()?;
-    await_repair(ctx, &lab, "boot")
+    ensure!(host.path(database).exists(), "containerd has no {database}");
+    host.unlink(database);
+    host.start().map(drop)
 }
 
 fn await_repair(ctx: &mut Context, lab: &Lab, round: &str) -> Result<()> {
