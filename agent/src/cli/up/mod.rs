@@ -56,9 +56,7 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
     keep(ctx, verbose)?;
     install_binary(verbose)?;
     let status_file = muster_report::file::status_path(&loaded.settings.run_dir);
-    // An old status must not be taken for the new agent's.
-    fs::remove(&status_file)?;
-    runtime()?.block_on(start_service(verbose))?;
+    runtime()?.block_on(start_service(&status_file, verbose))?;
     Ok(status_file)
 }
 
@@ -164,7 +162,7 @@ fn program_of(unit: &str) -> Option<&str> {
     line.split_whitespace().next()
 }
 
-async fn start_service(verbose: bool) -> anyhow::Result<()> {
+async fn start_service(status_file: &Path, verbose: bool) -> anyhow::Result<()> {
     let absent = "neither systemd nor OpenRC runs here: start `muster run` under your own supervisor";
     let init = systemd::detect().into_result()?.context(absent)?;
     let files: &[(&str, &str, u32)] = match init.kind() {
@@ -193,6 +191,8 @@ async fn start_service(verbose: bool) -> anyhow::Result<()> {
     init.enable("muster").await?;
     // Replace a running agent that has an older binary or configuration. This does not affect k3s.
     init.stop("muster", Duration::from_secs(30)).await?;
+    // The old agent writes its status until it has stopped. That must not be taken for the new agent's.
+    fs::remove(status_file)?;
     init.start("muster").await?;
     Ok(())
 }

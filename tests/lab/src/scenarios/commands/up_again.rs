@@ -5,11 +5,34 @@ use anyhow::{Result, ensure};
 use super::invite::run;
 use crate::scenarios::{Context, Scenario};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "up-fewer-servers",
-    "muster up --servers 1 among three servers asks on a terminal, and warns a script",
-    fewer_servers,
-)];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "up-fewer-servers",
+        "muster up --servers 1 among three servers asks on a terminal, and warns a script",
+        fewer_servers,
+    ),
+    Scenario::new(
+        "up-again",
+        "muster up waits for the agent that it starts, although the old one is slow to stop",
+        await_new_agent,
+    ),
+];
+
+/// The old agent writes its status during the stop. The new one begins late.
+const SLOW_RESTART: &str = "[Service]\nExecStop=/bin/sleep 6\nExecStartPre=/bin/sleep 3\n";
+
+fn await_new_agent(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let server = &lab.hosts[0];
+    server.write("/etc/systemd/system/muster.service.d/slow.conf", SLOW_RESTART)?;
+
+    for command in ["muster up", "muster up -v", "muster up --no-wait && muster health --wait 60"] {
+        run(server, command)?;
+        let state = server.shell("systemctl show --value --property SubState muster")?;
+        ensure!(state.trim() != "start-pre", "{command} has ended before the new agent began");
+    }
+    Ok(())
+}
 
 fn fewer_servers(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().servers(3).up()?;
