@@ -333,8 +333,12 @@ pub(super) fn all_lost(ctx: &mut Context) -> Result<()> {
     // An old server was not lost after all: it keeps its data, disturbs no other machine, and shows how to
     // join.
     old.start()?;
-    let why = ctx.says(&old, "annulment-refused", 60)?;
-    let command = why.next.split("muster fold").nth(1).with_context(|| why.next.clone())?;
+    ctx.says(&old, "annulment-refused", 60)?;
+    // It may hear of the annulment a moment before it knows that the new servers live.
+    let command = ctx.until("the old server names muster fold", 3, || {
+        let why = ctx.says(&old, "annulment-refused", 3)?;
+        Ok(why.next.split("muster fold").nth(1).map(str::to_owned))
+    })?;
     ensure!(
         new.iter().all(|host| host.shell("muster health --ready").is_ok()),
         "the old server disturbs the cluster"
