@@ -135,8 +135,12 @@ impl Cgroup {
                 (file.clone(), word, file, word)
             }
         };
-        fs::write(&file, value).with_context(|| format!("write {value} to {}", file.display()))?;
-        let deadline = Instant::now() + Duration::from_secs(10);
+        let write = |value: &str| {
+            fs::write(&file, value).with_context(|| format!("write {value} to {}", file.display()))
+        };
+        write(value)?;
+        let mut written = Instant::now();
+        let deadline = written + Duration::from_secs(10);
         loop {
             let state = fs::read_to_string(&probe).with_context(|| format!("read {}", probe.display()))?;
             if state.lines().any(|line| line.trim() == want) {
@@ -144,6 +148,13 @@ impl Cgroup {
             }
             if Instant::now() > deadline {
                 bail!("{} did not become `{want}` within 10 s (is `{}`)", probe.display(), state.trim());
+            }
+            // In cgroup v1, a freeze can hang while a process starts. runc also thaws and tries again.
+            if state.trim() == "FREEZING" && written.elapsed() > Duration::from_secs(1) {
+                write("THAWED")?;
+                std::thread::sleep(Duration::from_millis(10));
+                write(value)?;
+                written = Instant::now();
             }
             std::thread::sleep(Duration::from_millis(10));
         }
