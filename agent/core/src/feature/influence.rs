@@ -1,5 +1,6 @@
 //! The values by which a feature influences the kernel.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -25,6 +26,8 @@ pub struct Condition {
     pub backups: Option<BackupClaim>,
     /// The instances whose fate the cloud must be asked for.
     pub missed_instances: Vec<Instance>,
+    /// The claims whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
+    pub local_claims: Option<BTreeMap<String, Vec<String>>>,
 }
 
 /// Whether a pod has run here since k3s started.

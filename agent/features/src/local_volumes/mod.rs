@@ -58,8 +58,10 @@ impl Feature for LocalVolumes {
         status.host.extend(list_warnings(seen));
     }
 
-    /// Names the instances whose end would free a claim.
+    /// Names the claims of each node, and the instances whose end would free a claim.
     fn report_condition(&self, condition: &mut Condition) {
+        condition.local_claims = self.list.as_deref().map(ClaimList::group_by_node);
+
         let claims = self.list.iter().flat_map(|list| &list.claims).filter(|claim| claim.is_expendable);
         let former = claims.filter_map(LocalClaim::find_former_instance);
         condition.missed_instances.extend(former.filter(|former| !former.is_without_cloud()).cloned());
@@ -117,6 +119,15 @@ pub struct ClaimList {
 }
 
 impl ClaimList {
+    /// The claims that would be lost with each node.
+    fn group_by_node(&self) -> BTreeMap<String, Vec<String>> {
+        let mut by_node: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for claim in self.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable) {
+            by_node.entry(claim.node.clone()).or_default().push(claim.name.clone());
+        }
+        by_node
+    }
+
     /// Adds the instances of the Nodes that no cloud has named. `live` has every live machine, also this one.
     #[must_use]
     pub fn with_machines(mut self, live: &[&Claim]) -> Self {
