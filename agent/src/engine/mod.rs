@@ -190,7 +190,6 @@ impl World for Real {
             identity_hashes: self.peers.duplicates.hashes,
             k3s_version: Some(self.k3s.version()),
             shares: self.k3s.share_files(role, self.drivers.supplies.fetched_images.as_deref()),
-            muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             receipts: self.reporter.receipts.clone(),
             pods_by_route: self.k3s.pods_by_route,
             reserves_memory: role == Role::Server

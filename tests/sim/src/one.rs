@@ -326,8 +326,7 @@ impl Door for One<'_> {
     fn own_facts(&mut self, _role: Role) -> OwnFacts {
         let k3s_version = self.world.releases.as_mut().map(|releases| releases.said(self.number));
         let receipts = self.world.issued_receipts(self.number);
-        let muster_version = self.world.overlap.as_ref().map(|_| env!("CARGO_PKG_VERSION").to_owned());
-        OwnFacts { k3s_version, muster_version, receipts, ..OwnFacts::default() }
+        OwnFacts { k3s_version, receipts, ..OwnFacts::default() }
     }
 
     async fn publish(&mut self, mut claim: Claim) {

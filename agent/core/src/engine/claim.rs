@@ -19,7 +19,6 @@ pub struct OwnFacts {
     pub identity_hashes: IdentityHashes,
     pub k3s_version: Option<String>,
     pub shares: Option<Box<SharedFiles>>,
-    pub muster_version: Option<String>,
     /// The receipts of the previous tick.
     pub receipts: Vec<Receipt>,
     pub pods_by_route: bool,
@@ -82,7 +81,7 @@ pub fn build_claim(
         identity_hashes: own.identity_hashes,
         k3s_version: own.k3s_version,
         shares: own.shares,
-        muster_version: own.muster_version,
+        muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         refusal: refusal::write_refusal(&seen.node.name, &own.receipts),
         receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
         starts_well: (server && plan.phase == Phase::Joining).then_some(plan.starts_well),

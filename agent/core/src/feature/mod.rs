@@ -6,6 +6,7 @@ mod contract;
 mod influence;
 mod list;
 mod step;
+mod version_gate;
 mod view;
 mod work;
 
@@ -16,6 +17,7 @@ pub use influence::{
 };
 pub use list::Features;
 pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};
+pub use version_gate::Among;
 pub use view::{Kernel, View};
 pub use work::{Saved, Situation, Work};
 

@@ -533,7 +533,7 @@ impl Claim {
             asks: None,
             k3s_version: None,
             shares: None,
-            muster_version: None,
+            muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             refusal: None,
             receipts: Vec::new(),
             starts_well: None,

@@ -269,6 +269,7 @@ mod tests {
     fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
         use crate::gossip::testing::{claim, signer};
         let mut claim = claim(signer(1).node_id(), 1, 1);
+        claim.muster_version = None;
         assert_eq!(version_of(&claim), "0.1.0");
         claim.token.uses = Some("a1".to_owned());
         assert_eq!(version_of(&claim), "0.2.0");

@@ -7,6 +7,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
+use super::version::Version;
 
 /// An operator's request for the whole cluster. The highest number counts, everywhere.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -66,9 +67,7 @@ impl MusterRelease {
 
     /// Compares its version with this program's. A pre-release counts as its release.
     pub fn compared_to_own(&self) -> Ordering {
-        let numbers =
-            |text: &str| -> Vec<u64> { text.split(['.', '-', '+']).take(3).flat_map(str::parse).collect() };
-        numbers(&self.version).cmp(&numbers(env!("CARGO_PKG_VERSION")))
+        Version::parse(&self.version).cmp(&Version::parse(env!("CARGO_PKG_VERSION")))
     }
 }
 

@@ -1,0 +1,123 @@
+//! The gate behind which a new feature waits until the cluster is upgraded.
+
+use std::time::Duration;
+
+use super::View;
+use crate::gossip::Role;
+use crate::types::version::Version;
+
+/// After this time, an unreachable machine no longer keeps the gate shut.
+const PATIENCE: Duration = Duration::from_secs(3_600);
+/// Machines that do not gossip poll one server a minute, so a restarted server needs this long to know them all.
+const POLL_ROUND: Duration = Duration::from_secs(180);
+
+/// The machines that must support a feature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Among {
+    /// A worker can report any version, so a protection must wait only for the servers.
+    Servers,
+    /// Also agents and balancers. Only a server knows them all.
+    Machines,
+}
+
+impl<F> View<'_, F> {
+    /// Whether these machines are known to run at least this version. The answer can turn to "no" again, so ask
+    /// before something begins, and undo nothing because of it.
+    pub fn all_run(&self, version: Version, among: Among) -> bool {
+        self.wait_for_upgrade(version, among).is_none()
+    }
+
+    /// Why [`Self::all_run`] says no.
+    pub fn wait_for_upgrade(&self, version: Version, among: Among) -> Option<String> {
+        for (claim, is_live) in self.claims() {
+            if among == Among::Servers && claim.role != Role::Server {
+                continue;
+            }
+            if !is_live && self.kernel.silent_for(claim) >= PATIENCE {
+                continue;
+            }
+            if !version.is_reached_by(claim.muster_version.as_deref()) {
+                return Some(format!("{} still runs a Muster older than {version}", claim.name));
+            }
+        }
+
+        let running_for = self.kernel.running_for();
+        for name in self.record.voters.keys() {
+            let is_known = *name == self.node.name || self.heard().any(|claim| claim.name == *name);
+            if !is_known && running_for < PATIENCE {
+                return Some(format!("{name} has not reported its version of Muster"));
+            }
+        }
+
+        let was_restarted = self.node.generation > 1;
+        if among == Among::Machines && was_restarted && running_for < POLL_ROUND {
+            return Some("Muster has just restarted, and may not know every machine's version yet".into());
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::Observed;
+    use crate::decide::testing::{address, certified, claim, heal_of, hears, record, settings, view};
+    use crate::founding::testing::id;
+    use crate::gossip::Claim;
+
+    fn with_peer(role: Role, version: Option<&str>) -> Observed {
+        let ours = settings(&[]);
+        let (mut seen, _) = certified(&ours);
+        seen.node.generation = 1;
+        hears(&mut seen, Claim { role, muster_version: version.map(Into::into), ..claim(3, &ours) }, &ours);
+        seen
+    }
+
+    /// The answers for the servers, and for all machines.
+    fn ask(seen: &Observed) -> [bool; 2] {
+        [Among::Servers, Among::Machines].map(|among| seen.view().all_run(Version::V0_8, among))
+    }
+
+    #[test]
+    fn one_older_machine_keeps_the_gate_shut() {
+        for (role, version, expected) in [
+            (Role::Server, Some("0.8.0"), [true, true]),
+            (Role::Server, Some("0.10.0-rc.1"), [true, true]),
+            (Role::Server, Some("0.7.12"), [false, false]),
+            (Role::Server, Some("nonsense"), [false, false]),
+            (Role::Server, None, [false, false]),
+            (Role::Agent, Some("0.7.0"), [true, false]),
+        ] {
+            assert_eq!(ask(&with_peer(role, version)), expected, "{role:?} {version:?}");
+        }
+    }
+
+    #[test]
+    fn a_dead_machine_keeps_it_shut_for_an_hour() {
+        let mut seen = with_peer(Role::Server, Some("0.7.0"));
+        let now = seen.now;
+        view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
+        heal_of(&mut seen).since.silent.insert(id(3), now);
+        assert_eq!(ask(&seen), [false, false]);
+
+        seen.now += PATIENCE;
+        assert_eq!(ask(&seen), [true, true]);
+    }
+
+    #[test]
+    fn an_unknown_version_is_not_a_new_one() {
+        let mut seen = with_peer(Role::Server, Some("0.8.0"));
+        seen.watch.started = seen.now;
+        seen.node.generation = 2;
+        assert_eq!(ask(&seen), [true, false], "workers may not have polled yet");
+
+        seen.now += POLL_ROUND;
+        assert_eq!(ask(&seen), [true, true]);
+
+        record(&mut seen).voters.insert("node4".into(), address(4));
+        assert_eq!(ask(&seen), [false, false], "a server has not been heard");
+
+        seen.now += PATIENCE;
+        assert_eq!(ask(&seen), [true, true]);
+    }
+}
