@@ -291,13 +291,10 @@ pub struct TrafficClaim {
     /// Whether its port 80 or 443 accepts connections.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_web_open: bool,
-    /// Whether it serves, competes for the floating address, and is not about to stop.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub takes_address: bool,
     /// The hardware address with which it takes part in the election of that address's holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub card: Option<[u8; 6]>,
-    /// Whether it does so by sealed messages. Version 0.6.0 uses ARP.
+    /// Set with `card`. Only 0.7.0 reads it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sends_adverts: bool,
 }

@@ -125,7 +125,7 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
     let is_silent = |node: IpAddr| !seen.live().any(|claim| claim.address == node);
 
     Conditions {
-        fitness: judge_fitness(seen, settings),
+        fitness: Some(judge_fitness(seen, settings)),
         lacks_carrier: false,
         has_peers: list_other_voters(seen).next().is_some() || seen.heard().any(may_hold),
         misses_server: list_other_voters(seen).any(is_silent),
@@ -149,36 +149,24 @@ fn may_hold(claim: &Claim) -> bool {
     claim.role == Role::Server || claim.balances || claim.traffic.card.is_some()
 }
 
-/// What this machine offers. `None` if it only watches. A balancer's task adds whether it reaches an API.
-fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Option<Fitness> {
-    if seen.other_servers().any(|server| is_older_heir(seen, server)) {
-        return None;
-    }
-
+/// What this machine offers. A balancer's task adds whether it reaches an API.
+fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
     let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
     if is_balancer(seen, settings) {
-        return Some(Fitness { stays: true, ..closed });
+        return Fitness { stays: true, ..closed };
     }
     if seen.requests.drill.is_some_and(|hold| hold.off == Off::Address) {
-        return Some(closed);
+        return closed;
     }
 
     let unit = &seen.k3s.server_unit;
-    Some(Fitness {
+    Fitness {
         balances: false,
         is_web_open: seen.own.traffic.is_web_open,
         stays: traffic::stays(seen),
         runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
         has_api: seen.kernel.serves(),
-    })
-}
-
-/// Whether this server of version 0.5.0 gets the address. It knows no election, and would report any other holder
-/// as a stranger.
-fn is_older_heir(seen: View<'_, Address>, server: &Claim) -> bool {
-    let competes = server.traffic.takes_address && server.traffic.card.is_none() && server.takes_requests();
-
-    competes && (server.traffic.is_web_open || seen.own.traffic.is_web_open != Some(true))
+    }
 }
 
 /// Whether no other machine could take the address if this one's Muster failed.

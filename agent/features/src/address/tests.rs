@@ -2,10 +2,9 @@ use std::time::Duration;
 
 use muster_core::decide::Observed;
 use muster_core::decide::heal::{Hold, LeaveRequest};
-use muster_core::gossip::TrafficClaim;
 
 use super::*;
-use crate::testing::{certified, facts_of, heal_of, hears, record, server, settings, view_of};
+use crate::testing::{certified, facts_of, heal_of, record, settings, view_of};
 
 type Change = fn(&mut Observed);
 
@@ -71,30 +70,12 @@ fn a_server_that_is_about_to_go_offers_less() {
     let stops: Change = |seen| facts_of::<Address>(seen).traffic.is_stopping = true;
     let shuts_down: Change = |seen| seen.k3s.ready = Known::Yes(false);
 
-    assert!(judge_fitness(view_of(&serving(&ours)), &ours).unwrap().stays);
+    assert!(judge_fitness(view_of(&serving(&ours)), &ours).stays);
     for change in [leaves, stops, shuts_down, drills] {
         let mut seen = serving(&ours);
         change(&mut seen);
-        assert!(!judge_fitness(view_of(&seen), &ours).unwrap().stays);
+        assert!(!judge_fitness(view_of(&seen), &ours).stays);
     }
-}
-
-#[test]
-fn an_older_server_gets_the_address_only_while_it_can_serve_there() {
-    let ours = settings(&[]);
-    let only_watches = |change: fn(&mut Claim)| {
-        let mut seen = serving(&ours);
-        let traffic = TrafficClaim { is_web_open: true, takes_address: true, ..TrafficClaim::default() };
-        let mut older = Claim { traffic, ..server(2, &certified(&ours).1, &ours) };
-        change(&mut older);
-        hears(&mut seen, older, &ours);
-        judge_fitness(view_of(&seen), &ours).is_none()
-    };
-
-    assert!(only_watches(|_| {}));
-    assert!(!only_watches(|older| older.api = Some(false)));
-    assert!(!only_watches(|older| older.traffic.is_web_open = false));
-    assert!(!only_watches(|newer| newer.traffic.card = Some([2; 6])));
 }
 
 #[test]

@@ -48,7 +48,6 @@ pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
 
     TrafficClaim {
         is_web_open: seen.own.traffic.is_web_open == Some(true),
-        takes_address: card.is_some() && seen.kernel.serves() && stays(seen),
         card,
         sends_adverts: card.is_some(),
     }

@@ -145,7 +145,6 @@ impl HealthChecker {
         let url = format!("http://{}/ready?{BY_MUSTER}", SocketAddr::new(at.ip(), self.page));
         let page = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
         match tokio::join!(self.who.http.get(&page), self.takes_requests(at)) {
-            // Machines of version 0.1.0 have no such page.
             (Ok(answer), _) if answer.status == 503 => CheckResult::Leaves,
             (_, true) => CheckResult::Ready,
             (_, false) => CheckResult::Silent,

@@ -163,7 +163,7 @@ impl Candidate {
             let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(mandate) };
             let conditions =
                 Conditions { fitness, lacks_carrier: card.lacks_carrier(), ..mandate.conditions };
-            let heard = link.read(now, &election)?;
+            let heard = link.read()?;
             let wants = election.decide(now, conditions, is_held, heard);
 
             if self.is_delegated() {
@@ -187,7 +187,7 @@ impl Candidate {
 
             let now = clock::since_boot();
             let output = election.speak(now, self.is_held(assigned));
-            link.send(now, output, &election).await?;
+            link.send(output, &election).await?;
             if now >= paused_until {
                 self.report(self.find_fault(&election, &card));
             }

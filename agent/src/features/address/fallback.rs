@@ -35,10 +35,7 @@ fn render(duty: Duty, muster: &Path, run_dir: &Path, own: SocketAddr) -> String 
         Duty::KeepAddress => format!("ExecStopPost=-{muster} keep-address --run-dir {run_dir}\n"),
         Duty::AnswerChecks => format!(
             "ExecStopPost=-/usr/bin/env systemd-run --quiet --no-block --collect --unit {CHECKS_SERVICE} \
-                 -p DynamicUser=yes {muster} answer-checks {own}\n\
-                 # An older Muster does not stop that service, and needs its port.\n\
-                 ExecStartPre=-/bin/sh -c '\"$$0\" answer-checks --help >/dev/null 2>&1 || \
-                 systemctl stop {CHECKS_SERVICE}' {muster}\n"
+                 -p DynamicUser=yes {muster} answer-checks {own}\n"
         ),
     };
     format!("# Written by muster.\n[Service]\n{lines}")

@@ -5,7 +5,6 @@ use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::time::Duration;
 
 use muster_features::address::election::{Advert, Answer, Check, Election, Heard, Output};
 use muster_gossip::Mailbox;
@@ -16,16 +15,10 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 
 use super::api_proxy::API_PORT;
-use super::arp_election::{ArpElection, ArpPeers};
 use super::check::check;
 
-/// The other machines of the election, as far as gossip and the ledger know them.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Contacts {
-    /// The gossip address of each, by its node's address.
-    pub(super) peers: BTreeMap<IpAddr, SocketAddr>,
-    pub(super) older: Option<ArpPeers>,
-}
+/// The gossip addresses of the other machines of the election, by their nodes' addresses.
+pub(super) type Contacts = BTreeMap<IpAddr, SocketAddr>;
 
 pub(super) struct Link {
     /// The floating address, with the gossip port.
@@ -36,7 +29,6 @@ pub(super) struct Link {
     contacts: watch::Receiver<Contacts>,
     check: Pin<Box<dyn Future<Output = Answer> + Send>>,
     heard: Vec<Heard>,
-    arp_election: ArpElection,
 }
 
 impl Link {
@@ -54,7 +46,6 @@ impl Link {
             contacts,
             check: Box::pin(pending()),
             heard: Vec::new(),
-            arp_election: ArpElection::default(),
         })
     }
 
@@ -72,7 +63,7 @@ impl Link {
     }
 
     /// All that has arrived, without waiting.
-    pub(super) fn read(&mut self, now: Duration, election: &Election) -> io::Result<Vec<Heard>> {
+    pub(super) fn read(&mut self) -> io::Result<Vec<Heard>> {
         loop {
             match self.inbox.try_recv() {
                 Ok(message) => self.accept(&message),
@@ -81,38 +72,25 @@ impl Link {
             }
         }
 
-        let contacts = self.contacts.borrow();
         for frame in self.lan.read()? {
             match frame {
                 Frame::InUse(card) => self.heard.push(Heard::InUse(card)),
                 Frame::Router(card) => self.heard.push(Heard::Router(card)),
                 Frame::Other(bytes) => {
                     self.heard.extend(neighbour::is_between_neighbours(&bytes).then_some(Heard::Noise));
-                    if let Some(older) = &contacts.older {
-                        self.heard
-                            .extend(self.arp_election.hear(now, older, &bytes, election).map(Heard::Advert));
-                    }
                 }
             }
         }
         Ok(std::mem::take(&mut self.heard))
     }
 
-    pub(super) async fn send(
-        &mut self,
-        now: Duration,
-        output: Output,
-        election: &Election,
-    ) -> io::Result<()> {
+    pub(super) async fn send(&mut self, output: Output, election: &Election) -> io::Result<()> {
         if let Some(advert) = output.advert {
             let message = advert.encode(self.at.ip());
             for to in self.list_receivers(election) {
                 // The next advert replaces a lost one.
                 let _ = self.mailbox.send(to, &message).await;
             }
-        }
-        if let Some(older) = &self.contacts.borrow().older {
-            self.arp_election.speak(now, older, &self.lan, election)?;
         }
 
         if output.announces {
@@ -140,7 +118,7 @@ impl Link {
     }
 
     fn list_receivers(&self, election: &Election) -> Vec<SocketAddr> {
-        let mut peers = self.contacts.borrow().peers.clone();
+        let mut peers = self.contacts.borrow().clone();
         for node in election.list_listeners() {
             peers.entry(node).or_insert(SocketAddr::new(node, self.at.port()));
         }

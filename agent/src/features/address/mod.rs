@@ -1,7 +1,6 @@
 //! Connects the floating address to the loop.
 
 mod api_proxy;
-mod arp_election;
 mod candidate;
 mod check;
 pub(crate) mod fallback;
@@ -36,10 +35,8 @@ use muster_sys::edge::address::floating::address_in_use;
 use muster_sys::edge::address::neighbour::written;
 use muster_sys::edge::clock;
 
-use self::arp_election::ArpPeers;
 use self::candidate::Mandate;
 use self::floating::Floating;
-use self::link::Contacts;
 use self::outside::NetworkCheck;
 use self::server_list::{ApiMachines, ServerListClient, ServerListEndpoint};
 use self::traffic::WebPortCheck;
@@ -194,10 +191,7 @@ impl AddressDriver {
             is_alone: is_alone(seen),
             ending: None,
         });
-        self.floating.set_contacts(Contacts {
-            peers: list_peers(seen, context.settings),
-            older: ArpPeers::find(seen.live(), context.settings),
-        });
+        self.floating.set_contacts(list_peers(seen, context.settings));
         if self.floating.has_leftover {
             self.hold_address(true, context);
         }
@@ -245,15 +239,7 @@ fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> 
     match holder {
         Holder::This => Some(seen.node.name.clone()),
         Holder::Peer(card) => Some(name_card(card, seen, settings).unwrap_or_else(|| written(card))),
-        Holder::Mute(None) => None,
-        Holder::Mute(Some(card)) => {
-            // An older machine may hold it on a card that its claim does not show.
-            let is_older = |claim: &Claim| {
-                claim.traffic.card.is_none() && (claim.role == Role::Server || claim.balances)
-            };
-            let has_older = seen.peers.live().any(is_older);
-            name_card(card, seen, settings).or_else(|| has_older.then(|| written(card)))
-        }
+        Holder::Mute(card) => name_card(card?, seen, settings),
     }
 }
 

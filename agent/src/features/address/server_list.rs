@@ -5,8 +5,6 @@
 //! client --GET /address?of=ID&word=look&n=RANDOM, a proof of the token, signed by ID--> endpoint
 //!        <--signed by the directory key: the servers and the balancers--
 //! ```
-//!
-//! Balancers up to version 0.5.0 also ask for a Lease here, with other words. They get a refusal and try the next server.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -25,11 +23,12 @@ use muster_sys::edge::http::serve::{Body, response};
 use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 use ring::signature::Ed25519KeyPair;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 const PATH: &str = "/address";
 /// How long a server may take to send a challenge.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a server may take to answer. An older one reads a Lease first.
+/// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a balancer trusts a list of servers.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
@@ -55,15 +54,6 @@ pub(crate) struct ApiMachines {
     pub(crate) servers: BTreeSet<IpAddr>,
     #[serde(default)]
     pub(crate) balancers: BTreeSet<IpAddr>,
-}
-
-impl ApiMachines {
-    /// Older balancers need the fields of a Lease, too.
-    fn reply(&self) -> String {
-        let Self { servers, balancers } = self;
-        serde_json::json!({ "holder": "", "acts_ms": 0, "free": false, "servers": servers, "balancers": balancers })
-            .to_string()
-    }
 }
 
 /// Answers balancers, while this server serves.
@@ -114,7 +104,7 @@ impl ServerListEndpoint {
         });
         let Some(challenge) = met else { return Some(self.challenges.issue()) };
 
-        let Some(reply) = lock(&self.machines).as_ref().map(ApiMachines::reply) else {
+        let Some(reply) = lock(&self.machines).as_ref().map(|machines| json!(machines).to_string()) else {
             return Some(response(StatusCode::SERVICE_UNAVAILABLE, "this machine is not a running server\n"));
         };
         Some(Response::new(Body::from(signer.sign(&self.cluster, &statement(&challenge, question), &reply))))

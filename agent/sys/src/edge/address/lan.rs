@@ -117,7 +117,7 @@ impl Lan {
     }
 
     /// The card's own address of the same family.
-    pub fn find_source(&self) -> Option<IpAddr> {
+    fn find_source(&self) -> Option<IpAddr> {
         let on_card = netif::addresses().ok()?.into_iter().filter(|one| one.interface == self.card.name);
         on_card.map(|one| one.ip).find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
     }
@@ -139,7 +139,7 @@ impl Lan {
     }
 
     /// A frame that does not fit into the card's queue is lost like any other.
-    pub fn send(&self, frame: &[u8]) -> io::Result<()> {
+    fn send(&self, frame: &[u8]) -> io::Result<()> {
         match self.socket.get_ref().write_all(frame) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN)) => Ok(()),
             sent => sent,

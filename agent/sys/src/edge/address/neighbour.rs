@@ -33,7 +33,9 @@ pub fn ether_type(address: IpAddr) -> u16 {
 pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
-        IpAddr::V6(address) => solicitation(own, address, &[]),
+        IpAddr::V6(address) => {
+            discovery(own, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, &[])
+        }
     }
 }
 
@@ -53,10 +55,6 @@ pub fn lookup(own: Hardware, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
 pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
-}
-
-pub fn solicitation(own: Hardware, address: Ipv6Addr, option: &[u8]) -> Vec<u8> {
-    discovery(own, Ipv6Addr::UNSPECIFIED, solicited_group(address), SOLICITATION, 0, address, option)
 }
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
@@ -113,7 +111,7 @@ fn ethernet(to: Hardware, own: Hardware, kind: u16) -> Vec<u8> {
     [&to[..], &own, &kind.to_be_bytes()].concat()
 }
 
-pub fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) -> Vec<u8> {
+fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, own, ARP);
     // Ethernet and IPv4, with addresses of 6 and 4 bytes.
     frame.extend([0, 1, 8, 0, 6, 4]);

@@ -1,4 +1,4 @@
-//! The floating address on a managed switch, and next to servers that hold their election by ARP.
+//! The floating address on a managed switch, and next to servers of the previous release.
 
 use std::time::Duration;
 
@@ -11,11 +11,9 @@ use crate::lab::Lab;
 use crate::net::GATEWAY;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::{Context, without};
-use crate::scenarios::upgrades::mixed::find_released;
+use crate::scenarios::upgrades::mixed::{PREVIOUS, find_released};
 use crate::site::{MAX_GAP, MAX_POWER_CUT_GAP, plain};
 use crate::switch::{Behaviour, ManagedSwitch};
-
-const ARP_RELEASE: &str = "ff47d47";
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -24,12 +22,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         survive_switch,
     ),
     Scenario::new(
-        "address-arp-election",
-        "a site stays up while servers go from 0.6.0 to this version and back, and the address moves between the two",
-        mix_with_arp_election,
+        "address-mixed",
+        "a site stays up while servers go from the previous release to this version and back, and the address moves between the two",
+        mix_with_previous,
     )
     .long()
-    .with_released(ARP_RELEASE),
+    .with_released(PREVIOUS),
 ];
 
 /// The most frames of ARP in a second on one port.
@@ -174,8 +172,8 @@ fn avoid_filters(ctx: &mut Context, site: &mut Site) -> Result<()> {
     })
 }
 
-fn mix_with_arp_election(ctx: &mut Context) -> Result<()> {
-    let old = std::fs::read(find_released(ARP_RELEASE)?)?;
+fn mix_with_previous(ctx: &mut Context) -> Result<()> {
+    let old = std::fs::read(find_released(PREVIOUS)?)?;
     let new = std::fs::read(&ctx.binaries.muster)?;
     let install = |host: &Host, program: &[u8]| host.write_mode("/usr/local/bin/muster", program, 0o755);
     let mut site = Site::start(ctx, |host| install(host, &old))?;

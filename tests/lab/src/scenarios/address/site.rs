@@ -1,6 +1,6 @@
 //! A site at the floating address, while the API or Muster is down.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -9,11 +9,8 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::{Context, without};
-use crate::scenarios::upgrades::mixed::find_released;
 use crate::site::{HealthCheck, MAX_GAP, MAX_POWER_CUT_GAP, Visitor, plain};
-use crate::{faults, pods, wire};
-
-const LEASE_RELEASE: &str = "19546a3";
+use crate::{pods, wire};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -27,13 +24,6 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         compare_with_keepalived,
     )
     .long(),
-    Scenario::new(
-        "address-older",
-        "servers of 0.5.0 and of this version: two holders settle, and the site survives a lost quorum and the upgrade",
-        mix_with_lease,
-    )
-    .long()
-    .with_released(LEASE_RELEASE),
 ];
 
 const KEEPALIVED_ADDRESS: &str = "10.77.0.101";
@@ -41,10 +31,9 @@ const KEEPALIVED_ADDRESS: &str = "10.77.0.101";
 const OUTAGE_SECONDS: u64 = 12;
 
 /// Three servers with a site: on a real k3s in pods, and otherwise in a web server of each host.
-fn start_site(ctx: &mut Context, prepare: impl Fn(&Host) -> Result<()>) -> Result<(Lab, Visitor)> {
+fn start_site(ctx: &mut Context) -> Result<(Lab, Visitor)> {
     let install = |host: &Host| if host.real { Ok(()) } else { plain::install_server(host) };
-    let each = |host: &Host| prepare(host).and_then(|()| install(host));
-    let lab = ctx.cluster().servers(3).default_waits().file(SETTINGS.0, SETTINGS.1).each(each).start()?;
+    let lab = ctx.cluster().servers(3).default_waits().file(SETTINGS.0, SETTINGS.1).each(install).start()?;
     ctx.formed(&lab, &lab.hosts, 3, 120)?;
     if ctx.binaries.real {
         ctx.until("the site is created", 60, || {
@@ -89,7 +78,7 @@ fn check_gap(ctx: &mut Context, visitor: &Visitor, name: &str, limit: Duration) 
 }
 
 fn stays_up(ctx: &mut Context) -> Result<()> {
-    let (lab, visitor) = start_site(ctx, |_| Ok(()))?;
+    let (lab, visitor) = start_site(ctx)?;
     visitor.set_machines(&lab.hosts);
 
     ctx.until("every server is ready for Muster's end", 30, || {
@@ -141,7 +130,7 @@ fn stays_up(ctx: &mut Context) -> Result<()> {
 
 /// Keepalived has its default timing, and begins on the machine that has Muster's address.
 fn compare_with_keepalived(ctx: &mut Context) -> Result<()> {
-    let (lab, visitor) = start_site(ctx, |_| Ok(()))?;
+    let (lab, visitor) = start_site(ctx)?;
     let first = holder(ctx, &lab, "a server has the address", 10, None)?;
     for host in &lab.hosts {
         let priority = if host.index == first.index { 200 } else { 150 - host.index };
@@ -171,56 +160,4 @@ fn compare_with_keepalived(ctx: &mut Context) -> Result<()> {
     let [keepalived, muster] = compare(ctx, "power_cut", MAX_POWER_CUT_GAP)?;
     ensure!(muster <= keepalived, "Muster took {muster:.1?}, and Keepalived {keepalived:.1?}");
     Ok(())
-}
-
-fn mix_with_lease(ctx: &mut Context) -> Result<()> {
-    const PROGRAM: &str = "/usr/local/bin/muster";
-    let (old, new) = (std::fs::read(find_released(LEASE_RELEASE)?)?, std::fs::read(&ctx.binaries.muster)?);
-    let install = |host: &Host| if host.index == 1 { Ok(()) } else { host.write_mode(PROGRAM, &old, 0o755) };
-    let (lab, visitor) = start_site(ctx, install)?;
-    let (newer, older) = (&lab.hosts[0], &lab.hosts[1..]);
-
-    let first = holder(ctx, &lab, "an older server has the address", 30, Some(newer))?;
-    ctx.until("the newer server names it", 10, || {
-        Ok(newer.shell("muster status")?.contains(&format!("held by {}", first.name)).then_some(()))
-    })?;
-
-    lab.set_faults(&faults::partition(&[vec![1], vec![2, 3]]))?;
-    ctx.until("both sides have it", 30, || Ok((holders(&lab.net(), &lab.hosts).len() == 2).then_some(())))?;
-    lab.set_faults(&[])?;
-    let began = Instant::now();
-    holder(ctx, &lab, "the two holders settle", 10, Some(newer))?;
-    ctx.fact_seconds("settled_seconds", began);
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
-
-    run_on_all(older, "systemctl stop k3s")?;
-    ctx.until("without a quorum the newer server has it", 30, || {
-        Ok((holders(&lab.net(), &lab.hosts) == [newer.index]).then_some(()))
-    })?;
-    run_on_all(older, "systemctl start --no-block k3s")?;
-    ctx.formed(&lab, &lab.hosts, 3, 90)?;
-    holder(ctx, &lab, "an older server has it again", 30, Some(newer))?;
-    ctx.until("the site answers", 30, || Ok(visitor.is_served().then_some(())))?;
-    visitor.take_report();
-
-    for host in older {
-        for one in &lab.hosts {
-            let said = one.shell("muster why; true")?;
-            ensure!(!said.contains("floating-address"), "{}: {said}", one.name);
-        }
-        host.write_mode(PROGRAM, &new, 0o755)?;
-        host.shell("systemctl restart muster")?;
-        pass_time(ctx, 8)?;
-    }
-    check_gap(ctx, &visitor, "upgrade", MAX_POWER_CUT_GAP)?;
-
-    ctx.until("the newer server is ready for Muster's end", 30, || {
-        let commands = newer.shell("systemctl show -P ExecStopPost muster")?;
-        Ok((check_web_ports(&lab, &lab.hosts).is_ok() && commands.contains("answer-checks")).then_some(()))
-    })?;
-    newer.shell("systemctl stop muster")?;
-    ctx.until("the checks are answered", 10, || Ok(check_web_ports(&lab, &lab.hosts).ok()))?;
-    newer.write_mode(PROGRAM, &old, 0o755)?;
-    newer.shell("systemctl start muster && ! systemctl is-active muster-checks").context("go back")?;
-    ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }

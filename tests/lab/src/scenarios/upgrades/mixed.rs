@@ -43,6 +43,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long().with_released(LATEST.commit),
 ];
 
+/// The previous release, which is the only one that this version runs next to.
+pub(crate) const PREVIOUS: &str = "4b81c0c";
+
 /// A released program, by its commit.
 struct Release {
     commit: &'static str,
