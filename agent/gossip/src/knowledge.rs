@@ -163,15 +163,14 @@ impl Knowledge {
         live.filter_map(member).collect()
     }
 
-    /// Whether all live peers support idle mode. Version 0.1.0 does not.
-    pub(super) fn all_can_idle(&self) -> bool {
+    /// Whether the claim of every live peer has arrived.
+    pub(super) fn has_all_claims(&self) -> bool {
         let mut live = self.entries.values().filter(|entry| entry.live);
-        live.all(|entry| entry.claim.as_ref().is_some_and(|claim| claim.answers))
+        live.all(|entry| entry.claim.is_some())
     }
 
-    /// Whether this peer supports idle mode.
-    pub(super) fn can_idle(&self, node: &str) -> bool {
-        self.find(node).and_then(|entry| entry.claim.as_ref()).is_some_and(|claim| claim.answers)
+    pub(super) fn has_claim(&self, node: &str) -> bool {
+        self.find(node).is_some_and(|entry| entry.claim.is_some())
     }
 
     pub(super) fn is_live(&self, node: &str) -> bool {

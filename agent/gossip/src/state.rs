@@ -79,8 +79,7 @@ impl GossipState {
         std::mem::replace(&mut lock(&self.poll_results).invited, invited) != invited
     }
 
-    /// Records whether polls go unanswered, as with members of the first release. Returns whether that
-    /// changed.
+    /// Records whether polls go unanswered. Returns whether that changed.
     pub(super) fn set_unanswered(&self, unanswered: bool) -> bool {
         std::mem::replace(&mut lock(&self.poll_results).unanswered, unanswered) != unanswered
     }

@@ -136,7 +136,6 @@ fn entry(status: &Status, problem: &Finding, width: usize) -> String {
 mod tests {
     use muster_core::status::pause::StatusPause;
     use muster_core::status::testing::cluster;
-    use muster_core::types::version::takes_orders;
 
     use super::*;
     use crate::status_table;
@@ -213,13 +212,12 @@ mod tests {
         assert!(summary(&status, 200).contains("next: open the port"));
     }
 
-    fn paused(ignored_by: &[&str]) -> Status {
+    fn paused() -> Status {
         let pause = StatusPause {
             in_force: true,
             by: "node2".to_owned(),
             reason: "new disks".to_owned(),
             left_seconds: 14_395,
-            ignored_by: ignored_by.iter().map(|name| (*name).to_owned()).collect(),
             ..StatusPause::default()
         };
         Status { host: pause.reasons().collect(), pause: Some(pause), ..cluster() }
@@ -231,27 +229,16 @@ mod tests {
 
     #[test]
     fn the_status_shows_a_pause_and_it_is_no_fault() {
-        let status = paused(&[]);
+        let status = paused();
         assert!(headline(&status).ends_with("all Ready; paused for another 4 h"), "{}", headline(&status));
         assert!(summary(&status, 80).contains("paused: muster pause ran on node2: new disks"));
         assert!(!needs_person(&status));
     }
 
     #[test]
-    fn a_machine_that_ignores_the_pause_is_named() {
-        let status = paused(&["node3"]);
-        assert!(summary(&status, 200).contains("node3 is older than 0.3.0") && needs_person(&status));
-        assert!(
-            !takes_orders(None)
-                && !takes_orders(Some("0.2.0"))
-                && takes_orders(Some(env!("CARGO_PKG_VERSION")))
-        );
-    }
-
-    #[test]
     fn no_replacement_is_promised_during_a_pause() {
         for silent in [60, 600] {
-            let mut status = paused(&[]);
+            let mut status = paused();
             (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(silent));
             let text = summary(&status, 200);
             assert!(!text.contains("replaced in") && !text.contains("replaced once"), "{text}");

@@ -21,7 +21,7 @@ use muster_sys::edge::fs;
 use serde_json::{Value as Json, json};
 use zeroize::Zeroizing;
 
-use super::rollout::{ServingServer, refuse_old_machines};
+use super::rollout::ServingServer;
 use crate::features::muster_upgrade::store;
 
 const SCRIPT: &str = include_str!("invite.sh");
@@ -57,7 +57,6 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
-    refuse_old_machines(&status, "hand out its program", |one| one.id == status.node.id)?;
     if let Some(why) = ctx.load()?.kept.map(|kept| kept.why()) {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }

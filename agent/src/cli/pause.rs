@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use muster_client::cli::context::{Invocation, require_root};
-use muster_client::cli::order::{Follow, describe, submit_and_follow};
+use muster_client::cli::order::{Follow, submit_and_follow};
 use muster_client::cli::status::log::milliseconds;
 use muster_client::cli::terminal::screen;
-use muster_client::cli::{DONE, FAILED, PARKED, WAITING, print_json, status};
+use muster_client::cli::{DONE, FAILED, WAITING, print_json, status};
 use muster_core::gossip::Role;
 use muster_core::order::check::own;
 use muster_core::order::rollout::read_pause;
-use muster_core::order::{Blocker, Cause};
 use muster_core::status::Status;
 use muster_core::status::pause::{StatusPause, names};
 use muster_core::types::{Pause, span};
@@ -128,10 +127,6 @@ fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>
         print_json(pause)?;
     } else {
         lines().iter().for_each(|line| screen::paragraph(line));
-    }
-    if let Some(why) = pause.ignored() {
-        screen::error(&describe(&Blocker::from_reason(Cause::Machine, &why)));
-        return Ok(PARKED);
     }
     if !pause.unaware.is_empty() {
         screen::error(&format!("{} has not received it yet. See muster why there", names(&pause.unaware)));

@@ -106,67 +106,23 @@ pub(super) fn refuse_old_machines(
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use muster_core::status::StatusObjections;
     use muster_core::status::testing::cluster;
 
     use super::*;
 
-    fn refusal(status: &Status) -> Option<String> {
-        refuse_old_machines(status, "do it", |_| true).err().map(|error| error.to_string())
-    }
-
     #[test]
-    fn old_machines_that_answer_are_named() {
-        let mut status = cluster();
-        assert_eq!(refusal(&status), None);
-        status.peers.iter_mut().for_each(|peer| peer.version = Some("0.1.0".to_owned()));
-        status.peers[1].live = false;
-        assert!(
-            refusal(&status)
-                .unwrap()
-                .starts_with("node2, node4 run Muster 0.1.0, which cannot do it. Nothing")
-        );
-    }
-
-    #[test]
-    fn the_status_of_an_old_service_is_enough() {
-        let status: Status =
-            serde_json::from_str(include_str!("../../testdata/released/cc5b38d/status.json")).unwrap();
-        let text = refusal(&status).unwrap();
-        assert!(
-            text.starts_with(&format!("{} runs Muster 0.1.0", status.node.name)) && text.contains("So may"),
-            "{text}"
-        );
-    }
-
-    #[test]
-    fn an_unknown_version_alone_refuses_nothing() {
-        let mut status = cluster();
-        status.peers[0].version = None;
-        assert_eq!(refusal(&status), None);
-    }
-
-    #[test]
-    fn a_status_without_refusals_does_not_admit_every_request() {
-        let mut status = muster_core::status::stuck("lab", "node1", Vec::new(), 0);
-        let admits = |status: &Status| {
-            [Operation::UpgradeMuster, Operation::Recover, Operation::RotateKey]
-                .map(|one| ask_agent(status, one).is_ok())
+    fn only_a_supported_service_that_has_checked_the_request_admits_it() {
+        let refusal = |version: &str, refusals| {
+            let against = Some(StatusObjections { annulment: Default::default(), recovery: None, refusals });
+            let status = Status { version: version.to_owned(), against, ..cluster() };
+            ask_agent(&status, Operation::UpgradeMuster).err().map(|error| error.to_string())
         };
-        assert_eq!(admits(&status), [true, true, false], "the keys are unknown");
-        let claim = muster_core::types::AdoptionClaim {
-            order: 0,
-            watched: true,
-            switching: false,
-            obstacle: None,
-            failed: false,
-        };
-        let own = status.machines().remove(0);
-        status.peers.push(StatusPeer {
-            live: true,
-            role: Role::Server,
-            adoption: Some(Box::new(claim)),
-            ..own
-        });
-        assert_eq!(admits(&status), [false; 3]);
+
+        assert_eq!(refusal("0.7.0", Some(BTreeMap::new())), None);
+        assert!(refusal("0.6.0", Some(BTreeMap::new())).unwrap().contains("to Muster 0.7.0 first"));
+        assert!(refusal("0.8.0", None).unwrap().contains("muster why"));
     }
 }

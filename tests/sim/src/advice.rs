@@ -67,7 +67,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::MachineUnwell, Looks),
     (Rule::WorkloadDown, Outside("every workload runs in the simulator")),
     (Rule::Paused, Looks),
-    (Rule::PauseIgnored, FILES),
+    (Rule::MusterTooOld, FILES),
     (Rule::K3sVersionOverruled, Runs),
     (Rule::K3sSettingsChanged, FILES),
     (Rule::K3sSettingsFailed, FILES),

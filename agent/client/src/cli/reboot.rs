@@ -158,15 +158,9 @@ fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) ->
 
 #[cfg(test)]
 mod tests {
-    use muster_core::status::testing;
+    use muster_core::status::testing::{self, cluster};
 
     use super::*;
-
-    fn cluster() -> Status {
-        let mut status = Status { version: "0.3.0".to_owned(), ..testing::cluster() };
-        status.peers.iter_mut().for_each(|peer| peer.version = Some("0.3.0".to_owned()));
-        status
-    }
 
     fn node(number: u8, boot: &str, labels: &[&str]) -> NodeInfo {
         let labels: serde_json::Map<_, _> =
@@ -182,9 +176,8 @@ mod tests {
     #[test]
     fn a_machine_that_would_never_reboot_is_refused_or_left_out() {
         type Change = fn(&mut Status);
-        let changes: [(Change, &str); 4] = [
+        let changes: [(Change, &str); 3] = [
             (|status| status.peers[0].live = false, "does not answer"),
-            (|status| status.peers[0].version = Some("0.2.0".to_owned()), "older"),
             (|status| status.peers.push(testing::peer("node2", "agent")), "several machines"),
             (|status| drop(status.peers.remove(1)), "fewer than three servers"),
         ];

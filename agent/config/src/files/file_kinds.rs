@@ -182,13 +182,6 @@ pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> 
     Ok(if rest.is_empty() { kind.place(paths) } else { kind.place(paths).join(rest) })
 }
 
-/// Muster 0.3.0 refuses a revision with any other file, and changes nothing.
-pub fn is_known_to_0_3(name: &str) -> bool {
-    use FileKind::{AuditPolicy, DropIn, Manifest, Registries};
-    matches!(FileKind::of(name), Some(Registries | AuditPolicy | DropIn | Manifest))
-        && (name.ends_with(".yaml") || name.ends_with(".yml"))
-}
-
 pub fn agents_need(name: &str) -> bool {
     FileKind::of(name).is_some_and(FileKind::is_for_agents)
 }

@@ -21,7 +21,7 @@ pub fn list_parts() -> impl Iterator<Item = &'static str> {
     SECTIONS.into_iter().chain(HELD_PARTS)
 }
 
-/// The parts in which the digests of two machines differ. An older Muster has fewer digests, or none.
+/// The parts in which the digests of two machines differ. Only the parts that both have are compared.
 pub fn list_other_parts(ours: &str, theirs: &str, is_worker: bool) -> Vec<&'static str> {
     let is_of_servers = |part: &str| [SERVER_CONFIG, "backup"].contains(&part) || HELD_PARTS.contains(&part);
     let digests = ours.as_bytes().chunks(DIGEST_LENGTH).zip(theirs.as_bytes().chunks(DIGEST_LENGTH));
@@ -71,7 +71,7 @@ pub fn list_conflicts(new: Compared<'_>, server: Compared<'_>, allowed: &[String
         })
     });
     let of_healing = find_healing_conflict(new, server).filter(|_| other_parts.contains(&"healing"));
-    of_parameters.chain(of_digests).chain(of_healing).chain(find_growth_conflict(new, server)).collect()
+    of_parameters.chain(of_digests).chain(of_healing).collect()
 }
 
 fn find_healing_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conflict> {
@@ -79,20 +79,6 @@ fn find_healing_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conf
         key: "healing.mode".to_owned(),
         detail: "healing.mode is off, so new servers would leave without a successor".to_owned(),
         advice: "put it back. Or first run on a server: muster config set healing.mode off".to_owned(),
-    })
-}
-
-/// A healer with Muster 0.4.0 or older knows only its own number, and would demote each further server. Such a
-/// Muster has no digests of the [`HELD_PARTS`].
-fn find_growth_conflict(new: Compared<'_>, server: Compared<'_>) -> Option<Conflict> {
-    let is_older = |one: Compared<'_>| one.digests.len() <= SECTIONS.len() * DIGEST_LENGTH;
-    let ours: usize = read_value(new.parameters, "servers").parse().ok()?;
-    let theirs: usize = read_value(server.parameters, "servers").parse().ok()?;
-
-    (ours > theirs && is_older(server) && !is_older(new)).then(|| Conflict {
-        key: "servers".to_owned(),
-        detail: format!("servers is {ours}, and the cluster has {theirs} with an older Muster"),
-        advice: "put it back until every server has the new Muster".to_owned(),
     })
 }
 
@@ -219,23 +205,6 @@ mod tests {
     }
 
     #[test]
-    fn servers_with_an_older_muster_cannot_grow_by_a_refresh() {
-        let current = "aaa".repeat(list_parts().count());
-        let older = "aaa".repeat(SECTIONS.len());
-        let count = |ours: &str, theirs: &str, digests: &str| {
-            let of = |number: &str| Parameters([("servers".into(), number.into())].into_iter().collect());
-            let ours = of(ours);
-            let theirs = of(theirs);
-            let new = compared(&ours, &current);
-            list_conflicts(new, compared(&theirs, digests), &[]).len()
-        };
-
-        assert_eq!(count("5", "3", &older), 1);
-        assert_eq!(count("5", "3", &current), 0);
-        assert_eq!(count("3", "5", &older), 0);
-    }
-
-    #[test]
     fn a_refresh_does_not_switch_healing_off() {
         let parameters = Parameters::default();
         let on = "aaa".repeat(SECTIONS.len());
@@ -246,7 +215,7 @@ mod tests {
         assert_eq!(count(new, compared(&parameters, &on)), 1);
         assert_eq!(count(compared(&parameters, &on), new), 0);
         assert_eq!(count(new, Compared { digests: &on, ..new }), 0, "only another key of healing differs");
-        assert_eq!(count(new, compared(&parameters, off)), 0, "an older Muster with the same file");
+        assert_eq!(count(new, compared(&parameters, off)), 0, "the same file");
     }
 
     #[test]

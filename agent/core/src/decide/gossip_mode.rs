@@ -11,8 +11,7 @@ use crate::ledger::{Data, Record};
 use crate::types::NodeId;
 use crate::types::zones::Zones;
 
-/// How long a machine polls for listed founders, which may boot later. Then it gossips, because members of
-/// the first release do not answer polls.
+/// How long a machine polls for listed founders, which may boot later. Then it gossips.
 const FOUNDER_BOOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether this machine gossips before it has seen any peer. Servers must not poll first: if they start together,
@@ -46,27 +45,21 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     // In a large group, the waiting machines poll the few founders instead of all gossiping with each other.
     let waits = undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if waits && !settings.listed_founders.is_empty() {
-        let answer = || {
-            let mut founders = live().filter(|claim| settings.gives_vote(claim.address)).peekable();
-            founders.peek().is_some() && founders.all(|claim| claim.answers)
-        };
+        let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
         let new = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
-        if new || speaks_now && answer() {
+        if new || speaks_now && hears_founder() {
             return false;
         }
     }
-    let answered = || {
-        let mut servers = live().filter(|claim| claim.role == Role::Server).peekable();
-        servers.peek().is_some() && servers.all(|claim| claim.answers)
-    };
-    if seen.peers.unanswered && !(speaks_now && answered()) {
+    let hears_server = || live().any(|claim| claim.role == Role::Server);
+    if seen.peers.unanswered && !(speaks_now && hears_server()) {
         return true;
     }
     if settings.role == WantedRole::Agent {
         // A balancer has its role before the cluster has all its servers. New servers would not see it for a
         // while.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
-        return speaks_now && (!answered() || settings.balances && servers() < settings.servers);
+        return speaks_now && (!hears_server() || settings.balances && servers() < settings.servers);
     }
     if !speaks_now {
         // Every machine must see a possible founder.
@@ -74,7 +67,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
         return seen.peers.invited || (undecided && founds);
     }
     // Machines without a role must see each other.
-    undecided || !answered() || ranks_among_gossiping_agents(seen, settings, live())
+    undecided || !hears_server() || ranks_among_gossiping_agents(seen, settings, live())
 }
 
 /// Whether this machine is one of the best spares, which are spread over the zones.
@@ -118,7 +111,7 @@ mod tests {
         seen.node.fitness = 1;
         for n in 2..4 + others {
             let role = if n < 4 { Role::Server } else { Role::Agent };
-            hears(&mut seen, Claim { role, answers: true, ..claim(n, &settings) }, &settings);
+            hears(&mut seen, Claim { role, ..claim(n, &settings) }, &settings);
         }
         (seen, settings)
     }
@@ -171,18 +164,9 @@ mod tests {
         assert!(should_gossip(&seen, &settings));
         (view(&mut seen).invited, view(&mut seen).unanswered) = (false, true);
         assert!(should_gossip(&seen, &settings));
-        // Members of the first release see only machines that gossip.
         view(&mut seen).asks = false;
-        for peer in view(&mut seen).peers.values_mut() {
-            peer.claim_mut().answers = false;
-        }
-        assert!(should_gossip(&seen, &settings));
         let agent = Settings { role: WantedRole::Agent, ..settings };
-        assert!(should_gossip(&seen, &agent));
-        for peer in view(&mut seen).peers.values_mut() {
-            peer.claim_mut().answers = true;
-        }
-        assert!(!should_gossip(&seen, &agent), "they were upgraded");
+        assert!(!should_gossip(&seen, &agent), "it hears a server again");
     }
 
     #[test]
@@ -195,12 +179,10 @@ mod tests {
         seen.now = seen.watch.started + FOUNDER_BOOT_TIMEOUT;
         assert!(should_gossip(&seen, &settings), "nobody answered");
         view(&mut seen).asks = false;
-        hears(&mut seen, Claim { answers: true, ..claim(4, &settings) }, &settings);
+        hears(&mut seen, claim(4, &settings), &settings);
         assert!(should_gossip(&seen, &settings), "that one waits, too");
-        hears(&mut seen, Claim { answers: true, ..claim(2, &settings) }, &settings);
+        hears(&mut seen, claim(2, &settings), &settings);
         assert!(!should_gossip(&seen, &settings));
-        hears(&mut seen, Claim { answers: false, ..claim(3, &settings) }, &settings);
-        assert!(should_gossip(&seen, &settings), "a founder of the first release hears nobody who asks");
     }
 
     #[test]

@@ -12,10 +12,6 @@ use crate::k3s::step::{Release, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// The release that Muster 0.1.0 installed if the configuration named none. Its agents do not report their
-/// k3s release.
-pub const FIRST_DEFAULT: &str = "v1.33.1+k3s1";
-
 /// How k3s's data on this machine affects its release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DataRole {
@@ -38,9 +34,8 @@ pub struct ReleaseFacts<'a> {
     /// The version of the installed binary, if there is one and it reports a version.
     pub installed: Option<&'a str>,
     pub place: DataRole,
-    /// The versions that the cluster's live servers report; `None` for those of Muster 0.1.0. Before a
-    /// cluster exists, the entries are for machines that report no version.
-    pub servers: &'a [Option<String>],
+    /// The releases that the cluster's live servers report.
+    pub servers: &'a [String],
     /// A server that has not reported its running release, if any. Agents wait for it.
     pub untold: Option<String>,
     /// The release that an operator wants for the whole cluster.
@@ -105,13 +100,10 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     let is_new = |claim: &Claim| claim.phase == Phase::Joining && !claim.votes();
     let has_better_example =
         !record.is_member() && peers.live().any(|claim| claim.role == Role::Server && !is_new(claim));
-    let servers: Vec<Option<String>> = peers
+    let servers: Vec<String> = peers
         .live()
-        .filter(|claim| !cluster || claim.role == Role::Server && !(has_better_example && is_new(claim)))
-        // Before a cluster exists, only machines that report no release count. They run their program's
-        // default.
-        .filter(|claim| cluster || claim.k3s_version.is_none())
-        .map(|claim| claim.k3s_version.clone())
+        .filter(|claim| cluster && claim.role == Role::Server && !(has_better_example && is_new(claim)))
+        .filter_map(|claim| claim.k3s_version.clone())
         .collect();
     let place = match &record.data {
         Data::None | Data::Discarding { .. } if cluster => DataRole::Joins,
@@ -126,7 +118,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     }
     let number = record.wanted_number();
     let own = halted(record, peers).map(|halted| {
-        let others = || servers.iter().flatten().cloned();
+        let others = || servers.iter().cloned();
         let etcd = peers.live().filter_map(|claim| claim.restart.etcd).max();
         let back = record.ran.as_deref().filter(|ran| match place {
             DataRole::Follows => Release::parse(ran) <= Release::parse(&halted.release),
@@ -160,28 +152,21 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         wanted: record.wanted().map(|wanted| &*wanted.release),
         // An old failure of another release must not hide a new one.
         halted: own
-            .filter(|own| {
-                place != DataRole::Follows || servers.iter().flatten().any(|runs| runs == own.release)
-            })
+            .filter(|own| place != DataRole::Follows || servers.iter().any(|runs| runs == own.release))
             .or_else(reported),
     })
 }
 
 pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
-    // Machines that report no release had none configured, so they run their program's default.
-    let has = |server: &Option<String>| server.clone().unwrap_or_else(|| FIRST_DEFAULT.to_owned());
-    let lowest = || scene.servers.iter().map(has).min_by_key(|version| Release::parse(version));
     match (scene.place, scene.installed) {
         (DataRole::New, _) if scene.named => Aim::Have(scene.version.to_owned()),
-        (DataRole::New, _) => lowest().map_or_else(|| Aim::First(scene.version.to_owned()), Aim::Have),
+        (DataRole::New, _) => Aim::First(scene.version.to_owned()),
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
         (DataRole::Joins, _) | (_, None) => {
-            let reported =
-                scene.servers.iter().flatten().min_by_key(|version| Release::parse(version)).cloned();
-            // If no server reports a release, prefer a local file to this program's default.
-            let had = reported.filter(|_| scene.named).or_else(|| lowest().filter(|_| !scene.named));
-            Aim::Have(had.unwrap_or_else(|| newest(scene).unwrap_or(scene.version).to_owned()))
+            let lowest =
+                scene.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
+            Aim::Have(lowest.or_else(|| newest(scene)).unwrap_or(scene.version).to_owned())
         }
         (DataRole::Follows, Some(kept)) => follows(scene, kept),
         (DataRole::Server, Some(kept)) => server(scene, kept),
@@ -237,7 +222,7 @@ fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
 
 /// An agent moves to the release that all servers run.
 fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
-    let reported = || scene.servers.iter().flatten().map(String::as_str);
+    let reported = || scene.servers.iter().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
     let (Some(lowest), Some(highest)) = (reported().min_by_key(by_age), reported().max_by_key(by_age)) else {
         return Aim::Keep(None);
@@ -287,7 +272,7 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
     if kept == wanted {
         return Aim::Have(wanted.to_owned());
     }
-    let servers = scene.servers.iter().flatten().map(String::as_str);
+    let servers = scene.servers.iter().map(String::as_str);
     match std::iter::once(kept).chain(servers).find_map(|from| upgrades(from, wanted).err()) {
         Some(reason) => {
             let next =
@@ -311,7 +296,6 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     if servers().next().is_none() {
         return Some("every server".to_owned());
     }
-    // Muster 0.1.0 does not report it at all.
     let silent = servers().find(|claim| {
         claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unwell.is_some()
     });
@@ -319,12 +303,8 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
 }
 
 /// The release to which a joining agent goes back, because its kubelet must not be newer than any server.
-fn find_older_release<'a>(
-    here: &OwnRelease<'_>,
-    live: &'a [Option<String>],
-    peers: &'a PeerView,
-) -> Option<&'a str> {
-    let lowest = live.iter().flatten().min_by_key(|release| Release::parse(release))?;
+fn find_older_release<'a>(here: &OwnRelease<'_>, live: &'a [String], peers: &'a PeerView) -> Option<&'a str> {
+    let lowest = live.iter().min_by_key(|release| Release::parse(release))?;
     let is_ahead = here.installed.is_some_and(|own| Release::parse(own) > Release::parse(lowest));
 
     let silent = if live.len() < here.servers { of_a_silent_server(lowest, peers) } else { None };
@@ -354,17 +334,13 @@ mod tests {
 
     const NEW: &str = "v1.36.3+k3s1";
 
-    fn scene<'a>(
-        place: DataRole,
-        installed: Option<&'a str>,
-        servers: &'a [Option<String>],
-    ) -> ReleaseFacts<'a> {
+    fn scene<'a>(place: DataRole, installed: Option<&'a str>, servers: &'a [String]) -> ReleaseFacts<'a> {
         let (untold, wanted, halted) = (None, None, None);
         ReleaseFacts { version: NEW, named: false, installed, place, servers, untold, wanted, halted }
     }
 
-    fn outcomes(versions: &[&str]) -> Vec<Option<String>> {
-        versions.iter().map(|text| Some((*text).to_owned())).collect()
+    fn outcomes(versions: &[&str]) -> Vec<String> {
+        versions.iter().map(|text| (*text).to_owned()).collect()
     }
 
     fn word(aim: Aim) -> String {
@@ -385,8 +361,7 @@ mod tests {
             format!("first {NEW}"),
             "an image's old binary is nobody's data"
         );
-        assert_eq!(new(None, &[None]), FIRST_DEFAULT, "beside machines of Muster 0.1.0");
-        assert_eq!(word(aim(&scene(DataRole::Server, Some(FIRST_DEFAULT), &[None]))), "keep ");
+        assert_eq!(word(aim(&scene(DataRole::Server, Some("v1.33.1+k3s1"), &[]))), "keep ");
     }
 
     #[test]
@@ -396,11 +371,6 @@ mod tests {
             let joins = ReleaseFacts { version, named: true, ..scene(DataRole::Joins, Some(version), &half) };
             assert_eq!(word(aim(&joins)), "v1.34.9+k3s1", "in the middle of an upgrade");
         }
-        assert_eq!(
-            word(aim(&scene(DataRole::Joins, None, &[None, None]))),
-            FIRST_DEFAULT,
-            "servers of Muster 0.1.0"
-        );
     }
 
     #[test]
@@ -497,7 +467,7 @@ mod tests {
         assert_eq!(add_claim(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
         // Its agent has just started, so it reports the binary on its disk.
         assert_eq!(add_claim(2, None, Some(NEW)).as_deref(), Some("node2"));
-        assert_eq!(add_claim(2, Some(true), None).as_deref(), Some("node2"), "Muster 0.1.0");
+        assert_eq!(add_claim(2, Some(true), None).as_deref(), Some("node2"), "no release");
         assert_eq!(add_claim(2, Some(true), Some(NEW)), None);
     }
 }

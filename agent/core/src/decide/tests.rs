@@ -354,16 +354,17 @@ fn servers_join_one_at_a_time_in_the_order_of_the_certificate() {
     };
     seen.members = Known::Yes(vec![first(true)]);
     assert_eq!(rule(&decide(&seen, &ours)), "joins-serialised", "a learner is still ahead");
-    for (why, begins) in [(Rule::K3sStarting, true), (Rule::K3sLearnerStalled, false)] {
+    for begins in [true, false] {
         let (mut beside, certificate) = (seen.clone(), Some(born.clone()));
-        let ahead =
-            Claim { certificate, phase: Phase::Joining, why: why.into(), counter: 50, ..claim(1, &ours) };
+        let ahead = Claim {
+            certificate,
+            phase: Phase::Joining,
+            starts_well: Some(begins),
+            counter: 50,
+            ..claim(1, &ours)
+        };
         hears(&mut beside, ahead, &ours);
-        assert_eq!(
-            decide(&beside, &ours).acts.contains(&Act::Start { role: Role::Server }),
-            begins,
-            "{why:?}"
-        );
+        assert_eq!(decide(&beside, &ours).acts.contains(&Act::Start { role: Role::Server }), begins);
     }
     seen.members = Known::Yes(vec![first(false)]);
     assert!(

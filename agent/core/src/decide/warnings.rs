@@ -2,7 +2,8 @@
 
 use super::{ClosedPort, Observed};
 use crate::k3s::StartHazard;
-use crate::types::{Rule, Why};
+use crate::types::version::{is_supported, too_old};
+use crate::types::{Rule, Why, listed};
 
 /// The warnings about this machine.
 pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
@@ -10,11 +11,22 @@ pub fn of_machine(seen: &Observed) -> impl Iterator<Item = Why> {
     let hazards = seen.heal.restart.hazards.iter().map(StartHazard::why);
     ports
         .chain(address_shared(seen))
+        .chain(unsupported_peers(seen))
         .chain(seen.heal.census.as_ref().and_then(|census| census.warn_of_few_ranges()))
         .chain(super::group::warn_of_failure(seen))
         .chain(hazards)
         .chain(workloads_down(seen))
         .chain(super::damage::failing_disk(seen))
+}
+
+fn unsupported_peers(seen: &Observed) -> Option<Why> {
+    let mut names = Vec::new();
+    for claim in seen.live() {
+        if !is_supported(claim.muster_version.as_deref()) {
+            names.push(claim.name.as_str());
+        }
+    }
+    (!names.is_empty()).then(|| too_old(&format!("the Muster on {}", listed(&names))))
 }
 
 fn workloads_down(seen: &Observed) -> Option<Why> {
@@ -47,5 +59,29 @@ impl ClosedPort {
              it: muster doctor --peer {address}"
         );
         Why::named(format!("host.peer.{port}"), detail, next)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::testing::{alone, claim, hears, settings};
+    use crate::gossip::Claim;
+
+    #[test]
+    fn a_peer_from_before_the_previous_release_is_reported_with_the_upgrade_step() {
+        let ours = settings(&[]);
+        let mut seen = alone(&ours);
+        for (number, version) in [(2, Some("0.7.0")), (3, Some("0.6.0")), (4, None)] {
+            hears(
+                &mut seen,
+                Claim { muster_version: version.map(Into::into), ..claim(number, &ours) },
+                &ours,
+            );
+        }
+
+        let why = of_machine(&seen).find(|why| why.rule == Rule::MusterTooOld).unwrap();
+        assert_eq!(["node2", "node3", "node4"].map(|name| why.detail.contains(name)), [false, true, true]);
+        assert!(why.next.starts_with("upgrade every machine to Muster 0.7.0 first"), "{why:?}");
     }
 }

@@ -10,7 +10,7 @@ use crate::decide::{
 use crate::gossip::{Claim, Fitness, RestartClaim, Role, SharedFiles, TokenClaim, TrafficClaim, WantedRole};
 use crate::identity::IdentityHashes;
 use crate::ledger::{Data, Record};
-use crate::order::{Receipt, refusal};
+use crate::order::Receipt;
 use crate::types::{Known, Phase};
 
 /// The facts for the claim that no rule reads.
@@ -82,7 +82,6 @@ pub fn build_claim(
         k3s_version: own.k3s_version,
         shares: own.shares,
         muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-        refusal: refusal::write_refusal(&seen.node.name, &own.receipts),
         receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
         starts_well: (server && plan.phase == Phase::Joining).then_some(plan.starts_well),
         restart: restart_claim(seen, record, in_cluster.then_some(role)),

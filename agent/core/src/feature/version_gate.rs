@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::View;
 use crate::gossip::Role;
+use crate::types::Rule;
 use crate::types::version::Version;
 
 /// After this time, an unreachable machine no longer keeps the gate shut.
@@ -33,7 +34,8 @@ impl<F> View<'_, F> {
             if among == Among::Servers && claim.role != Role::Server {
                 continue;
             }
-            if !is_live && self.kernel.silent_for(claim) >= PATIENCE {
+            let is_long_dead = !is_live && self.kernel.silent_for(claim) >= PATIENCE;
+            if is_long_dead || claim.why == Rule::LeftCluster {
                 continue;
             }
             if !version.is_reached_by(claim.muster_version.as_deref()) {
@@ -101,6 +103,15 @@ mod tests {
         assert_eq!(ask(&seen), [false, false]);
 
         seen.now += PATIENCE;
+        assert_eq!(ask(&seen), [true, true]);
+    }
+
+    #[test]
+    fn a_machine_that_has_left_does_not_count() {
+        let mut seen = with_peer(Role::Undecided, Some("0.7.0"));
+        assert_eq!(ask(&seen), [true, false]);
+
+        view(&mut seen).peers.get_mut(&id(3)).unwrap().claim_mut().why = Rule::LeftCluster.into();
         assert_eq!(ask(&seen), [true, true]);
     }
 

@@ -50,8 +50,8 @@ pub enum Ask {
 impl Ask {
     const SPOKEN: [Ask; 3] = [Ask::Name, Ask::Leaving, Ask::Split];
 
-    /// The rule that reports this request to the operator. Agents of version 0.1.0 read it in `why`, so it
-    /// must never be renamed.
+    /// The rule that reports this request to the operator. Other machines read it in `why`, so it must
+    /// never be renamed.
     pub fn rule(self) -> &'static str {
         match self {
             Ask::Name => Rule::NameHeld.name(),
@@ -99,7 +99,7 @@ pub struct BackupClaim {
     /// The newest complete backup on its disk; empty if there is none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub newest: String,
-    /// What that backup holds. Muster 0.4.0 does not say.
+    /// What that backup holds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data: Option<Box<BackupData>>,
     /// Whether it uploaded that backup to the store.
@@ -123,7 +123,7 @@ pub struct BackupClaim {
 pub struct BackupData {
     pub cluster: ClusterId,
     pub version: crate::backup::DataVersion,
-    /// Versions before 0.7.0 do not say.
+    /// `None` for a backup that was made without one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i64>,
 }
@@ -313,16 +313,6 @@ pub struct FailoverClaim {
     pub unreachable: Vec<IpAddr>,
 }
 
-/// The form in which versions before 0.4.0 publish and read a receipt that needs a person.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RefusalClaim {
-    pub rule: String,
-    /// The machine that the work is about.
-    pub about: String,
-    pub detail: String,
-}
-
 /// Why a new machine could not replace a server with its settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
@@ -378,7 +368,7 @@ pub struct Claim {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_vote: Option<NoVote>,
     /// Whether the others must not replace this server: a person has stopped its k3s, a change is on trial, or etcd
-    /// is loading. Published since 0.7.0, by servers that do not serve.
+    /// is loading. Published by servers that do not serve.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_excused: Option<bool>,
     /// The latest annulment it knows.
@@ -412,14 +402,12 @@ pub struct Claim {
     /// The k3s release that it runs, or will run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
-    /// Published by servers, since 0.4.0.
+    /// Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<Box<super::SharedFiles>>,
-    /// Its version of Muster. 0.1.0 and the first 0.2.0 do not report it.
+    /// Its version of Muster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster_version: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub refusal: Option<Box<RefusalClaim>>,
     /// Its answers to the orders that it has.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
@@ -460,7 +448,7 @@ pub struct Claim {
     /// A short digest of the name of its autoscaling group. Workers do not publish it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<Box<str>>,
-    /// Whether it has `healing.mode = "off"`. Muster 0.4.0 does not say.
+    /// Whether it has `healing.mode = "off"`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_reports: bool,
     /// Whether it has ever given up a server's place.
@@ -469,7 +457,7 @@ pub struct Claim {
     /// Whether it runs no k3s, and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
-    /// Whether it answers machines that do not gossip; those of version 0.1.0 do not.
+    /// Always set. Only 0.7.0 reads it, and would otherwise never poll this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub answers: bool,
     /// Its backups; `None` for agents that keep none.
@@ -480,8 +468,7 @@ pub struct Claim {
     pub restores: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Box<AdoptionClaim>>,
-    /// Its request to other machines. Agents of version 0.1.0 do not set this field, so read it through
-    /// [`Claim::asks`].
+    /// Its request to other machines. Read it through [`Claim::asks`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asks: Option<Ask>,
     /// For display: the rule of its first reason, or of its request; empty if nothing blocks.
@@ -531,7 +518,6 @@ impl Claim {
             k3s_version: None,
             shares: None,
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
-            refusal: None,
             receipts: Vec::new(),
             starts_well: None,
             restart: RestartClaim::default(),
@@ -555,6 +541,16 @@ impl Claim {
             answers: false,
             why: "".into(),
         }
+    }
+
+    /// Its request to other machines: the one that its plan makes, or that its first reason implies.
+    pub fn asks(&self) -> Option<Ask> {
+        self.asks.or_else(|| Ask::of(&self.why))
+    }
+
+    /// Whether it joins as a server, and its k3s has met nothing but the usual waits.
+    pub fn starts_well(&self) -> bool {
+        self.phase == Phase::Joining && self.starts_well == Some(true)
     }
 
     /// The k3s release that it starts with next; `None` if it reports no release.
@@ -670,11 +666,7 @@ mod tests {
         }
         for ask in Ask::SPOKEN {
             assert_eq!(with(&[("asks", json!(ask))]).asks(), Some(ask));
-            assert_eq!(
-                with(&[("why", json!(ask.rule()))]).asks(),
-                Some(ask),
-                "version 0.1.0 says it by its reason"
-            );
+            assert_eq!(with(&[("why", json!(ask.rule()))]).asks(), Some(ask), "its reason implies it");
         }
         assert_eq!(with(&[("why", json!("waiting-for-votes"))]).asks(), None);
         let words: Vec<_> = Ask::SPOKEN.map(|ask| (json!(ask), ask.rule())).into();

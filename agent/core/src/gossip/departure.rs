@@ -4,7 +4,7 @@ use super::{Ask, Claim, Departure, Role, WantedRole};
 use crate::types::Phase;
 
 impl Claim {
-    /// Whether the machine will leave, or has left. Versions before 0.4.0 claim no `departure`.
+    /// Whether the machine will leave, or has left.
     pub fn is_departing(&self) -> bool {
         self.departure.is_some() || self.ending || self.asks() == Some(Ask::Leaving)
     }

@@ -95,7 +95,7 @@ pub struct PeerView {
     pub asks: bool,
     /// Whether the members have invited this polling machine to gossip.
     pub invited: bool,
-    /// Whether this machine's polls go unanswered although members of the first release are present.
+    /// Whether this machine's polls go unanswered.
     pub unanswered: bool,
     /// Whether a member of the cluster reports that this machine's token is retired.
     pub retired: bool,

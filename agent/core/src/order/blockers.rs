@@ -1,6 +1,6 @@
 //! The blockers that several kinds of orders share.
 
-use super::{Blocker, Cause, OrderId, Receipt, older};
+use super::{Blocker, Cause, OrderId};
 use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Hazard, Phase, Rule};
@@ -57,18 +57,11 @@ pub(super) fn find_reported_blocker(
 
     let mut blockers = Vec::new();
     for machine in machines {
-        for receipt in list_receipts(status, machine).iter().filter(|receipt| is_wanted(&receipt.id)) {
+        for receipt in machine.receipts.iter().filter(|receipt| is_wanted(&receipt.id)) {
             blockers.extend(receipt.state.blocker().map(|blocker| attribute(blocker.clone(), &machine.name)));
         }
     }
     blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
-}
-
-pub(super) fn list_receipts(status: &Status, machine: &StatusPeer) -> Vec<Receipt> {
-    if older::lacks_receipts(status, machine) {
-        return Vec::from_iter(older::read_refusal(machine));
-    }
-    machine.receipts.clone()
 }
 
 /// Names the machine that reports a blocker. Its claim has no advice.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::blockers::{attribute, describe_silence, find_parked_blocker, list_receipts};
-use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, older};
+use super::blockers::{attribute, describe_silence, find_parked_blocker};
+use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
 use crate::decide::heal::LeaveRequest;
 use crate::status::{Status, StatusPeer};
 use crate::types::Hazard;
@@ -23,13 +23,7 @@ impl LeaveOrder {
     /// The receipt on the machine that leaves.
     pub fn read_here(&mut self, status: &Status) -> Receipt {
         let own = status.own();
-        let reported = if older::lacks_receipts(status, &own) {
-            older::infer_own_leave(status, is_unattended(&self.id))
-        } else {
-            self.find_state(&own)
-        };
-
-        let state = match (reported, find_parked_blocker(status)) {
+        let state = match (self.find_state(&own), find_parked_blocker(status)) {
             (Some(state), _) if state.is_final() => state,
             (_, Some(parked)) => State::Waiting(parked),
             (Some(state), None) => state,
@@ -45,14 +39,14 @@ impl LeaveOrder {
     }
 
     /// The receipt in any server's status. `target` is the machine as it was when the order was given.
-    pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer, waited: Duration) -> Receipt {
+    pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer, _waited: Duration) -> Receipt {
         let own = status.own();
         let name = &target.name;
         let state = match status.peers.iter().chain([&own]).find(|one| one.id == target.id) {
             Some(machine) if machine.has_left() || self.find_state(machine) == Some(State::Done) => {
                 State::Done
             }
-            Some(machine) if machine.live => self.read_live_machine(status, machine, waited),
+            Some(machine) if machine.live => self.read_live_machine(machine),
             _ => {
                 let next = "it leaves when it is back. To finish, run this command again";
                 State::Waiting(describe_silence(name).with_advice(next).needing_person())
@@ -72,14 +66,8 @@ impl LeaveOrder {
         Receipt { id: self.id.clone(), state, steps }
     }
 
-    fn read_live_machine(&mut self, status: &Status, machine: &StatusPeer, waited: Duration) -> State {
-        let reported = if older::lacks_receipts(status, machine) {
-            older::infer_removal(machine, waited)
-        } else {
-            self.find_state(machine)
-        };
-
-        match reported {
+    fn read_live_machine(&mut self, machine: &StatusPeer) -> State {
+        match self.find_state(machine) {
             Some(State::Waiting(blocker)) => State::Waiting(advise_remotely(blocker, &machine.name)),
             Some(State::Refused(blocker)) => State::Refused(blocker.on(&machine.name)),
             Some(state) => state,
@@ -106,9 +94,8 @@ impl LeaveOrder {
 }
 
 /// Why a machine cannot leave without a person.
-pub fn find_lasting_blocker(status: &Status, machine: &StatusPeer) -> Option<Blocker> {
-    let receipts = list_receipts(status, machine);
-    let leave = receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
+pub fn find_lasting_blocker(machine: &StatusPeer) -> Option<Blocker> {
+    let leave = machine.receipts.iter().find(|receipt| receipt.id.kind == OrderKind::Leave)?;
     leave.state.blocker().filter(|blocker| blocker.needs_person).cloned()
 }
 
@@ -118,8 +105,7 @@ fn is_unattended(id: &OrderId) -> bool {
 
 fn advise_remotely(blocker: Blocker, name: &str) -> Blocker {
     let mut blocker = attribute(blocker, name);
-    let may_be_budget = blocker.hazard == Some(Hazard::Budget) || blocker.cause == Cause::Unknown;
-    if blocker.needs_person && may_be_budget {
+    if blocker.needs_person && blocker.hazard == Some(Hazard::Budget) {
         blocker.next += &format!(". To end protected pods anyway: muster remove {name} --ignore-budgets");
     }
     blocker

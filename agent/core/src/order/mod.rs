@@ -11,10 +11,8 @@ mod blockers;
 pub mod check;
 pub mod drill;
 pub mod leave;
-pub mod older;
 pub mod reboot;
 pub mod recover;
-pub mod refusal;
 pub mod rollout;
 #[cfg(test)]
 mod tests;

@@ -17,12 +17,6 @@ use crate::types::{ClusterId, Hazard, MusterRelease, MusterStage, Pause, Phase, 
 const AGENT: usize = 2;
 const NEW_K3S: &str = "v1.37.3+k3s1";
 
-fn cluster(version: &str) -> Status {
-    let mut status = Status { version: version.to_owned(), ..testing::cluster() };
-    status.peers.iter_mut().for_each(|peer| peer.version = Some(version.to_owned()));
-    status
-}
-
 fn cluster_id() -> ClusterId {
     ClusterId::from_digest(&[1; 32])
 }
@@ -46,7 +40,7 @@ fn read_removal(order: &mut LeaveOrder, status: &Status, seconds: u64) -> Receip
 
 #[test]
 fn the_answer_to_an_earlier_order_does_not_count() {
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     let mut order = LeaveOrder::new(&request_at(20));
     status.peers[AGENT].receipts = vec![held_by_budget(request_at(10).id(), Rule::LeaveRefused)];
     assert_eq!(cause(&read_removal(&mut order, &status, 600)), Some(Cause::Undelivered));
@@ -59,7 +53,7 @@ fn the_answer_to_an_earlier_order_does_not_count() {
 
 #[test]
 fn an_order_to_leave_follows_its_replacement_and_notices_its_withdrawal() {
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     let mut order = LeaveOrder::new(&request_at(20));
     for unix in [20, 30] {
         status.receipts = vec![Receipt::new(request_at(unix).id(), State::Running)];
@@ -72,7 +66,7 @@ fn an_order_to_leave_follows_its_replacement_and_notices_its_withdrawal() {
 
 #[test]
 fn a_silent_machine_is_removed_only_if_it_had_left() {
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     let mut order = LeaveOrder::new(&request_at(20));
     status.peers[AGENT].live = false;
     status.peers[AGENT].receipts = vec![Receipt::new(request_at(20).id(), State::Running)];
@@ -82,39 +76,13 @@ fn a_silent_machine_is_removed_only_if_it_had_left() {
     assert_eq!(read_removal(&mut order, &status, 0).state, State::Done);
 }
 
-#[test]
-fn the_refusal_of_an_older_machine_counts_once_it_can_have_the_order() {
-    let mut status = cluster("0.3.0");
-    status.peers[AGENT].refusal =
-        refusal::write_refusal("node4", &[held_by_budget(request_at(10).id(), Rule::LeaveRefused)]);
-    let mut order = LeaveOrder::new(&request_at(20));
-    assert_eq!(cause(&read_removal(&mut order, &status, 14)), Some(Cause::Undelivered));
-    assert!(read_removal(&mut order, &status, 15).state.blocker().unwrap().needs_person);
-
-    status.peers[AGENT].why = Rule::Leaving.name().to_owned();
-    assert_eq!(read_removal(&mut order, &status, 15).state, State::Running);
-}
-
-#[test]
-fn an_older_service_answers_through_its_rules() {
-    let state = |phase, rule| {
-        let status = Status { phase, why: vec![Why::new(rule, "", "")], ..cluster("0.2.0") };
-        LeaveOrder::new(&request_at(20)).read_here(&status).state
-    };
-    assert_eq!(state(Phase::Degraded, Rule::Leaving), State::Running);
-    assert_eq!(state(Phase::Parked, Rule::LeftCluster), State::Done);
-    assert!(
-        matches!(state(Phase::Serving, Rule::LeaveRefused), State::Waiting(blocker) if blocker.needs_person)
-    );
-}
-
 fn ordered_to_reboot() -> RebootNode {
     RebootNode { name: "node4".to_owned(), is_ordered: true, ..RebootNode::default() }
 }
 
 #[test]
 fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
-    let read = |node| reboot::read_receipt(&cluster("0.4.0"), &[node]);
+    let read = |node| reboot::read_receipt(&testing::cluster(), &[node]);
     let booted = RebootNode { has_booted: true, is_ordered: false, ..ordered_to_reboot() };
 
     assert_eq!(cause(&read(ordered_to_reboot())), Some(Cause::Turn));
@@ -126,7 +94,7 @@ fn a_reboot_is_done_when_the_machine_has_booted_and_takes_pods_again() {
 #[test]
 fn a_held_reboot_counts_only_for_its_machine_and_while_the_healer_answers() {
     let hazard = |held: &str, is_live| {
-        let mut status = cluster("0.4.0");
+        let mut status = testing::cluster();
         status.peers[0].receipts =
             vec![held_by_budget(OrderId::new(OrderKind::Reboot, held), Rule::RebootHeld)];
         status.peers[0].live = is_live;
@@ -139,7 +107,7 @@ fn a_held_reboot_counts_only_for_its_machine_and_while_the_healer_answers() {
 #[test]
 fn an_upgrade_names_the_pause_and_ends_with_a_later_order() {
     let order = Upgrade::new(1, NEW_K3S, cluster_id());
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     status.k3s.next = Some(NEW_K3S.to_owned());
     status.peers.iter_mut().for_each(|peer| peer.k3s_next = Some(NEW_K3S.to_owned()));
     status.pause = Some(StatusPause { in_force: true, left_seconds: 60, ..StatusPause::default() });
@@ -161,7 +129,7 @@ fn a_server_that_has_just_started_and_heard_nobody_reports_no_order_as_done() {
             peers: Vec::new(),
             timeline: vec![PhaseTime { phase: Phase::Serving, at_seconds: 0.0, seconds }],
             pause: Some(StatusPause { number: pause.number, by: pause.by.clone(), ..StatusPause::default() }),
-            ..cluster("0.4.0")
+            ..testing::cluster()
         };
         let receipts = [
             rollout::read_k3s_upgrade(&status, &upgrade),
@@ -184,7 +152,7 @@ fn muster_upgrade_at(stages: [Option<MusterStage>; 4]) -> State {
         None => MusterRelease { number: 1, ..order.clone() }.at(MusterStage::Done, ""),
     };
 
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     status.wanted.muster = Some(progress(stages[0]));
     for (peer, stage) in status.peers.iter_mut().zip(&stages[1..]) {
         peer.muster = Some(Box::new(progress(*stage)));
@@ -205,7 +173,7 @@ fn an_upgrade_of_muster_ends_with_a_later_order_for_another_version() {
     let order =
         MusterRelease { number: 1, version: "9.0.0".into(), cluster: cluster_id(), sums: Default::default() };
     for (version, is_ended) in [("9.0.0", false), ("9.0.1", true)] {
-        let mut status = cluster("0.4.0");
+        let mut status = testing::cluster();
         let later = MusterRelease { number: 2, version: version.into(), ..order.clone() };
         status.wanted.muster = Some(later.at(MusterStage::Trial, ""));
         assert_eq!(cause(&rollout::read_muster_upgrade(&status, &order)) == Some(Cause::Cancelled), is_ended);
@@ -218,7 +186,7 @@ fn a_pause_is_done_when_the_servers_have_this_order() {
     let read = |by: &str, unaware| {
         let pause =
             StatusPause { number: order.number, by: by.to_owned(), unaware, ..StatusPause::default() };
-        rollout::read_pause(&Status { pause: Some(pause), ..cluster("0.4.0") }, &order)
+        rollout::read_pause(&Status { pause: Some(pause), ..testing::cluster() }, &order)
     };
     assert_eq!(read("node1", Vec::new()).state, State::Done);
     assert_eq!(cause(&read("node1", vec!["node2".to_owned()])), Some(Cause::Undelivered));
@@ -231,7 +199,7 @@ fn a_recovery_is_done_only_when_it_has_begun_and_the_others_are_back() {
         Record { data: Data::Member { role: Role::Server, cluster: cluster_id() }, ..Record::new("lab") };
     let recovery = json!({ "number": 1, "cluster": cluster_id(), "survivor": signer(1).node_id(), "name": "node1", "reason": "", "signature": "" });
     let after = Record { recovery: serde_json::from_value(recovery).unwrap(), ..before.clone() };
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
 
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, true)), Some(Cause::Undelivered));
     assert_eq!(cause(&recover::read_recovery(&status, Some(&before), 0, false)), Some(Cause::Cancelled));
@@ -279,7 +247,7 @@ fn the_receipt_of_a_newer_version_does_not_hide_its_claim() {
 
 #[test]
 fn a_fold_and_an_annulment_name_their_blocker_until_they_are_done() {
-    let mut status = cluster("0.4.0");
+    let mut status = testing::cluster();
     let era = status.node.era;
     assert_eq!(cause(&recover::read_fold(&status, "node2", false)), Some(Cause::Undelivered));
     assert_eq!(recover::read_fold(&status, "node2", true).state, State::Done);
@@ -291,14 +259,13 @@ fn a_fold_and_an_annulment_name_their_blocker_until_they_are_done() {
 
     status.why = vec![Why::new(Rule::AnnulmentRefused, "", "")];
     assert!(recover::read_annulment(&status, era).state.blocker().unwrap().needs_person);
-    assert!(matches!(older::infer_refusal(&status, Rule::AnnulmentRefused), State::Refused(_)));
     status.node.era += 1;
     assert_eq!(recover::read_annulment(&status, era).state, State::Done);
 }
 
 #[test]
 fn a_drill_that_stops_nothing_ends_with_the_reason_of_the_guard() {
-    let status = Status { why: vec![Why::new(Rule::DrillRefused, "", "")], ..cluster("0.4.0") };
+    let status = Status { why: vec![Why::new(Rule::DrillRefused, "", "")], ..testing::cluster() };
     let State::Waiting(blocker) = drill::read_stop(&status, false, true) else { panic!("the agent retries") };
 
     assert_eq!(blocker.rule, Rule::DrillRefused);

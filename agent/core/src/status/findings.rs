@@ -246,8 +246,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(fixed_by, None, Why::new(Rule::MachineWaits, detail, next).about(&peer.name)));
     }
     for peer in status.peers.iter().filter(|peer| peer.live) {
-        if let Some(refusal) = find_lasting_blocker(status, peer).filter(|one| one.rule == Rule::LeaveRefused)
-        {
+        if let Some(refusal) = find_lasting_blocker(peer).filter(|one| one.rule == Rule::LeaveRefused) {
             let detail = format!("{} was {}", peer.name, brief(&refusal.detail));
             let why = Why::new(Rule::LeaveRefused, detail, format!("run muster why on {}", peer.name));
             found.push(finding(FixedBy::You, None, why));

@@ -51,7 +51,6 @@ impl Status {
             version: known(&self.version),
             ignores_remove: false,
             adoption: self.node.adoption.clone(),
-            refusal: self.refusal.clone(),
             receipts: self.receipts.clone(),
         }
     }

@@ -36,7 +36,7 @@ use crate::decide::SourceSeen;
 use crate::decide::founding::annul::Objectors;
 use crate::decide::recover::Outlook;
 use crate::founding::Certificate;
-use crate::gossip::{GossipCounters, RefusalClaim, Role, role_or_unknown};
+use crate::gossip::{GossipCounters, Role, role_or_unknown};
 use crate::types::receipt::Receipt;
 use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Recovery, Upgrade, Why, brief, or_default};
 
@@ -84,8 +84,8 @@ pub struct Status {
     /// The newest backup of the cluster; none while there is none, or backups are off.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub backup: Option<StatusBackup>,
-    /// Objections to the commands that give up a cluster or a part of its data. Older agents do not have this
-    /// field.
+    /// Objections to the commands that give up a cluster or a part of its data. `None` if Muster could not
+    /// start.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub against: Option<StatusObjections>,
     /// The last events of the cluster, the newest last.
@@ -103,9 +103,6 @@ pub struct Status {
     /// This machine's answers to the orders that it has.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
-    /// The first receipt that needs a person, for versions before 0.4.0.
-    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
-    pub refusal: Option<Box<RefusalClaim>>,
     /// Data that was moved aside and is still on this machine.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Discarded::is_empty")]
     pub discarded: Discarded,
@@ -204,7 +201,7 @@ pub struct StatusObjections {
     /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Outlook>,
-    /// The requests that this server refuses now, by operation. `None` from an older agent.
+    /// The requests that this server refuses now, by operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<BTreeMap<String, Why>>,
 }
@@ -352,7 +349,7 @@ pub struct StatusPeer {
     pub reboots: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<Box<MusterProgress>>,
-    /// Its version of Muster; none when an older Muster wrote this status.
+    /// Its version of Muster, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
     /// Whether its Muster is too old for `muster remove` on another machine.
@@ -364,9 +361,6 @@ pub struct StatusPeer {
     /// Its answers to the orders that it has.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
-    /// The first receipt that needs a person, for versions before 0.4.0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub refusal: Option<Box<RefusalClaim>>,
 }
 
 /// The wanted size of the cluster by the settings of this machine, and the number of spares.

@@ -21,8 +21,6 @@ pub struct StatusPause {
     pub over_on: Vec<String>,
     /// The live servers that have not received it yet.
     pub unaware: Vec<String>,
-    /// The live machines whose Muster knows no pause.
-    pub ignored_by: Vec<String>,
 }
 
 impl StatusPause {
@@ -46,16 +44,7 @@ impl StatusPause {
             "no replacement, planned restart or reboot begins {}. To end the pause, on a server: muster resume",
             self.length()
         );
-        let paused = self.in_force.then(|| Why::new(Rule::Paused, self.origin(), next));
-        paused.into_iter().chain(self.ignored())
-    }
-
-    pub fn ignored(&self) -> Option<Why> {
-        let detail =
-            format!("the Muster on {} is older than 0.3.0, and ignores the pause", names(&self.ignored_by));
-        let next = "it may still restart k3s, and on a server replace or reboot other machines. To prevent that, run there: \
-                    systemctl stop muster";
-        (!self.ignored_by.is_empty()).then(|| Why::new(Rule::PauseIgnored, detail, next))
+        self.in_force.then(|| Why::new(Rule::Paused, self.origin(), next)).into_iter()
     }
 }
 

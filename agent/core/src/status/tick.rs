@@ -17,7 +17,6 @@ use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen, Waits};
 use crate::gossip::{Claim, GossipCounters, Role};
 use crate::ledger::{Data, Record};
-use crate::types::version::{FIRST_VERSION, takes_orders};
 use crate::types::{Known, Pause, Phase, Why, brief};
 
 /// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
@@ -86,10 +85,9 @@ pub fn status(
                 unwell: peer.claim.restart.unwell.is_some(),
                 reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
-                version: Some(version_of(&peer.claim)),
+                version: peer.claim.muster_version.as_deref().map(brief),
                 ignores_remove: peer.claim.muster_version.is_none(),
                 adoption: peer.claim.adoption.clone(),
-                refusal: peer.claim.refusal.clone(),
                 receipts: peer.claim.receipts.clone(),
             })
             .collect(),
@@ -156,16 +154,6 @@ fn without_muster(seen: &Observed) -> Vec<String> {
     silent.map(|peer| peer.claim.name.clone()).collect()
 }
 
-/// A machine's version of Muster. Of the two versions that do not report it, only 0.2.0 reports its kind of
-/// token.
-fn version_of(claim: &Claim) -> String {
-    match &claim.muster_version {
-        Some(version) => brief(version),
-        None if claim.token.uses.is_some() || claim.token.worker => "0.2.0".to_owned(),
-        None => FIRST_VERSION.to_owned(),
-    }
-}
-
 /// The agents that could become servers, including this machine.
 fn count_spares(seen: &Observed, plan: &Plan, settings: &Settings) -> usize {
     let own = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
@@ -208,7 +196,6 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         recovery: None,
         pause: None,
         history: Vec::new(),
-        refusal: None,
         receipts: Vec::new(),
         fast_failover: None,
         floating_address: None,
@@ -228,7 +215,6 @@ fn describe_pause(seen: &Observed) -> Option<StatusPause> {
     let is_over = |claim: &Claim| {
         claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
     };
-    let obeys = |claim: &Claim| takes_orders(claim.muster_version.as_deref());
     let in_force = pause.is_in_force();
     Some(StatusPause {
         in_force,
@@ -238,8 +224,7 @@ fn describe_pause(seen: &Observed) -> Option<StatusPause> {
         left_seconds: pause.left.as_secs(),
         kept_by: pause.kept_by.clone(),
         over_on: names(&|claim| in_force && is_over(claim) == Some(true)),
-        unaware: names(&|claim| claim.role == Role::Server && obeys(claim) && is_over(claim).is_none()),
-        ignored_by: names(&|claim| in_force && claim.role != Role::Undecided && !obeys(claim)),
+        unaware: names(&|claim| claim.role == Role::Server && is_over(claim).is_none()),
     })
 }
 
@@ -263,17 +248,5 @@ mod tests {
 
         seen.now += MAX_PROBE_AGE;
         assert_eq!(without_muster(&seen), ["node2"]);
-    }
-
-    #[test]
-    fn the_version_of_a_machine_that_does_not_report_it_follows_from_its_claim() {
-        use crate::gossip::testing::{claim, signer};
-        let mut claim = claim(signer(1).node_id(), 1, 1);
-        claim.muster_version = None;
-        assert_eq!(version_of(&claim), "0.1.0");
-        claim.token.uses = Some("a1".to_owned());
-        assert_eq!(version_of(&claim), "0.2.0");
-        claim.muster_version = Some("0.7.1".to_owned());
-        assert_eq!(version_of(&claim), "0.7.1");
     }
 }

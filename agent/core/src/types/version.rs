@@ -2,11 +2,15 @@
 
 use std::fmt;
 
+use super::{Rule, Why};
+
 /// A version of Muster. A pre-release counts as its release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Version(u64, u64, u64);
 
 impl Version {
+    /// The previous release. This program runs next to no older one.
+    pub const OLDEST_SUPPORTED: Self = Self(0, 7, 0);
     pub const V0_8: Self = Self(0, 8, 0);
 
     pub fn parse(text: &str) -> Option<Self> {
@@ -27,19 +31,19 @@ impl fmt::Display for Version {
     }
 }
 
+/// Whether this program can run next to a Muster of the reported version.
+pub fn is_supported(reported: Option<&str>) -> bool {
+    Version::OLDEST_SUPPORTED.is_reached_by(reported)
+}
+
+/// The one answer to a peer, a service or a binary that is not supported.
+pub fn too_old(subject: &str) -> Why {
+    let oldest = Version::OLDEST_SUPPORTED;
+    let own = env!("CARGO_PKG_VERSION");
+    let detail = format!("{subject} is older than {oldest}, and Muster {own} cannot run next to it");
+    let next = format!("upgrade every machine to Muster {oldest} first, and only then to {own}");
+    Why::new(Rule::MusterTooOld, detail, next)
+}
+
 /// The version that can neither change the token nor upgrade itself.
 pub const FIRST_VERSION: &str = "0.1.0";
-
-/// Whether this version knows `muster pause` and `muster reboot`.
-pub fn takes_orders(version: Option<&str>) -> bool {
-    version.is_some_and(|version| !version.starts_with("0.1.") && !version.starts_with("0.2."))
-}
-
-pub fn gives_receipts(version: Option<&str>) -> bool {
-    takes_orders(version) && version.is_some_and(|version| !version.starts_with("0.3."))
-}
-
-/// Whether a server of this version publishes its status in Kubernetes. That came with the receipts.
-pub fn publishes_status(version: Option<&str>) -> bool {
-    gives_receipts(version)
-}

@@ -81,7 +81,7 @@ impl Feature for PodTests {
 pub enum Part {
     /// The API's connection to the kubelet.
     Kubelet,
-    /// The pod's start. Older servers name no part.
+    /// The pod's start.
     #[default]
     #[serde(other)]
     Start,
@@ -224,10 +224,7 @@ fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
 
 /// Whether a server's Muster answers requests.
 fn can_test(server: &Claim) -> bool {
-    let is_older = |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|old| version.starts_with(old));
-    let only_watches = server.adoption.as_ref().is_some_and(|adoption| adoption.watched);
-
-    !only_watches && !server.muster_version.as_deref().is_none_or(is_older)
+    !server.adoption.as_ref().is_some_and(|adoption| adoption.watched)
 }
 
 fn has_no_tester(seen: View<'_>) -> bool {

@@ -78,21 +78,28 @@ fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_th
 }
 
 #[test]
-fn an_older_server_is_not_expected_to_test_agents() {
+fn a_server_that_only_watches_is_not_expected_to_test_agents() {
     let ours = settings(&[]);
-    for (version, tests) in [("0.3.0", false), ("0.4.0", true)] {
+    for tests in [false, true] {
         let (mut seen, born) = healer(&ours);
-        let first =
-            Claim { name: "a".into(), muster_version: Some(version.into()), ..server(2, &born, &ours) };
+        let adoption = muster_core::types::AdoptionClaim {
+            order: 0,
+            watched: !tests,
+            switching: false,
+            obstacle: None,
+            failed: false,
+        };
+        let first = Claim { name: "a".into(), adoption: Some(Box::new(adoption)), ..server(2, &born, &ours) };
         let mut agent = Claim { role: Role::Agent, ..server(9, &born, &ours) };
         agent.restart.pod_test = Some(Box::default());
         hears(&mut seen, first, &ours);
         hears(&mut seen, agent, &ours);
-        assert_eq!(list_assignments(view_of(&seen)).is_empty(), tests, "{version}");
+        assert_eq!(list_assignments(view_of(&seen)).is_empty(), tests);
 
         record(&mut seen).data = Data::member(Role::Agent, &born);
+        muster_core::decide::testing::view(&mut seen).peers.retain(|_, peer| peer.claim.name == "a");
         let result = PodTest::default().observe(seen.view(), reading(1, 100)).result;
-        assert_eq!(result == PodResult::Pending, tests, "{version}");
+        assert_eq!(result == PodResult::Pending, tests);
     }
 }
 

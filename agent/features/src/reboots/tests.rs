@@ -119,9 +119,10 @@ fn a_held_reboot_is_reported_and_the_next_machine_goes() {
 fn a_held_reboot_is_published_for_the_command_that_waits() {
     let report = muster_core::decide::Report { plan: decide(&held(0), &settings(&[])), done: Vec::new() };
     let receipts = muster_core::decide::issue_receipts(&held(0), &settings(&[]), &report, &[]);
-    let refusal = muster_core::order::refusal::write_refusal("node1", &receipts).unwrap();
-    assert_eq!((&*refusal.rule, &*refusal.about), ("reboot-held", "node2"));
-    assert!(refusal.detail.contains("db-0"), "{refusal:?}");
+    let receipt = receipts.iter().find(|receipt| receipt.id.key == "node2").unwrap();
+    let blocker = receipt.state.blocker().unwrap();
+    assert!(blocker.needs_person && blocker.rule == "reboot-held", "{blocker:?}");
+    assert!(blocker.detail.contains("db-0"), "{blocker:?}");
 }
 
 #[test]

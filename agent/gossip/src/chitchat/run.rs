@@ -244,8 +244,7 @@ impl Driver {
         }
         let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
         for (id, heartbeat) in &look.heartbeats {
-            // Agents of version 0.1.0 answer no ping.
-            let may_be_old = may_be_old && knowledge.can_idle(&id.node_id);
+            let may_be_old = may_be_old && knowledge.has_claim(&id.node_id);
             self.detector.beat(now, id, *heartbeat, may_be_old);
         }
         let living = shared.link.take_pongs();
@@ -289,7 +288,7 @@ impl Driver {
         let group_can = !live.is_empty()
             && self.is_small()
             && !self.detector.has_strangers()
-            && self.run.shared.knowledge().all_can_idle();
+            && self.run.shared.knowledge().has_all_claims();
         let is_idle = self.idle.is_idle(now, group_can);
         let own = followers(named(&self.own), &live);
         self.detector.leave(now, |id| is_idle && !own.contains(&named(id)));
@@ -412,7 +411,7 @@ impl Driver {
             }
         }
         // Idle members rely on the alarm even if this one is not idle. They may see a slightly smaller group.
-        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().all_can_idle() {
+        if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().has_all_claims() {
             for address in &self.live {
                 // The alarm goes out twice, and from a second watcher, too.
                 let _ = self.run.shared.link.alarm(*address).await;

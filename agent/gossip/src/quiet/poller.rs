@@ -24,8 +24,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The longest back-off after a round without replies. While no member is known, greeting a candidate also
 /// polls it.
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// How long a machine that has just started polls without a reply before it gossips. Members of the first
-/// release do not reply.
+/// How long a machine that has just started polls without a reply before it gossips.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same timeout after it has had a reply. The first machines to gossip then answer the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);

@@ -283,8 +283,7 @@ pub(super) enum Command {
     ///
     /// Backups and the floating address continue. The pause survives restarts, and every muster status shows it.
     #[command(after_help = "Example:\n  muster pause --for 4h --reason \"new disks in rack 2\"\n\n\
-                            Exit codes: 0 paused; 1 failed; 3 a server has not received it yet;\n\
-                            4 paused, but a machine with an older Muster ignores it.")]
+                            Exit codes: 0 paused; 1 failed; 3 a server has not received it yet.")]
     Pause(super::pause::PauseArgs),
     /// End a pause. Run it on a server, as root.
     #[command(after_help = "Example:\n  muster resume")]

@@ -6,14 +6,12 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 use muster_client::cli::context::Invocation;
-use muster_client::cli::order::{Follow, Wait, await_older_refusal, follow_order, reserve_stdout};
+use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout};
 use muster_client::cli::{DONE, FAILED, print_json, record, status};
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::founding::annul::Objectors;
 use muster_core::order::check::own;
 use muster_core::order::recover::read_annulment;
-use muster_core::order::{OrderId, OrderKind};
-use muster_core::types::Rule;
 
 use crate::engine::requests;
 
@@ -116,13 +114,6 @@ pub(super) fn annul(
     crate::engine::permission::request_opening(&run_dir, record.era.saturating_add(1), reason.trim(), None)?;
     let request = AnnulRequest { era: record.era, reason: reason.trim().to_owned(), destroyed };
     requests::submit(&state_dir, &request)?;
-    if against.is_none()
-        && let Some(why) =
-            await_older_refusal(ctx, &OrderId::new(OrderKind::Annul, record.era), Rule::AnnulmentRefused)?
-    {
-        println!("Refused: {}; {}.", why.detail, why.next);
-        return Ok(FAILED);
-    }
 
     let era = record.era;
     let answer =

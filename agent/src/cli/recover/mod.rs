@@ -17,9 +17,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use muster_client::cli::context::{Invocation, unconfirmed};
-use muster_client::cli::order::{
-    Follow, Wait, await_older_refusal, follow_order, reserve_stdout, submit_and_follow,
-};
+use muster_client::cli::order::{Follow, Wait, follow_order, reserve_stdout, submit_and_follow};
 use muster_client::cli::{DONE, FAILED, record, runtime, status};
 use muster_config::Flags;
 use muster_core::decide::admission::Operation;
@@ -30,10 +28,9 @@ use muster_core::k3s::K3sRole;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::check::own::{RecoverySource, keeps_cluster};
 use muster_core::order::recover::{read_fold, read_recovery};
-use muster_core::order::{OrderId, OrderKind};
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::recovery::number;
-use muster_core::types::{Known, Rule, yes_or_no};
+use muster_core::types::{Known, yes_or_no};
 use muster_k3s::Paths;
 use muster_k3s::data::reset::wal;
 use muster_kube::KubeApi;
@@ -149,14 +146,6 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
         asked_unix: clock::wall_seconds(),
     };
     requests::submit(&ctx.state_dir(), &request)?;
-    // An older agent judges when it is asked.
-    let id = OrderId::new(OrderKind::Recover, request.after.saturating_add(1));
-    if outlook.is_none()
-        && let Some(why) = await_older_refusal(ctx, &id, Rule::RecoveryRefused)?
-    {
-        println!("\nNothing was changed: {}.", why.detail);
-        return Ok(FAILED);
-    }
     println!("\nMuster carries it out, and refuses if a server serves again.");
     follow_recovery(ctx, args, request.after)
 }

@@ -9,7 +9,7 @@ use muster_client::cli::status::current;
 use muster_client::cli::terminal::screen;
 use muster_client::cli::{DONE, FAILED, print_json};
 use muster_config::compare::describe_differences;
-use muster_config::files::file_kinds::{FileKind, is_known_to_0_3, path_of};
+use muster_config::files::file_kinds::{FileKind, path_of};
 use muster_config::{Env, Loaded};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
@@ -17,7 +17,6 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum::restart_stops_api;
 use muster_core::gossip::Role;
 use muster_core::order::check::admit_by_status;
-use muster_core::order::check::machines::refuse_revision;
 use muster_core::order::{OrderId, OrderKind, Receipt, State};
 use muster_core::status::Status;
 use muster_core::types::{Phase, Rule, Why, counted, listed};
@@ -89,10 +88,6 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     };
     let Proposal { copy, before, effects, .. } = &proposal;
     let lines = describe_differences(&copy.before, &copy.after, Some(before));
-
-    let older = overview.machines.iter().filter(|one| one.revision.is_none());
-    let older = Vec::from_iter(older.map(|one| (&*one.name, one.role)));
-    refuse_revision(&older, effects.restarts_agents).map_err(anyhow::Error::msg)?;
 
     println!("Revision {}:", copy.stamp.number);
     lines.iter().for_each(|line| println!("  {line}"));
@@ -169,14 +164,7 @@ fn make_proposal(
         return Ok(None);
     }
 
-    let has_fewer_kinds = |one: &&Machine| one.revision.as_ref().is_some_and(|claim| claim.files.is_none());
-    match overview.machines.iter().find(has_fewer_kinds) {
-        None => draft.attach_named_files()?,
-        Some(_) if draft.revision.files.keys().all(|name| is_known_to_0_3(name)) => {}
-        Some(older) => {
-            bail!("Muster on {} does not know every kind of these files. Upgrade it first", older.name)
-        }
-    }
+    draft.attach_named_files()?;
     ensure!(
         serde_json::to_vec(&draft.revision)?.len() <= MAX_BYTES,
         "the cluster's files may have 4 MiB in all"
@@ -289,9 +277,6 @@ fn print_exceptions(proposal: &Proposal, overview: &Overview) {
         }
     };
 
-    print_for("These run an older Muster, and get the change after their upgrade", &|one| {
-        one.revision.is_none()
-    });
     print_for("These keep the value in their /etc/muster/override.toml", &|one| {
         one.revision
             .as_ref()

@@ -8,24 +8,16 @@ use anyhow::{Context, bail, ensure};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use muster_client::cli::runtime;
-use muster_config::files::file_kinds::is_known_to_0_3;
-use muster_config::{Env, Flags, Loaded};
-use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
-use muster_core::decide::admission::requirements::{TokenChanges, muster_upgrade};
-use muster_core::identity::successor;
+use muster_core::decide::admission::requirements::muster_upgrade;
 use muster_core::order::rollout::{awaited_machines, list_at_stage, read_muster_upgrade};
-use muster_core::status::StatusPeer;
-use muster_core::types::version::takes_orders;
+use muster_core::types::version::{is_supported, too_old};
 use muster_core::types::{MusterProgress, MusterRelease, MusterStage, listed};
-use muster_k3s::passwords::PasswordHistory;
 use muster_k3s::release::{Arch, check_elf};
-use muster_k3s::settings::load;
 use muster_sys::edge::{exec, fs};
-use serde_json::Value;
 
 use super::SEE_PROGRESS;
-use crate::cli::rollout::{ServingServer, ask_agent, refuse_old_machines};
+use crate::cli::rollout::{ServingServer, ask_agent};
 use crate::engine::requests;
 use crate::features::muster_upgrade::{MAX_PROGRAM_BYTES, progress, store};
 
@@ -33,7 +25,6 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     reserve_stdout(ctx);
     let server = ServingServer::here(ctx, "muster upgrade muster")?;
     ask_agent(&server.status, Operation::UpgradeMuster)?;
-    refuse_old_machines(&server.status, "upgrade itself", StatusPeer::runs_k3s)?;
     let release =
         release(&server, files).map_err(|error| anyhow::anyhow!("{error:#}. Nothing was changed"))?;
 
@@ -91,7 +82,7 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
         if Some(arch) == Arch::here() {
             let program = std::path::absolute(file)?.display().to_string();
             let found = version_of(&program)?;
-            can_run(&program, &found, server).with_context(|| {
+            can_run(&program, &found).with_context(|| {
                 format!("{} (Muster {found}) cannot run this cluster. Do not install it", file.display())
             })?;
             version = Some(found);
@@ -141,47 +132,12 @@ fn version_of(program: &str) -> anyhow::Result<String> {
     version.map(str::to_owned).with_context(|| format!("{program} is not Muster"))
 }
 
-fn can_run(program: &str, version: &str, server: &ServingServer<'_>) -> anyhow::Result<()> {
-    understands_token(program, version, &server.settings)?;
-
-    let shown = ask(program, &["--output", "json", "config", "show"]);
-    let shown = shown.context("it refuses the configuration of this machine, or the cluster's settings")?;
-    // Only programs before 0.3.0 are compared, and a setting that they do not show counts as lost.
-    let theirs: Vec<Value> = serde_json::from_str(&shown.stdout).unwrap_or_default();
-
-    let lost =
-        list_lost_settings(&load(Path::new("/"), &Env::of_command(), &Flags::default())?, &theirs, version);
-    ensure!(lost.is_empty(), "it would lose these settings of the cluster: {}", lost.join(", "));
-
-    if !takes_orders(Some(version)) {
-        ensure!(server.status.paused().is_none(), "it would ignore the pause. First run: muster resume");
+fn can_run(program: &str, version: &str) -> anyhow::Result<()> {
+    if !is_supported(Some(version)) {
+        bail!("{}", too_old("it").detail);
     }
-    Ok(())
-}
-
-/// The cluster's keys for which another program shows another value, and the files that it refuses.
-fn list_lost_settings(ours: &Loaded, theirs: &[Value], version: &str) -> Vec<String> {
-    if version.starts_with("0.3.") {
-        return ours.revision.files.keys().filter(|name| !is_known_to_0_3(name)).cloned().collect();
-    }
-    if takes_orders(Some(version)) {
-        return Vec::new();
-    }
-
-    let is_of_cluster =
-        |key: &str| ours.revision.values.keys().chain(&ours.overrides).any(|name| name.starts_with(key));
-    let rows = ours.shown.iter().filter(|row| is_of_cluster(&row.key));
-    let lost =
-        rows.filter(|row| !theirs.iter().any(|its| its["key"] == row.key && its["value"] == row.value));
-    lost.map(|row| row.key.clone()).collect()
-}
-
-fn understands_token(program: &str, version: &str, settings: &Settings) -> anyhow::Result<()> {
-    let changes = TokenChanges {
-        token: settings.token.cluster().is_some_and(successor::follows),
-        passwords: PasswordHistory::of(settings).has_changed(),
-    };
-    changes.check(version, || ask(program, &["adopt", "--help"]).is_ok()).map_err(anyhow::Error::msg)
+    let shown = ask(program, &["config", "show"]);
+    shown.map(drop).context("it refuses the configuration of this machine, or the cluster's settings")
 }
 
 #[cfg(test)]
@@ -189,48 +145,28 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "needs MUSTER_RELEASED"]
-    fn each_released_program_is_refused_from_the_change_of_the_token_that_it_does_not_know() {
-        let released = PathBuf::from(std::env::var_os("MUSTER_RELEASED").expect("MUSTER_RELEASED is set"));
-        let mut settings = muster_core::config::testing::settings(&[]);
-        let first = settings.token.cluster().unwrap().clone();
-        let (next, with_passwords) = (
-            successor::next(&first, [7; 32]).unwrap(),
-            successor::next_with_passwords(&first, [7; 32]).unwrap(),
-        );
-        let tokens = [first, next, with_passwords];
-        for (commit, expected) in [
-            ("cc5b38d", [true, false, false]),
-            ("659c1a1", [true, false, false]),
-            ("3784cd8", [true, true, false]),
-            ("372f1c9", [true, true, true]),
-        ] {
-            let program = released.join(commit).join("muster").display().to_string();
-            let version = version_of(&program).unwrap();
-            let accepted = tokens.clone().map(|token| {
-                settings.token = muster_core::identity::GroupToken::Cluster(token);
-                understands_token(&program, &version, &settings).is_ok()
-            });
-            assert_eq!(accepted, expected, "{commit}");
-        }
+    fn a_binary_from_before_the_previous_release_is_refused() {
+        let refusal = can_run("/bin/true", "0.6.0").unwrap_err().to_string();
+        assert!(refusal.starts_with("it is older than 0.7.0"), "{refusal}");
+        can_run("/bin/true", "0.7.0").unwrap();
     }
 
     #[test]
     fn going_back_withdraws_the_release_that_new_machines_fetch() {
         let state = tempfile::tempdir().unwrap();
         let saved = || requests::read::<MusterProgress>(state.path()).yes().cloned();
-        assert!(!prepare_going_back(state.path(), None, "0.4.0").unwrap().contains("New machines"));
+        assert!(!prepare_going_back(state.path(), None, "0.7.0").unwrap().contains("New machines"));
         assert_eq!(saved(), None);
 
         let cluster = muster_core::types::ClusterId::from_digest(&[1; 32]);
         let release =
             MusterRelease { number: 4, version: "9.0.0".to_owned(), cluster, sums: BTreeMap::new() };
-        let said = prepare_going_back(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.4.0");
+        let said = prepare_going_back(state.path(), Some(release.clone().at(MusterStage::Done, "")), "0.7.0");
         assert!(said.unwrap().contains("no longer fetch Muster 9.0.0"));
 
         let withdrawn = saved().unwrap();
         assert!(withdrawn.release > release && withdrawn.release.is_cancellation());
-        prepare_going_back(state.path(), saved(), "0.4.0").unwrap();
+        prepare_going_back(state.path(), saved(), "0.7.0").unwrap();
         assert_eq!(saved(), Some(withdrawn));
     }
 }

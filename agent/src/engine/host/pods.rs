@@ -21,10 +21,8 @@ pub(crate) fn interface_for_k3s<'a>(
     before: Option<bool>,
     mut cluster: impl Iterator<Item = &'a Claim>,
 ) -> Option<String> {
-    // Agents of version 0.1.0 report neither their k3s release nor this.
-    let left_to_k3s = |claim: &Claim| claim.pods_by_route || claim.k3s_version.is_none();
     let in_cluster = |claim: &Claim| matches!(claim.role, Role::Server | Role::Agent);
-    let named = before.unwrap_or_else(|| !cluster.any(|claim| in_cluster(claim) && left_to_k3s(claim)));
+    let named = before.unwrap_or_else(|| !cluster.any(|claim| in_cluster(claim) && claim.pods_by_route));
     own.filter(|_| named)
 }
 
@@ -64,15 +62,12 @@ mod tests {
             ..claim(signer(1).node_id(), 1, 1)
         };
         let upgraded = Claim { pods_by_route: true, ..today.clone() };
-        let released = Claim { k3s_version: None, ..today.clone() };
-        let undecided = Claim { role: Role::Undecided, ..released.clone() };
+        let undecided = Claim { role: Role::Undecided, ..upgraded.clone() };
         let chosen = |before, cluster: &[&Claim]| interface_for_k3s(eth1(), before, cluster.iter().copied());
         assert_eq!(chosen(None, &[]), eth1(), "a founder");
         assert_eq!(chosen(None, &[&today, &undecided]), eth1(), "a newcomer to a cluster of today");
-        for old in [&upgraded, &released] {
-            assert_eq!(chosen(None, &[&today, old]), None, "a newcomer to an older cluster");
-            assert_eq!(chosen(Some(true), &[old]), eth1(), "what stands in its own configuration stays");
-        }
+        assert_eq!(chosen(None, &[&today, &upgraded]), None, "a newcomer to an older cluster");
+        assert_eq!(chosen(Some(true), &[&upgraded]), eth1(), "what stands in its own configuration stays");
         assert_eq!(chosen(Some(false), &[&today]), None, "a member from before the upgrade");
     }
 

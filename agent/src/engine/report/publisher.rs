@@ -10,7 +10,6 @@ use std::time::Duration;
 use muster_config::compare::PublishedSettings;
 use muster_core::gossip::Role;
 use muster_core::status::{Status, StatusPeer};
-use muster_core::types::version::publishes_status;
 use muster_kube::reports::ReportKind;
 use muster_report::decisions::files;
 use muster_sys::edge::fs;
@@ -115,7 +114,7 @@ fn is_publisher(status: &Status) -> bool {
 }
 
 fn can_publish(peer: &StatusPeer) -> bool {
-    peer.live && peer.role == Role::Server && publishes_status(peer.version.as_deref())
+    peer.live && peer.role == Role::Server
 }
 
 /// The last bytes of the log, across its two files. The first line may be incomplete.
@@ -150,14 +149,13 @@ mod tests {
             status.node.id = "node5".to_owned();
             is_publisher(&status)
         };
-        let first = || StatusPeer { version: Some("0.4.0".to_owned()), ..peer("node2", "server") };
+        let first = || peer("node2", "server");
 
         assert!(!publishes_beside(first()));
         assert!(publishes_beside(StatusPeer { id: "node6".to_owned(), ..first() }));
         assert!(publishes_beside(StatusPeer { live: false, ..first() }));
         assert!(publishes_beside(StatusPeer { role: Role::Agent, ..first() }));
         assert!(publishes_beside(StatusPeer { phase: Phase::Degraded, ready: Some(false), ..first() }));
-        assert!(publishes_beside(StatusPeer { version: Some("0.3.0".to_owned()), ..first() }));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use muster_core::decide::{Fault, Observed, Waits, issue_receipts};
 use muster_core::engine::{Outcome, Report};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
-use muster_core::order::{Receipt, refusal};
+use muster_core::order::Receipt;
 use muster_core::status::{
     Discarded, Status, Timeline, {self},
 };
@@ -272,7 +272,6 @@ impl Real {
             written_unix: clock::wall_seconds(),
             vitals: self.vitals(now),
             receipts: self.reporter.receipts.clone(),
-            refusal: refusal::write_refusal(&self.node.name, &self.reporter.receipts),
             decisions: self.reporter.decisions.status(),
             discarded,
             ..status::status(seen, &report.plan, record, timeline, &self.settings, k3s)

@@ -6,9 +6,8 @@ mod tests;
 use std::time::Duration;
 
 use anyhow::ensure;
-use muster_core::order::{Blocker, Cause, OrderId, Receipt, State, older};
+use muster_core::order::{Blocker, Cause, OrderId, Receipt, State};
 use muster_core::status::{Status, stuck};
-use muster_core::types::Rule;
 use muster_sys::edge::clock;
 
 use super::status::{self, explain};
@@ -119,23 +118,6 @@ fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     let status = ctx.status()?;
     ensure!(!status::is_old(&status), "see systemctl status muster on {}", status.node.name);
     Ok(status)
-}
-
-/// Waits a few seconds for an older agent to refuse a new request under this rule.
-pub fn await_older_refusal(ctx: &Invocation, id: &OrderId, rule: Rule) -> anyhow::Result<Option<Blocker>> {
-    let follow = Follow { timeout: Some(older::REFUSAL_DELAY), ..Follow::default() };
-    // The first status may still have the answer to an earlier request.
-    let counts_from = clock::since_boot() + Duration::from_secs(1);
-
-    let answer = Watcher::new(follow, id.clone(), Display::Hidden).watch(&mut || {
-        let counts = clock::since_boot() >= counts_from;
-        let state = if counts { older::infer_refusal(&ctx.status()?, rule) } else { State::Running };
-        Ok(Receipt::new(id.clone(), state))
-    })?;
-
-    let State::Refused(blocker) = &answer.receipt.state else { return Ok(None) };
-    ctx.print(&answer.receipt, String::new)?;
-    Ok(Some(blocker.clone()))
 }
 
 fn describe_unanswered(id: OrderId) -> Receipt {

@@ -6,7 +6,7 @@ use crate::decide::change::turn_waits::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
-use crate::types::version::{FIRST_VERSION, takes_orders};
+use crate::types::version::FIRST_VERSION;
 use crate::types::{MusterProgress, MusterStage, Upgrade, listed};
 
 /// Refuses a change that cannot be finished while one of these machines has the first version of Muster.
@@ -27,15 +27,6 @@ pub fn refuse_old(machines: &[StatusPeer], cannot: &str) -> Result<(), String> {
         listed(&old),
         if old.len() == 1 { "runs" } else { "run" }
     ))
-}
-
-/// Refuses a change of the cluster's settings that a machine needs, but whose Muster is too old to take it.
-pub fn refuse_revision(older: &[(&str, Role)], restarts_agents: bool) -> Result<(), String> {
-    if older.iter().any(|(_, role)| *role == Role::Server || restarts_agents) {
-        let names = listed(&Vec::from_iter(older.iter().map(|(name, _)| *name)));
-        return Err(format!("upgrade Muster on {names} first. Nothing was changed"));
-    }
-    Ok(())
 }
 
 /// `muster reboot` for these Nodes, each with its boot id. With `all`, it returns those that are left out, and why.
@@ -65,7 +56,6 @@ fn never_reboots(machines: &[StatusPeer], node: &str, boot_id: Option<&str>) -> 
         [] => Some("Muster does not answer there"),
         [_, _, ..] => Some("several machines have this name"),
         [one] if !matches!(one.role, Role::Server | Role::Agent) => Some("it is not a member"),
-        [one] if !takes_orders(one.version.as_deref()) => Some("its Muster is older than 0.3.0"),
         [_] if boot_id.is_none() => Some("its kubelet has not reported yet"),
         [one] => too_few_servers(one.role, servers),
     }

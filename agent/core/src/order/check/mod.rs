@@ -4,15 +4,22 @@ pub mod machines;
 pub mod own;
 pub mod removal;
 
-use super::older;
 use crate::decide::admission::Operation;
 use crate::status::Status;
-use crate::types::Why;
+use crate::types::version::{is_supported, too_old};
+use crate::types::{Rule, Why};
 
 /// Admits a request by the refusals that the agent lists in its status.
 pub fn admit_by_status(operation: Operation, status: &Status) -> Result<(), Why> {
-    match status.against.as_ref().and_then(|against| against.refusals.as_ref()) {
-        Some(refusals) => refusals.get(operation.name()).cloned().map_or(Ok(()), Err),
-        None => older::admit_request(operation, status),
-    }
+    require_supported(status)?;
+    let Some(refusals) = status.against.as_ref().and_then(|against| against.refusals.as_ref()) else {
+        let detail = "Muster could not start on this machine, so it cannot check the request";
+        return Err(Why::new(Rule::RemedyFailed, detail, "see muster why"));
+    };
+    refusals.get(operation.name()).cloned().map_or(Ok(()), Err)
+}
+
+/// A command gives no order to a service that is too old for it.
+fn require_supported(status: &Status) -> Result<(), Why> {
+    if is_supported(Some(&status.version)) { Ok(()) } else { Err(too_old("the running Muster service")) }
 }

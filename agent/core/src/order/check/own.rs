@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use super::require_supported;
 use crate::config::{FoundingMode, Settings};
 use crate::decide::founding::annul::Objectors;
 use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::status::Status;
-use crate::types::version::takes_orders;
 use crate::types::{ClusterId, Phase, Rule};
 
 const NOT_RUNNING: &str =
@@ -29,16 +29,12 @@ pub fn serving_server<'a>(
 
 /// `muster pause` and `resume`. A degraded server takes the order, too, because a pause needs no quorum.
 pub fn pause(status: Option<&Status>) -> Result<(), String> {
-    let Status { phase, node, version, .. } = status.ok_or(NOT_RUNNING)?;
-    if !matches!(phase, Phase::Serving | Phase::Degraded) || node.role != Role::Server {
+    let status = status.ok_or(NOT_RUNNING)?;
+    if !matches!(status.phase, Phase::Serving | Phase::Degraded) || status.node.role != Role::Server {
         return Err(NO_SERVER.into());
     }
-    if !takes_orders(Some(version)) {
-        return Err(format!(
-            "the service runs Muster {version}, which cannot pause. Nothing was changed. Upgrade Muster first"
-        ));
-    }
-    Ok(())
+    require_supported(status)
+        .map_err(|why| format!("{}. Nothing was changed. Next: {}", why.detail, why.next))
 }
 
 /// Why no drill may stop k3s or move the floating address here.
@@ -104,8 +100,8 @@ pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
     })
 }
 
-/// The machines that object to `muster founding annul`, without those declared destroyed. `None` for an older
-/// service, which judges only when it gets the request.
+/// The machines that object to `muster founding annul`, without those declared destroyed. `None` if the
+/// service could not start. It judges the request when it runs.
 pub fn annulment(
     record: &Record,
     status: Option<&Status>,
@@ -210,7 +206,7 @@ mod tests {
 
     #[test]
     fn the_cluster_is_changed_only_from_a_server_whose_muster_runs() {
-        let (server, well) = (member(Role::Server), Status { version: "0.3.0".into(), ..cluster() });
+        let (server, well) = (member(Role::Server), Status { version: "0.7.0".into(), ..cluster() });
         let degraded = Status { phase: Phase::Degraded, ..well.clone() };
         let admits = |status| (serving_server(&server, status).is_ok(), pause(status).is_ok());
         assert_eq!(
@@ -218,7 +214,8 @@ mod tests {
             [(true, true), (false, true), (false, false)]
         );
         assert!(serving_server(&member(Role::Agent), Some(&well)).is_err());
-        assert!(pause(Some(&cluster())).unwrap_err().contains("0.2.0"));
+        let old = Status { version: "0.6.0".into(), ..well };
+        assert!(pause(Some(&old)).unwrap_err().contains("upgrade every machine to Muster 0.7.0 first"));
     }
 
     #[test]

@@ -393,8 +393,9 @@ fn what_keeps_k3s_from_running_on_a_host_is_for_a_person_while_k3s_does_not_serv
 fn a_refused_leave_is_a_finding_on_every_machine() {
     let (mut here, mut elsewhere) = (well(), well());
     here.why.push(Why::new(Rule::LeaveRefused, "asked to leave", ""));
-    let refusal = json!({ "rule": "leave-refused", "about": "node2", "detail": "asked to leave" });
-    elsewhere.peers[0].refusal = serde_json::from_value(refusal).unwrap();
+    let blocker = json!({ "cause": "hazard", "rule": "leave-refused", "detail": "asked to leave", "needs_person": true });
+    let receipt = json!({ "id": { "kind": "leave", "key": "20" }, "state": "waiting", "blocker": blocker });
+    elsewhere.peers[0].receipts = vec![serde_json::from_value(receipt).unwrap()];
     for status in [here, elsewhere] {
         assert_eq!(reported(&status, &context()), [("leave-refused".to_owned(), FixedBy::You)]);
     }

@@ -62,6 +62,10 @@ rules! {
             "a newer version of Muster wrote the ledger"
             | "changes nothing; k3s keeps running"
             | "install the newer version again. Do not move the state directory away: it records this machine's cluster";
+        MusterTooOld "muster-too-old" Person:
+            "another machine runs a Muster that is older than the previous release"
+            | "continues, but that machine may ignore orders or take the floating address"
+            | "[upgrade one release at a time](upgrades.md#upgrade-muster)";
         LedgerUnwritable "ledger-unwritable" Either:
             "the state directory is read-only, or the disk is full"
             | "changes nothing, and tries again"
@@ -207,9 +211,9 @@ rules! {
             | "keeps the ones that it has, and checks again. A new machine does not join"
             | "correct the cause, or [override the key](configuration.md#change-the-cluster) there";
         SettingsDiffer "settings-differ" Person:
-            "two machines differ in a setting that must be the same, or an older Muster lacks the cluster's settings"
+            "two machines differ in a setting that must be the same"
             | "uses each machine's own value"
-            | "choose one: `muster config set KEY VALUE`. Upgrade an older Muster";
+            | "choose one: `muster config set KEY VALUE`";
         SettingsMixed "settings-mixed" Either:
             "old and new machines in a cloud differ in a setting that [a refresh changes](configuration.md#change-the-cluster-by-its-file)"
             | "uses the higher number of servers, and otherwise each machine's own value"
@@ -776,10 +780,6 @@ rules! {
             "somebody ran `muster pause`"
             | "begins no replacement, planned restart or reboot until the time is over"
             | "nothing. To end the [pause](maintenance.md#pause-the-cluster) earlier: `muster resume`";
-        PauseIgnored "pause-ignored" Person:
-            "the cluster is paused, and a machine has a Muster older than 0.3.0"
-            | "cannot keep that machine from restarting k3s, or from replacing a server"
-            | "stop Muster there until the pause expires: `systemctl stop muster`";
         RebootDue "reboot-due" Either:
             "`muster reboot` names this machine, or its system needs a reboot and `host.reboots` leaves that to Muster"
             | "waits until all servers are healthy, no other machine reboots, and no package manager runs here"
