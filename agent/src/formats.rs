@@ -26,3 +26,5 @@ const SECOND: &str = "659c1a1";
 const SEVENTH: &str = "19546a3";
 /// Version 0.6.0.
 const EIGHTH: &str = "ff47d47";
+/// Version 0.7.0.
+const NINTH: &str = "4b81c0c";

@@ -19,6 +19,7 @@ mod formats;
 pub mod fuzz;
 #[cfg(test)]
 mod manual;
+mod migration;
 mod revisions;
 
 /// The commit that this program was built from, where that is known.

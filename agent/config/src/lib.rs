@@ -29,7 +29,6 @@ pub mod compare;
 mod explicit;
 pub mod files;
 pub mod flag_files;
-pub mod for_older;
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub mod fuzz;
 mod keys;
@@ -68,5 +67,5 @@ pub use sources::fingerprint::SourceStamps;
 pub use sources::flags::Flags;
 pub use sources::k3s_files::{DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, items};
 pub use sources::kernel::{BootUrl, ToFetch};
-pub use sources::{Env, to_fetch};
+pub use sources::{Env, RETIRED_DROP_IN, to_fetch};
 pub use token::token_file::{TokenText, read_token};

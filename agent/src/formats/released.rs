@@ -18,7 +18,7 @@ use muster_sys::edge::fs;
 use muster_sys::ledger::{Ledger, peek};
 
 use super::fields::missing;
-use super::{EIGHTH, FIRST, SECOND, SEVENTH, sample, samples};
+use super::{EIGHTH, FIRST, NINTH, SECOND, SEVENTH, sample, samples};
 
 fn put(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::create_directory(directory, 0o755).unwrap();
@@ -43,6 +43,8 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
         (SEVENTH, "ledger-agent.json", Role::Agent, "9646fd5332c396baa78fb59f204d9dc0", "node1"),
         (EIGHTH, "ledger-server.json", Role::Server, "5b824ace32e2ed2b5a929a00346b2d98", "node3"),
         (EIGHTH, "ledger-agent.json", Role::Agent, "b599eb2207c8bc31d4650c256696066b", "node3"),
+        (NINTH, "ledger-server.json", Role::Server, "945bb9689f7498cf5daf4a6d7b27a1d7", "node3"),
+        (NINTH, "ledger-agent.json", Role::Agent, "3ad00edd683b49674e68179d8cd40bd5", "node3"),
     ] {
         let state = tempfile::tempdir().unwrap();
         put(state.path(), "ledger.json", &sample(release, name), 0o600);
@@ -87,7 +89,7 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
 /// create a cluster or vote together with the old version.
 #[test]
 fn a_released_configuration_gives_the_parameters_of_its_certificate() {
-    for release in [FIRST, SECOND, SEVENTH, EIGHTH] {
+    for release in [FIRST, SECOND, SEVENTH, EIGHTH, NINTH] {
         let settings = settings_of(release);
         let state = tempfile::tempdir().unwrap();
         put(state.path(), "ledger.json", &sample(release, "ledger-server.json"), 0o600);
@@ -101,7 +103,11 @@ fn settings_of(release: &str) -> Settings {
     let root = tempfile::tempdir().unwrap();
     let etc = root.path().join("etc/muster");
     put(&etc, "muster.toml", &sample(release, "muster.toml"), 0o644);
+    if release == NINTH {
+        put(&etc.join("conf.d"), "60-group.toml", &sample(release, "60-group.toml"), 0o644);
+    }
     let token = match release {
+        NINTH => "ac4443ade32f595315e95537ea8023fc756522245066e11214638b92e0a0a544\n",
         SEVENTH => "cd92c5ed863819417d533f4951204d1ed30789cb6f2bc85760e994d66fd72210\n",
         EIGHTH => "94c087c2c63895a4b55ca4762c63af17572ccb00a646038d676f83d1c7a42e56\n",
         _ => "dc9cf44b0691d1345a6544720f524f08fe41f80d67fef9ae0c3e0dec535f550c\n",
@@ -114,7 +120,7 @@ fn settings_of(release: &str) -> Settings {
 /// A cluster depends on its backup after the loss of all machines.
 #[test]
 fn a_released_backup_opens_whole() {
-    for release in [SECOND, SEVENTH, EIGHTH] {
+    for release in [SECOND, SEVENTH, EIGHTH, NINTH] {
         let path = samples(release).join("backup.muster-backup");
         let key = settings_of(release).backup_key().unwrap();
         let place = tempfile::tempdir().unwrap();
@@ -157,15 +163,15 @@ fn a_released_host_journal_still_undoes_what_was_done() {
         undoes(&sample(release, "host-journal.jsonl"));
     }
 
-    for release in [SEVENTH, EIGHTH] {
+    for (release, entries) in [(SEVENTH, 5), (EIGHTH, 5), (NINTH, 3)] {
         let journal = muster_host::Journal::parse(&sample(release, "host-journal.jsonl")).unwrap();
-        assert_eq!((journal.entries().count(), journal.newer(), journal.is_unsettled()), (5, 0, false));
+        assert_eq!((journal.entries().count(), journal.newer(), journal.is_unsettled()), (entries, 0, false));
     }
 }
 
 #[test]
 fn released_revisions_keep_every_field() {
-    for release in [SEVENTH, EIGHTH] {
+    for release in [SEVENTH, EIGHTH, NINTH] {
         let before: serde_json::Value = serde_json::from_str(&sample(release, "revisions.json")).unwrap();
         let revisions: Revisions = serde_json::from_value(before.clone()).unwrap();
         assert_eq!(revisions.in_force().values["healing.grace-s"], 600);
@@ -194,9 +200,13 @@ fn undoes(text: &str) {
 
 #[test]
 fn a_released_decision_log_is_whole() {
-    for (release, last) in
-        [(FIRST, "founding-elsewhere"), (SECOND, "nominated"), (SEVENTH, "nominating"), (EIGHTH, "promising")]
-    {
+    for (release, last) in [
+        (FIRST, "founding-elsewhere"),
+        (SECOND, "nominated"),
+        (SEVENTH, "nominating"),
+        (EIGHTH, "promising"),
+        (NINTH, "view-settling"),
+    ] {
         let text = sample(release, "decisions.jsonl");
         let part = ChainFile { name: muster_report::decisions::files::NEWER, bytes: text.as_bytes() };
         let mut rules = Vec::new();
@@ -208,9 +218,13 @@ fn a_released_decision_log_is_whole() {
 
 #[test]
 fn a_released_status_is_read() {
-    for (release, written) in
-        [(FIRST, 1_797_535_098), (SECOND, 1_798_111_961), (SEVENTH, 1_798_799_169), (EIGHTH, 1_798_874_871)]
-    {
+    for (release, written) in [
+        (FIRST, 1_797_535_098),
+        (SECOND, 1_798_111_961),
+        (SEVENTH, 1_798_799_169),
+        (EIGHTH, 1_798_874_871),
+        (NINTH, 1_799_152_688),
+    ] {
         let text = sample(release, "status.json");
         let status: muster_core::status::Status = serde_json::from_str(&text).unwrap();
         assert_eq!(
@@ -234,7 +248,7 @@ fn the_command_lines_of_released_units_hold() {
         ("muster.service", "ExecStart=", "run"),
         ("muster-leave.service", "ExecStop=", "leave"),
     ] {
-        for text in [FIRST, SECOND, SEVENTH, EIGHTH].map(|release| sample(release, file)) {
+        for text in [FIRST, SECOND, SEVENTH, EIGHTH, NINTH].map(|release| sample(release, file)) {
             let line = text.lines().find_map(|line| line.strip_prefix(begin)).unwrap();
             assert!(line.starts_with("/usr/local/bin/muster "), "{line}");
             let parsed = crate::cli::command().try_get_matches_from(line.split(' '));
@@ -246,7 +260,7 @@ fn the_command_lines_of_released_units_hold() {
 #[test]
 fn the_gate_reads_released_configurations_of_k3s() {
     for (name, role) in [("config-server.yaml", "server"), ("config-agent.yaml", "agent")] {
-        for release in [FIRST, SECOND, SEVENTH, EIGHTH] {
+        for release in [FIRST, SECOND, SEVENTH, EIGHTH, NINTH] {
             let config = muster_k3s::parse_config(&sample(release, name)).unwrap();
             assert!(config.server.is_some() && !config.cluster_init && config.argument.is_none(), "{role}");
             assert_eq!(config.data_dir.as_deref(), Some(Path::new("/var/lib/rancher/k3s")));
@@ -263,7 +277,7 @@ fn every_sample_is_opened_by_a_test() {
         include_str!("../../config/src/keys/mod.rs"),
     ]
     .concat();
-    let names = [FIRST, SECOND, SEVENTH, EIGHTH]
+    let names = [FIRST, SECOND, SEVENTH, EIGHTH, NINTH]
         .map(|release| fs::known_names(&samples(release)).yes().unwrap().clone());
     for name in names.iter().flatten() {
         // Requests are in `fields.json`, too.

@@ -29,8 +29,8 @@ use super::keys::{Key, Value, ValueKind};
 use super::merge::{Merged, SetBy};
 use super::problem::ConfigError;
 
-/// The drop-in that only an older Muster reads.
-pub(super) const FOR_OLDER: &str = "zz-for-older-muster.toml";
+/// A copy of the cluster's settings that releases up to 0.7.0 wrote. It is never read, and the service deletes it.
+pub const RETIRED_DROP_IN: &str = "zz-for-older-muster.toml";
 
 /// Name of the systemd credential that holds the cluster token.
 pub(super) const CREDENTIAL: &str = "muster.token";
@@ -288,7 +288,7 @@ impl Places {
                         names
                             .into_iter()
                             .rev()
-                            .filter(|name| name != FOR_OLDER)
+                            .filter(|name| name != RETIRED_DROP_IN)
                             .filter(|name| is_drop_in(Path::new(name)) && taken.insert(name.clone()))
                             .map(|name| directory.join(name)),
                     ),

@@ -11,14 +11,14 @@ use super::{Drill, DrillCommand};
 use crate::drill::shortfall;
 
 /// Why the cluster is not healthy enough for a drill.
-pub(super) fn hindered(looked: &ClusterHealth, command: &DrillCommand) -> Option<String> {
+pub(super) fn hindered(looked: &ClusterHealth) -> Option<String> {
     let problems = looked.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
         is_agent_silent: looked.old,
         problems: problems.map(|finding| &finding.why).collect(),
         not_serving: looked.unsure.first().map(String::as_str),
     };
-    health.check(matches!(command, DrillCommand::Restore { .. })).err()
+    health.check(false).err()
 }
 
 impl Drill<'_> {
@@ -58,10 +58,6 @@ impl Drill<'_> {
                 ),
                 format!("Nobody can read or change anything through the API meanwhile. {pods}"),
             ],
-            DrillCommand::Restore { id, .. } => vec![format!(
-                "Muster restores backup {id} in a sandbox on {name}, which takes a minute. Users notice \
-                 nothing."
-            )],
             DrillCommand::Last => Vec::new(),
         }
     }
@@ -69,9 +65,6 @@ impl Drill<'_> {
     /// Why this drill cannot run here.
     pub(super) fn unfit(&self, command: &DrillCommand, status: &Status) -> Option<String> {
         let voters = status.k3s.voters.len();
-        if matches!(command, DrillCommand::Restore { .. } | DrillCommand::Last) {
-            return None;
-        }
         if let Some(refusal) = drill_place(status) {
             return Some(refusal);
         }

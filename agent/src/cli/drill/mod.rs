@@ -80,19 +80,6 @@ pub(super) enum DrillCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// The same as muster backup drill.
-    #[command(
-        hide = true,
-        after_help = "Example:\n  muster drill restore --yes\n\nExit codes: 0 it comes back, 1 it does not."
-    )]
-    Restore {
-        /// Its name, or latest.
-        #[arg(default_value = "latest")]
-        id: String,
-        /// Do it. Without --yes the command only says what it would do.
-        #[arg(long)]
-        yes: bool,
-    },
     /// Show the report of the last drill on this machine.
     #[command(after_help = "Example:\n  muster drill last")]
     Last,
@@ -104,17 +91,13 @@ impl DrillCommand {
             Self::Server { .. } => "server",
             Self::Balancer { .. } => "balancer",
             Self::Quorum { .. } => "quorum",
-            Self::Restore { .. } => "restore",
             Self::Last => "last",
         }
     }
 
     fn is_meant(&self) -> bool {
         match self {
-            Self::Server { yes, .. }
-            | Self::Balancer { yes }
-            | Self::Quorum { yes, .. }
-            | Self::Restore { yes, .. } => *yes,
+            Self::Server { yes, .. } | Self::Balancer { yes } | Self::Quorum { yes, .. } => *yes,
             Self::Last => true,
         }
     }
@@ -125,7 +108,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
         return last(ctx);
     }
     let settings = ctx.settings_here()?;
-    if let DrillCommand::Quorum { .. } | DrillCommand::Restore { .. } = &command
+    if let DrillCommand::Quorum { .. } = &command
         && let Some(cause) = backup::outside(&settings)
     {
         bail!(cause);
@@ -145,7 +128,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     for line in drill.notice(&command, &looked.status) {
         drill.say(line);
     }
-    let refused = hindered(&looked, &command).or_else(|| drill.unfit(&command, &looked.status));
+    let refused = hindered(&looked).or_else(|| drill.unfit(&command, &looked.status));
     if let Some(cause) = refused {
         return drill.refuse(Blocker::new(Cause::Machine, cause));
     }
@@ -158,10 +141,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     if !command.is_meant() {
         return drill.refuse(Blocker::new(Cause::Cancelled, "Nothing was done. To do it, add --yes."));
     }
-    match &command {
-        DrillCommand::Restore { id, .. } => drill.restore(id),
-        _ => runtime.block_on(drill.run(&command, &looked.status)),
-    }
+    runtime.block_on(drill.run(&command, &looked.status))
 }
 
 fn last(ctx: &Invocation) -> anyhow::Result<u8> {
@@ -251,17 +231,6 @@ impl Drill<'_> {
         Ok(self.record.keep(&self.settings.state_dir)?)
     }
 
-    fn restore(&mut self, id: &str) -> anyhow::Result<u8> {
-        self.begins()?;
-        let mut found = String::new();
-        let drilled = backup::bring_back(self.ctx, &self.settings, id, |id| id.clone_into(&mut found));
-        let went = drilled.map(|drilled| {
-            self.say(format!("The backup was {found}. {}", backup::drilled_text(&drilled)));
-            drilled.failed.is_none()
-        });
-        self.report(went)
-    }
-
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
         let paths = Paths::of(&self.settings);
         let stamp = hex::encode(clock::random::<4>()?);
@@ -277,7 +246,7 @@ impl Drill<'_> {
         }
         // From here on no other drill can start, but one may just have ended.
         let looked = check_cluster(self.ctx).await?;
-        if let Some(cause) = hindered(&looked, command) {
+        if let Some(cause) = hindered(&looked) {
             client.end().await;
             return self.refuse(Blocker::new(Cause::Machine, cause));
         }
@@ -330,7 +299,7 @@ impl Drill<'_> {
                 self.pause(Off::Quorum, *seconds, stop).await?
             }
             DrillCommand::Balancer { .. } => self.let_go(before, stop).await?,
-            DrillCommand::Restore { .. } | DrillCommand::Last => true,
+            DrillCommand::Last => true,
         };
         let after = self.well(stop).await?;
         let names = |status: &Status| status.k3s.voters.keys().cloned().collect::<BTreeSet<_>>();
@@ -414,7 +383,7 @@ impl Drill<'_> {
 
         let read_state = async || {
             let looked = check_cluster(self.ctx).await?;
-            Ok(match hindered(&looked, &DrillCommand::Last) {
+            Ok(match hindered(&looked) {
                 None if looked.status.phase == Phase::Serving => State::Done,
                 cause => State::Waiting(Blocker::new(Cause::Machine, cause.unwrap_or_default())),
             })

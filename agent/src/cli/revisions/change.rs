@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context, anyhow, bail, ensure};
+use anyhow::{Context, anyhow, ensure};
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::status::current;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use muster_client::cli::DONE;
-use muster_config::{ConfigWatcher, Env, Flags, Loaded, for_older};
+use muster_config::{ConfigWatcher, Env, Flags, Loaded};
 use muster_core::types::Rule;
 use muster_k3s::settings::{K3sOnDisk, load_making_token};
 use muster_sys::edge::clock;
@@ -12,10 +12,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::parked::{Parking, ready_and_alive};
 use super::restart;
-use crate::engine::report::console;
 use crate::engine::report::metrics::Metrics;
 use crate::engine::report::status_endpoint::serve_while_parked;
 use crate::features::address::{fallback, leftover};
+use crate::migration::{self, Migrated};
 use crate::revisions::rescue::Rescue;
 use crate::{engine, features};
 
@@ -77,9 +77,6 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
 
 /// Runs the agent. The world that it creates stays in `made` when this ends.
 async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<Ending> {
-    if let Err(cause) = console::allow_in_older_unit().await {
-        tracing::warn!("Muster cannot write to the console until you run muster up: {cause:#}");
-    }
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);
@@ -92,6 +89,12 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
     let settings = loaded.settings.clone();
     if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
         return Ok(Ending::RestartInPlace);
+    }
+    if !crate::cli::upgrade::trial::is_candidate() && migration::run().await == Migrated::NeedsRestart {
+        tracing::info!("the service restarts under its new systemd unit");
+        // Otherwise systemd would count the exit as a failed start.
+        ready_and_alive();
+        return Ok(Ending::Exit);
     }
     tracing::info!(cluster = %settings.cluster, servers = settings.servers, token = %loaded.token_source, kind = settings.token.kind(), "configuration read");
     let metrics = Metrics::begin(settings.metrics_listen);
@@ -131,12 +134,6 @@ async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result
             }
         }
     };
-    // A Muster on trial leaves nothing behind that the old one would read.
-    if !crate::cli::upgrade::trial::is_candidate()
-        && let Err(cause) = for_older::write_copy(&K3sOnDisk, Path::new("/"), &Env::of_process(), flags)
-    {
-        tracing::warn!("a Muster older than 0.3.0 would lack the cluster's settings here: {cause:#}");
-    }
     let world = made.insert(world);
     world.show_in(metrics);
     world.watch(watch);

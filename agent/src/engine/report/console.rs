@@ -8,32 +8,12 @@ use std::time::Duration;
 
 use muster_core::status::Status;
 use muster_core::status::console::ConsoleHistory;
-use muster_sys::edge::{exec, fs};
+use muster_sys::edge::fs;
 
 /// A console that takes nothing must not fill the memory.
 const MAX_UNWRITTEN_BYTES: usize = 16 << 10;
 
-const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(5);
-const PERMISSION: &str = "DeviceAllow=/dev/console w";
-
-/// `muster upgrade muster` keeps the unit, and one of 0.4.0 or earlier forbids the console. This lifts that
-/// until the next boot. It leaves a newer unit alone, whose drop-ins may forbid the console on purpose.
-pub(crate) async fn allow_in_older_unit() -> anyhow::Result<()> {
-    let unit = fs::known_text(Path::new(super::UNIT.0)).assume_absent("only the console stays silent");
-    if !is_systemd_service() || unit.is_none_or(|unit| unit.contains(PERMISSION)) {
-        return Ok(());
-    }
-
-    // Under another policy, one allowed device would forbid all others.
-    let show = ["show", "--property=DevicePolicy", "muster.service"];
-    if exec::run("systemctl", &show, SYSTEMD_TIMEOUT).await?.stdout.trim() == "DevicePolicy=closed" {
-        let allow = ["set-property", "--runtime", "muster.service", PERMISSION];
-        exec::run("systemctl", &allow, SYSTEMD_TIMEOUT).await?;
-    }
-    Ok(())
-}
-
-fn is_systemd_service() -> bool {
+pub(crate) fn is_systemd_service() -> bool {
     has_variable("RUNTIME_DIRECTORY", "/run/muster")
 }
 

@@ -13,5 +13,5 @@ pub(crate) mod status_endpoint;
 pub(super) mod vitals;
 
 /// The unit as this version installs it.
-const UNIT: (&str, &str) =
+pub(crate) const UNIT: (&str, &str) =
     ("/etc/systemd/system/muster.service", include_str!("../../../../images/systemd/muster.service"));

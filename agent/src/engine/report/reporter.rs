@@ -154,10 +154,8 @@ fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Fault> {
     Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged })
 }
 
-/// A unit of 0.4.0 or 0.5.0 lacks only consoles, and `muster upgrade muster` keeps it. That needs no person.
 fn list_needed_lines(unit: &str) -> Vec<&str> {
-    let is_console = |line: &str| ["DeviceAllow=/dev/console w", "DeviceAllow=char-tty w"].contains(&line);
-    unit.lines().filter(|line| !line.starts_with('#') && !is_console(line)).collect()
+    unit.lines().filter(|line| !line.starts_with('#')).collect()
 }
 
 /// How often the size of discarded data is measured.
@@ -388,8 +386,6 @@ mod tests {
     fn a_unit_that_is_not_this_versions_is_named() {
         assert_eq!(unit_warning(None, true), None, "an image or a package has its own elsewhere");
         assert_eq!(unit_warning(Some(UNIT.1), false), None);
-        assert_eq!(unit_warning(Some(&UNIT.1.replace("DeviceAllow=/dev/console w\n", "")), false), None);
-        assert_eq!(unit_warning(Some(&UNIT.1.replace("DeviceAllow=char-tty w\n", "")), false), None);
         let next = |packaged| {
             let why = unit_warning(Some("[Unit]\n"), packaged).unwrap().why();
             assert_eq!(why.rule, "unit-of-another-version");

@@ -16,7 +16,6 @@ use std::fmt;
 pub(in crate::decide) use acts::operation_of_remedy;
 pub use acts::{admit_act, leave_operation};
 pub use commits::admit_commit;
-pub(crate) use running::watched_elsewhere;
 pub use running::{admit_now, admit_revision, hazard, refused_requests};
 pub(in crate::decide) use running::{waits, waits_to_ask};
 

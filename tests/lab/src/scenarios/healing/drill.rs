@@ -21,7 +21,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ).after("drill-quorum"),
     Scenario::new(
         "drill-balancer",
-        "muster drill restore, then muster drill balancer: another server takes the floating address, and a client measures the gap",
+        "muster backup drill, then muster drill balancer: another server takes the floating address, and a client measures the gap",
         balancer,
     ),
     Scenario::new(
@@ -238,10 +238,6 @@ fn restore(one: &Host) -> Result<()> {
     let said = one.shell("muster drill last; test $? = 1")?;
     ensure!(said.contains("There was no drill"), "{said}");
     one.shell("muster backup now")?;
-    refused(one, "restore", "Nothing was done")?;
-    one.shell("muster drill restore --yes")?;
-    let last: Value = serde_json::from_str(&one.shell("muster drill last --output json")?)?;
-    ensure!(last["drill"] == "restore" && last["outcome"] == "passed", "{last}");
     one.shell("muster backup drill latest")?;
     Ok(())
 }

@@ -1,30 +1,19 @@
-//! The cluster's settings reach a new machine, and survive an older Muster.
+//! The cluster's settings reach a new machine.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 
 use super::revisions::{config, invite_host, wait_for};
 use crate::audit::{LOG, POLICY};
 use crate::scenarios::Scenario;
-use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
 
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new(
-        "config-carry",
-        "a static pod that a spare lacks is reported; it and a file that a flag names reach new servers",
-        carry_files,
-    )
-    .long(),
-    Scenario::new(
-        "mixed-go-back",
-        "a release from before revisions keeps the three servers that a revision asked for",
-        go_back,
-    )
-    .long()
-    .with_released(BEFORE_REVISIONS),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "config-carry",
+    "a static pod that a spare lacks is reported; it and a file that a flag names reach new servers",
+    carry_files,
+)
+.long()];
 
-const BEFORE_REVISIONS: &str = "372f1c9";
 const POD_FILE: &str = "/var/lib/rancher/k3s/agent/pod-manifests/kube-vip.yaml";
 const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: vip, namespace: default}\n\
                    spec: {hostNetwork: true, containers: [{name: vip, image: lab.invalid/vip}]}\n";
@@ -59,41 +48,4 @@ fn carry_files(ctx: &mut Context) -> Result<()> {
         }
     }
     wait_for(ctx, &first, "muster config diff | grep 'No machine differs'", 120)
-}
-
-fn go_back(ctx: &mut Context) -> Result<()> {
-    let old = std::fs::read(crate::scenarios::upgrades::mixed::find_released(BEFORE_REVISIONS)?)?;
-    let mut lab = ctx.cluster().up()?;
-    let first = lab.hosts[0].clone();
-    for _ in 0..2 {
-        invite_host(ctx, &mut lab, "")?;
-    }
-    config(ctx, &first, "servers_seconds", "set servers 3", true)?;
-    ctx.formed(&lab, &lab.hosts, 3, 180)?;
-
-    let preview = first.shell("muster config set servers 1; true")?;
-    ensure!(preview.contains("demotes 2 servers"), "{preview}");
-
-    for host in &lab.hosts {
-        host.write_mode("/root/old", &old, 0o755)?;
-    }
-    let check = "muster upgrade muster /root/old 2>&1; true";
-    let said = first.shell(&format!("rm /etc/muster/conf.d/zz-for-older-muster.toml; {check}"))?;
-    ensure!(said.contains("would lose these settings of the cluster: servers"), "{said}");
-    run(&first, "muster up")?;
-    let said = first.shell(check)?;
-    ensure!(said.contains("To go back"), "{said}");
-
-    for host in &lab.hosts {
-        run(host, "/root/old up")?;
-        host.shell("muster config show -v | grep -E '^servers +3 '")?;
-    }
-    ctx.throughout(75, || {
-        ensure!(
-            lab.hosts.iter().all(|host| crate::scenarios::healing::heal::role(host) != "agent"),
-            "a server was demoted"
-        );
-        Ok(())
-    })?;
-    ctx.formed(&lab, &lab.hosts, 3, 30).map(drop)
 }

@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 
+use super::mixed::{PREVIOUS, find_released};
 use super::upgrade::{put_relabelled, sources};
 use crate::conf::K3S_SOURCE;
 use crate::host::Host;
@@ -17,12 +18,10 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .stand_in_only("its archives hold no images"),
     Scenario::new("mixed-go-back-newcomer", "after going back to an older Muster, a new machine does not fetch the newer one", go_back)
         .long()
-        .with_released(OLDER),
+        .with_released(PREVIOUS),
     Scenario::new("discarded-bounded", "a machine rejoins twice: the older copy of its data is deleted, and data of unknown origin stays", discarded).long(),
 ];
 
-/// 0.4.0, whose new machines fetch the cluster's Muster.
-const OLDER: &str = "b2f0af2";
 pub(crate) const IMAGES: &str = "/var/lib/rancher/k3s/agent/images";
 
 /// Gives a host the first day's archive, and a source with a later release. Returns that release.
@@ -86,7 +85,7 @@ fn old_image(ctx: &mut Context) -> Result<()> {
 }
 
 fn go_back(ctx: &mut Context) -> Result<()> {
-    let old = std::fs::read(super::mixed::find_released(OLDER)?)?;
+    let old = std::fs::read(find_released(PREVIOUS)?)?;
     let mut lab = ctx.cluster().up()?;
     let server = lab.hosts[0].clone();
     server.shell("cp /usr/local/bin/muster /root/same && muster upgrade muster /root/same --no-wait")?;
@@ -103,7 +102,7 @@ fn go_back(ctx: &mut Context) -> Result<()> {
     newcomer.start()?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
     ctx.throughout(10, || {
-        newcomer.shell("! ls /var/lib/muster/programs/* && muster --version | grep -F 0.4.0").map(drop)
+        newcomer.shell("! ls /var/lib/muster/programs/* && muster --version | grep -F 0.7.0").map(drop)
     })
 }
 

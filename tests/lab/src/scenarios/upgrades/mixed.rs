@@ -20,61 +20,25 @@ use crate::scenarios::secrets::leak::ADDRESS_FILE;
 use crate::scenarios::settings::revisions::wait_for;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(LATEST.commit),
-    Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(LATEST.commit),
-    Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(LATEST.commit),
-    Scenario::new("mixed-upgrade-seventh", "as mixed-upgrade, from the seventh release", |ctx| upgrades(ctx, &SEVENTH)).long().with_released(SEVENTH.commit),
-    Scenario::new("mixed-form-seventh", "as mixed-formation, with machines of the seventh release", |ctx| founds(ctx, &SEVENTH)).long().with_released(SEVENTH.commit),
-    Scenario::new("mixed-upgrade-sixth", "as mixed-upgrade, from the sixth release", |ctx| upgrades(ctx, &SIXTH)).long().with_released(SIXTH.commit),
-    Scenario::new("mixed-form-sixth", "as mixed-formation, with machines of the sixth release", |ctx| founds(ctx, &SIXTH)).long().with_released(SIXTH.commit),
-    Scenario::new("mixed-upgrade-fifth", "as mixed-upgrade, from the fifth release", |ctx| upgrades(ctx, &FIFTH)).long().with_released(FIFTH.commit),
-    Scenario::new("mixed-form-fifth", "as mixed-formation, with machines of the fifth release", |ctx| founds(ctx, &FIFTH)).long().with_released(FIFTH.commit),
-    Scenario::new("mixed-upgrade-fourth", "as mixed-upgrade, from the fourth release", |ctx| upgrades(ctx, &FOURTH)).long().with_released(FOURTH.commit),
-    Scenario::new("mixed-form-fourth", "as mixed-formation, with machines of the fourth release", |ctx| founds(ctx, &FOURTH)).long().with_released(FOURTH.commit),
-    Scenario::new("mixed-upgrade-third", "as mixed-upgrade, from the third release", |ctx| upgrades(ctx, &THIRD)).long().with_released(THIRD.commit),
-    Scenario::new("mixed-form-third", "as mixed-formation, with machines of the third release", |ctx| founds(ctx, &THIRD)).long().with_released(THIRD.commit),
-    Scenario::new("mixed-upgrade-second", "as mixed-upgrade, from the second release", |ctx| upgrades(ctx, &SECOND)).long().with_released(SECOND.commit),
-    Scenario::new("mixed-form-second", "as mixed-formation, with machines of the second release", |ctx| founds(ctx, &SECOND)).long().with_released(SECOND.commit),
-    Scenario::new("mixed-upgrade-first", "as mixed-upgrade, from the first release", upgrade_of_first).long().with_released(FIRST.commit),
-    Scenario::new("mixed-form-first", "as mixed-formation, with machines of the first release", formation_with_first).long().with_released(FIRST.commit),
-    Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long().with_released(LATEST.commit),
-    Scenario::new("mixed-heal-this", "the healer runs this program, the dead server and its spare the released one", healed_by_new).long().with_released(LATEST.commit),
-    Scenario::new("mixed-recover-released", "the survivor of a lost quorum runs the released program, the servers that return run this one", recovered_by_old).long().with_released(LATEST.commit),
-    Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long().with_released(LATEST.commit),
+    Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(PREVIOUS),
+    Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(PREVIOUS),
+    Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(PREVIOUS),
+    Scenario::new("mixed-rollback", "a failed upgrade of the released program rolls back; the next one succeeds, and renews an old unit", roll_back).long().with_released(PREVIOUS),
+    Scenario::new("mixed-too-old", "a binary and a peer from before the previous release get the upgrade step", refuse_too_old).long().with_released(TOO_OLD),
+    Scenario::new("mixed-heal-released", "the healer runs the released program, the dead server and its spare this one; a server of each leaves", healed_by_old).long().with_released(PREVIOUS),
+    Scenario::new("mixed-heal-this", "the healer runs this program, the dead server and its spare the released one", healed_by_new).long().with_released(PREVIOUS),
+    Scenario::new("mixed-recover-released", "the survivor of a lost quorum runs the released program, the servers that return run this one", recovered_by_old).long().with_released(PREVIOUS),
+    Scenario::new("mixed-recover-this", "the survivor of a lost quorum runs this program, the servers that return run the released one", recovered_by_new).long().with_released(PREVIOUS),
 ];
 
 /// The previous release, which is the only one that this version runs next to.
 pub(crate) const PREVIOUS: &str = "4b81c0c";
 
-/// A released program, by its commit.
-struct Release {
-    commit: &'static str,
-    /// Its unit, as `muster up` installed it.
-    unit: &'static str,
-}
-
-/// The latest release, which mixed groups use.
-const LATEST: Release = Release {
-    commit: "ff47d47",
-    unit: include_str!("../../../../../agent/testdata/released/ff47d47/muster.service"),
-};
-const SEVENTH: Release = Release {
-    commit: "19546a3",
-    unit: include_str!("../../../../../agent/testdata/released/19546a3/muster.service"),
-};
-const SIXTH: Release = Release { commit: "b2f0af2", unit: THIRD.unit };
-const FIFTH: Release = Release { commit: "ed035f2", unit: THIRD.unit };
-const FOURTH: Release = Release { commit: "372f1c9", unit: THIRD.unit };
-const THIRD: Release =
-    Release { commit: "3784cd8", unit: include_str!("../../../released/3784cd8/muster.service") };
-const SECOND: Release = Release {
-    commit: "659c1a1",
-    unit: include_str!("../../../../../agent/testdata/released/659c1a1/muster.service"),
-};
-const FIRST: Release = Release {
-    commit: "cc5b38d",
-    unit: include_str!("../../../../../agent/testdata/released/cc5b38d/muster.service"),
-};
+/// 0.6.0.
+const TOO_OLD: &str = "ff47d47";
+const PREVIOUS_UNIT: &str = include_str!("../../../../../agent/testdata/released/4b81c0c/muster.service");
+/// An upgrade by command has never replaced it.
+const FIRST_UNIT: &str = include_str!("../../../../../agent/testdata/released/cc5b38d/muster.service");
 const UNIT_FILE: &str = "/etc/systemd/system/muster.service";
 const PROGRAM: &str = "/usr/local/bin/muster";
 const LEDGER: &str = "/var/lib/muster/ledger.json";
@@ -119,15 +83,14 @@ pub(crate) fn find_released(commit: &str) -> Result<PathBuf> {
 }
 
 /// The released version, and this one.
-fn versions(ctx: &mut Context, release: &Release) -> Result<[Version; 2]> {
-    let Release { commit, unit: old_unit } = release;
+fn versions(ctx: &mut Context, commit: &str) -> Result<[Version; 2]> {
     let released = find_released(commit)?;
-    ctx.fact("released", *commit);
+    ctx.fact("released", commit);
     ctx.runs_released = true;
     let read =
         |path: &std::path::Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
     let unit = crate::setup::binaries::workspace().join("images/systemd/muster.service");
-    let old = Version { program: read(&released)?, unit: (*old_unit).into() };
+    let old = Version { program: read(&released)?, unit: PREVIOUS_UNIT.into() };
     let new = Version { program: read(&ctx.binaries.muster)?, unit: read(&unit)? };
     Ok([old, new])
 }
@@ -143,8 +106,8 @@ fn formed(ctx: &mut Context, hosts: u8, old: &Version, is_old: impl Fn(&Host) ->
 
 /// Both versions create and join a cluster, whichever is the founder. A later machine of each version joins
 /// too.
-fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
-    let [old, _] = versions(ctx, release)?;
+fn formation(ctx: &mut Context) -> Result<()> {
+    let [old, _] = versions(ctx, PREVIOUS)?;
     let mut lab = formed(ctx, 4, &old, |host| host.index % 2 == 0)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let by = founder(&lab, &certificate)?;
@@ -160,14 +123,6 @@ fn founds(ctx: &mut Context, release: &Release) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 90)?;
     ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
     Ok(())
-}
-
-pub(super) fn formation(ctx: &mut Context) -> Result<()> {
-    founds(ctx, &LATEST)
-}
-
-pub(super) fn formation_with_first(ctx: &mut Context) -> Result<()> {
-    founds(ctx, &FIRST)
 }
 
 /// Polls every server's API until `stop` is set. Returns the number of requests, and the longest time without
@@ -189,8 +144,8 @@ fn client(servers: &[Host], stop: &AtomicBool) -> (u32, Duration) {
 
 /// A cluster of the released program is upgraded one machine at a time, while a client uses its API. Then one
 /// machine is rolled back, and one finds files from a future version.
-fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
-    let [old, new] = versions(ctx, release)?;
+fn upgrade(ctx: &mut Context) -> Result<()> {
+    let [old, new] = versions(ctx, PREVIOUS)?;
     let lab = formed(ctx, 4, &old, |_| true)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();
@@ -225,17 +180,9 @@ fn upgrades(ctx: &mut Context, release: &Release) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn upgrade(ctx: &mut Context) -> Result<()> {
-    upgrades(ctx, &LATEST)
-}
-
-pub(super) fn upgrade_of_first(ctx: &mut Context) -> Result<()> {
-    upgrades(ctx, &FIRST)
-}
-
 /// Follows `docs/upgrades.md` in both directions.
 fn round_trip(ctx: &mut Context) -> Result<()> {
-    let [old, new] = versions(ctx, &LATEST)?;
+    let [old, new] = versions(ctx, PREVIOUS)?;
     let mut lab = formed(ctx, 3, &old, |_| true)?;
     let server = lab.hosts[0].clone();
     set_label(&server, "before-upgrade")?;
@@ -265,6 +212,63 @@ fn round_trip(ctx: &mut Context) -> Result<()> {
         ensure!(old.runs_on(host)?, "{} does not run the released program", host.name);
     }
     Ok(())
+}
+
+/// The new program dies during its trial, after it has served with the released one's state.
+fn roll_back(ctx: &mut Context) -> Result<()> {
+    let [old, new] = versions(ctx, PREVIOUS)?;
+    let old = Version { unit: FIRST_UNIT.into(), ..old };
+    let lab = formed(ctx, 3, &old, |_| true)?;
+    let server = &lab.hosts[0];
+    let list_k3s = || lab.hosts.iter().map(|host| pid(host, "k3s.service")).collect::<Result<Vec<_>>>();
+    let k3s_before = list_k3s()?;
+
+    server.write_mode("/root/new", &new.program, 0o755)?;
+    server.shell("muster upgrade muster /root/new --no-wait")?;
+    let serves_on_trial = |host: &&Host| {
+        let status: Value = serde_json::from_str(&host.status_text().unwrap_or_default()).unwrap_or_default();
+        status["version"] == env!("CARGO_PKG_VERSION") && status["phase"] == "serving"
+    };
+    let trying = ctx.until("a server tries it", 180, || Ok(lab.hosts.iter().find(serves_on_trial)))?;
+    let parent = pid(trying, "muster.service")?;
+    trying.shell(&format!("kill -KILL $(cat /proc/{parent}/task/*/children)"))?;
+
+    wait_for(ctx, server, "muster upgrade | grep failed", 90)?;
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    for host in &lab.hosts {
+        ensure!(old.runs_on(host)?, "{} has not rolled back", host.name);
+        ensure!(
+            host.read(UNIT_FILE).as_ref() == Some(&old.unit),
+            "the trial changed the unit of {}",
+            host.name
+        );
+    }
+
+    run_to_end(ctx, server, "muster upgrade muster /root/new --wait")?;
+    for host in &lab.hosts {
+        // Only the new unit sets this limit.
+        let limits = "/proc/$(systemctl show -P MainPID muster)/limits";
+        wait_for(ctx, host, &format!("grep -E 'open files +65536 +65536' {limits}"), 60)?;
+        ensure!(new.runs_on(host)?, "{} was not upgraded", host.name);
+        ensure!(host.read(UNIT_FILE).as_ref() == Some(&new.unit), "{} has its old unit", host.name);
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 90)?;
+    ensure!(list_k3s()? == k3s_before, "k3s was restarted");
+    Ok(())
+}
+
+fn refuse_too_old(ctx: &mut Context) -> Result<()> {
+    let [old, _] = versions(ctx, TOO_OLD)?;
+    let lab = ctx.cluster().servers(1).agents(1).up()?;
+    let server = lab.hosts.iter().find(|host| role(host) == "server").context("no server")?;
+    let agent = lab.hosts.iter().find(|host| role(host) == "agent").context("no agent")?;
+
+    server.write_mode("/root/old", &old.program, 0o755)?;
+    let said = server.shell("muster upgrade muster /root/old 2>&1 | tr -s ' \\n' ' '")?;
+    ensure!(said.contains("Do not install it") && said.contains("older than 0.7.0"), "{said}");
+
+    old.exchange(agent)?;
+    wait_for(ctx, server, "muster why | tr -s ' \\n' ' ' | grep 'every machine to Muster 0.7.0 first'", 90)
 }
 
 fn go_back(ctx: &Context, lab: &Lab, old: &Version) -> Result<()> {
@@ -298,20 +302,10 @@ fn await_label(ctx: &Context, lab: &Lab, word: &str) -> Result<()> {
     lab.hosts.iter().filter(|host| role(host) == "server").try_for_each(|host| wait_for(ctx, host, &line, 30))
 }
 
-/// The first release cannot read a ledger with newer content. Its k3s keeps serving, and the new program
-/// resumes.
+/// The released program serves with the state that this one has written, and this one resumes.
 fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Version) -> Result<()> {
     old.exchange(host)?;
-    let said = ctx.until("the released program speaks", 30, || {
-        let status = host.status().unwrap_or_default();
-        let unreadable = status.why.iter().any(|why| why.rule == "ledger-unreadable");
-        Ok(if unreadable {
-            Some("ledger-unreadable")
-        } else {
-            (status.phase == "serving").then_some("serving")
-        })
-    })?;
-    ctx.fact("put_back", said);
+    ctx.formed(lab, &lab.hosts, 3, 60)?;
     host.shell("kubectl get nodes -o json")?;
     new.exchange(host)?;
     ctx.formed(lab, &lab.hosts, 3, 60).map(drop)
@@ -322,12 +316,9 @@ fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Vers
 pub(crate) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) -> Result<()> {
     let files = || server.shell("sha256sum /etc/rancher/k3s/muster-*-token");
     let before = files()?;
-    for (release, parks) in [
-        (&FIRST, Some("ledger-unreadable")),
-        (&SECOND, Some("ledger-newer")),
-        (&THIRD, Some("ledger-newer")),
-        (&LATEST, None),
-    ] {
+    for (release, parks) in
+        [("cc5b38d", Some("ledger-unreadable")), ("3784cd8", Some("ledger-newer")), (PREVIOUS, None)]
+    {
         let [old, new] = versions(ctx, release)?;
         let serves = |ctx: &Context| {
             ctx.until("the server serves", 60, || {
@@ -337,7 +328,7 @@ pub(crate) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) 
         serves(ctx)?;
         server.write_mode("/root/old", &old.program, 0o755)?;
         let refusal = server.shell("! muster upgrade muster /root/old 2>&1")?;
-        ensure!(refusal.contains("Do not install") == parks.is_some(), "{}: {refusal}", release.commit);
+        ensure!(refusal.contains("Do not install") == parks.is_some(), "{release}: {refusal}");
         server.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
         // The first release would park for this key already.
         let address = server.read(ADDRESS_FILE).context("no floating address")?;
@@ -349,7 +340,7 @@ pub(crate) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) 
             Some(rule) => drop(ctx.says(server, rule, 30)?),
             None => serves(ctx)?,
         }
-        ensure!(files()? == before, "{} has changed k3s's passwords", release.commit);
+        ensure!(files()? == before, "{release} has changed k3s's passwords");
         server.write(ADDRESS_FILE, address)?;
         new.exchange(server)?;
     }
@@ -388,7 +379,7 @@ fn healer(lab: &Lab) -> Option<Host> {
 /// A healer of either version replaces a dead server of the other; the dead one returns; a server of each
 /// version leaves.
 fn heal(ctx: &mut Context, by_new: bool) -> Result<()> {
-    let [old, new] = versions(ctx, &LATEST)?;
+    let [old, new] = versions(ctx, PREVIOUS)?;
     let (one, other) = if by_new { (&new, &old) } else { (&old, &new) };
     let lab = formed(ctx, 5, &old, |_| true)?;
     if by_new {
@@ -442,7 +433,7 @@ pub(super) fn healed_by_new(ctx: &mut Context) -> Result<()> {
 
 /// Two of three servers are gone; the survivor runs one version, those that return and join run the other.
 fn recover(ctx: &mut Context, survivor_is_new: bool) -> Result<()> {
-    let [old, new] = versions(ctx, &LATEST)?;
+    let [old, new] = versions(ctx, PREVIOUS)?;
     let lab = formed(ctx, 4, &old, |_| true)?;
     let certificate = ctx.certificate(&lab.hosts)?;
     let servers: Vec<Host> = lab.hosts.iter().filter(|host| role(host) == "server").cloned().collect();

@@ -16,8 +16,6 @@ use crate::setup::layer::{k3s_names, sha256};
 use crate::shelf::{Files, Shelf};
 
 const NO_IMAGES: &str = "its archives hold no images";
-/// The last release that shares no files.
-const RELEASED: &str = "ed035f2";
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
@@ -39,12 +37,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .stand_in_only(NO_IMAGES),
     Scenario::new(
         "uplink-mixed",
-        "as uplink-once, with a rehearsal; a server of the released program downloads its own copy",
+        "as uplink-once, with a rehearsal; one server runs the released program",
         |ctx| upgrade(ctx, Case::Mixed),
     )
     .long()
     .stand_in_only(NO_IMAGES)
-    .with_released(RELEASED),
+    .with_released(mixed::PREVIOUS),
 ];
 
 const SETTINGS: &str = "/etc/muster/conf.d/70-sources.toml";
@@ -133,7 +131,7 @@ fn upgrade(ctx: &mut Context, case: Case) -> Result<()> {
     if case == Case::Mixed {
         lab.hosts[2].write_mode(
             "/usr/local/bin/muster",
-            fs::read(mixed::find_released(RELEASED)?)?,
+            fs::read(mixed::find_released(mixed::PREVIOUS)?)?,
             0o755,
         )?;
     }
@@ -165,8 +163,7 @@ fn upgrade(ctx: &mut Context, case: Case) -> Result<()> {
 
     let copies = match case {
         Case::AirGap => 0,
-        Case::Mirror => 1,
-        Case::Mixed => 2,
+        Case::Mirror | Case::Mixed => 1,
     };
     let asked = mirror.asked();
     ensure!(asked.len() == copies * names.len(), "the mirror was asked for {asked:?}");

@@ -11,11 +11,10 @@ use super::fleet::Launch;
 use crate::conf::{CONFIG_FILE, K3S_SOURCE, TOKEN_FILE};
 use crate::host::Host;
 use crate::scenarios::settings::revisions::config;
-use crate::scenarios::upgrades::mixed::find_released;
+use crate::scenarios::upgrades::mixed::{PREVIOUS, find_released};
 use crate::scenarios::{Context, Scenario};
 use crate::setup::layer;
 
-const RELEASED: &str = "b2f0af2";
 const RELABELS: &str = "it makes a newer release from the stand-in";
 
 pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
@@ -29,7 +28,7 @@ pub(in crate::scenarios) const SCENARIOS: &[Scenario] = &[
         .long(),
     Scenario::new("refresh-released", "a refresh replaces servers of the last release by this program", replace_released)
         .long()
-        .with_released(RELEASED),
+        .with_released(PREVIOUS),
     Scenario::new(
         "refresh-ignored",
         "all servers come with a newer k3s and with a value that a revision overrides; the status names two commands",
@@ -170,7 +169,7 @@ fn resize(ctx: &mut Context) -> Result<()> {
 }
 
 fn replace_released(ctx: &mut Context) -> Result<()> {
-    let mut refresh = Refresh::create_with(ctx, Some(std::fs::read(find_released(RELEASED)?)?))?;
+    let mut refresh = Refresh::create_with(ctx, Some(std::fs::read(find_released(PREVIOUS)?)?))?;
     let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "before-the-refresh"}});
     let old = &refresh.fleet.machines[0].host;
     old.write("/root/object.json", object.to_string())?;
