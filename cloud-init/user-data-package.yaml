@@ -24,6 +24,3 @@ write_files:
     content: |
       #!/bin/sh
       exec muster config check
-runcmd:
-  # In a cloud the metadata service tells this text: pods are kept away from it.
-  - [systemctl, enable, --now, --no-block, muster-metadata.service]

@@ -14,6 +14,4 @@ founders = ["10.0.0.11", "10.0.0.12", "10.0.0.13"]
 token-file = "/etc/muster/token"
 END
 muster config check
-# In a cloud the metadata service tells this text: pods are kept away from it.
-systemctl enable --now --no-block muster-metadata.service
 systemctl enable --now --no-block muster.service

@@ -15,7 +15,7 @@ write_files:
       program_url=''
       program_sha256=''
       secret='muster-token'
-      units='muster-metadata.service muster-leave.service'
+      units='muster-leave.service'
   - path: /var/lib/cloud/muster/functions
     permissions: "0644"
     content: |
@@ -138,10 +138,6 @@ write_files:
 
       for unit in ${units:-}; do
         has systemctl || { echo "muster: $unit is off, because it needs systemd. See docs/host.md#distributions" >&2; continue; }
-        if [ "$unit" = muster-metadata.service ] && ! has nft; then
-          { apt-get -qq update && apt-get -qq -y install nftables; } || dnf -qy install nftables ||
-            zypper -qn install nftables || echo "muster: without nftables, pods reach the metadata service" >&2
-        fi
         systemctl enable --now --no-block "$unit" || echo "muster: $unit was not enabled" >&2
       done
 

@@ -15,7 +15,7 @@ take_over() {
     echo "muster: /usr/local/bin/muster was installed by hand: it is kept as muster.by-hand, and a link to /usr/bin/muster stands in its place"
     took_over=yes
   fi
-  for name in muster muster-leave muster-metadata; do
+  for name in muster muster-leave; do
     unit=/etc/systemd/system/$name.service
     wanted=/etc/systemd/system/multi-user.target.wants/$name.service
     if [ -f "$unit" ] && [ ! -L "$unit" ]; then

@@ -177,10 +177,6 @@ build {
     source      = "${path.root}/../systemd/muster-leave.service"
     destination = "/var/tmp/muster-leave.service"
   }
-  provisioner "file" {
-    source      = "${path.root}/../systemd/muster-metadata.service"
-    destination = "/var/tmp/muster-metadata.service"
-  }
   # Without the directory, the upload would succeed and leave one file of that name.
   provisioner "shell" {
     inline = ["mkdir -p /var/tmp/k3s"]

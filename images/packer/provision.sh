@@ -1,9 +1,8 @@
 #!/bin/sh
 # Makes the machine that it runs on into a golden image, as root: what packer's builders call, and what a person may run on any
 # Debian or Ubuntu machine that is to be captured. It expects /var/tmp/muster, /var/tmp/muster.service,
-# /var/tmp/muster-leave.service and, when k3s is to be baked in, /var/tmp/k3s with the release's checksum file. The unit that keeps pods
-# from the metadata service of a cloud, /var/tmp/muster-metadata.service, may be left out. After it the machine is to be switched off, not
-# used.
+# /var/tmp/muster-leave.service and, when k3s is to be baked in, /var/tmp/k3s with the release's checksum file. After it the machine is to be
+# switched off, not used.
 set -eu
 cd /
 
@@ -21,9 +20,8 @@ if command -v cloud-init >/dev/null; then cloud-init status --wait >/dev/null ||
 
 # What reads user-data (Google's Debian is without it), and what the user-data of the clouds calls (docs/images.md).
 missing=""
-for program in cloud-init nft curl; do
-  command -v "$program" >/dev/null && continue
-  case $program in nft) missing="$missing nftables" ;; *) missing="$missing $program" ;; esac
+for program in cloud-init curl; do
+  command -v "$program" >/dev/null || missing="$missing $program"
 done
 if [ -n "$missing" ]; then
   apt-get -qq update
@@ -33,9 +31,7 @@ if [ -n "$missing" ]; then
 fi
 
 install -D -m 0755 /var/tmp/muster /usr/local/bin/muster
-for unit in muster.service muster-leave.service muster-metadata.service; do
-  # Templates that were written for version 0.1.0 do not bring it.
-  [ "$unit" = muster-metadata.service ] && [ ! -e "/var/tmp/$unit" ] && continue
+for unit in muster.service muster-leave.service; do
   install -D -m 0644 "/var/tmp/$unit" "/etc/systemd/system/$unit"
 done
 if [ -e /var/tmp/k3s ]; then

@@ -124,6 +124,7 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
         }
         let outcome = match &step.act {
             HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
+            HostAct::BlockMetadata(is_on) => block_metadata(machine, *is_on),
             act => perform(machine, &mut journal, step.row, act).await?,
         };
         reports.push(report(step, outcome));
@@ -131,6 +132,13 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
     }
     reports.extend(reload_owed(machine, &mut journal).await?);
     Ok(reports)
+}
+
+pub(super) fn block_metadata<M: Machine>(machine: &mut M, is_on: bool) -> StepOutcome {
+    match machine.block_metadata(is_on) {
+        Ok(()) => StepOutcome::Done,
+        Err(error) => StepOutcome::Failed(chain(&error)),
+    }
 }
 
 fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {

@@ -41,6 +41,9 @@ pub enum HostError {
         #[source]
         source: std::io::Error,
     },
+    /// Some of the rules may have been changed.
+    #[error("cannot change the routing rules")]
+    RoutingRules(#[source] std::io::Error),
     /// A module could not be loaded or unloaded.
     #[error("cannot {action} the module {name}")]
     Module {

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_core::profile::{Manager, Package};
 use muster_core::types::Known;
 use muster_sys::edge::fs::mounts::Mount;
+use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::Address;
 use muster_sys::edge::net::netif::routes::Route;
 
@@ -187,6 +188,8 @@ pub struct LiveFacts {
     pub command_line_file: Option<&'static str>,
     /// The addresses of all interfaces; absent for a captured machine.
     pub addresses: Known<Vec<Address>>,
+    /// Absent for a captured machine.
+    pub metadata_block: Known<MetadataBlock>,
     /// The routes of both families.
     pub routes: Known<Vec<Route>>,
     /// Interface of an IPv4 default route.

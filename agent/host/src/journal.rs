@@ -71,7 +71,7 @@ pub enum Change {
 }
 
 impl Change {
-    /// The change that an act makes; none for acts that leave nothing to undo.
+    /// The change that an act makes; none for acts that can be undone without a record.
     pub fn of(act: &HostAct) -> Option<Self> {
         Some(match act {
             HostAct::SwapOff { path, priority } => Change::Swap { path: path.clone(), priority: *priority },
@@ -84,7 +84,7 @@ impl Change {
             }
             HostAct::Install { package, manager } => Change::Package { package: *package, manager: *manager },
             HostAct::UfwAllow { rule } => Change::Ufw { rule: rule.clone() },
-            HostAct::ReloadUnits => return None,
+            HostAct::ReloadUnits | HostAct::BlockMetadata(_) => return None,
         })
     }
 

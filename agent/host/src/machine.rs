@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use muster_core::profile::Manager;
 use muster_core::types::Known;
+use muster_sys::edge::net::metadata_block;
 use muster_sys::edge::systemd::transient;
 use muster_sys::edge::{exec, fs};
 
@@ -45,6 +46,8 @@ pub trait Machine: Send {
     fn remove_directory(&mut self, path: &str) -> Result<(), HostError>;
     /// Sets a sysctl of the running kernel.
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError>;
+    /// Adds the routing rules that block the metadata service, or deletes them.
+    fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError>;
     /// Turns swap off. This takes as long as moving its pages back to memory.
     fn swap_off(&mut self, path: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Turns swap on; a negative priority leaves it to the kernel.
@@ -189,6 +192,11 @@ impl Machine for LocalMachine {
         let path = self.tree.at(&format!("/proc/sys/{}", key_path(key)))?;
         let mut file = File::options().write(true).open(path).map_err(fail)?;
         file.write_all(value.as_bytes()).map_err(fail)
+    }
+
+    fn block_metadata(&mut self, is_on: bool) -> Result<(), HostError> {
+        let done = if is_on { metadata_block::set() } else { metadata_block::remove() };
+        done.map_err(HostError::RoutingRules)
     }
 
     async fn swap_off(&mut self, path: &str) -> Result<(), HostError> {

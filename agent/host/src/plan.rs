@@ -22,6 +22,7 @@ mod kernel;
 mod machine;
 mod managed_file;
 mod measured;
+mod metadata;
 mod modules;
 mod networks;
 mod runtime;
@@ -132,6 +133,7 @@ impl HostWanted {
             RowKind::Module(name, _) => !ON_REQUEST.contains(&name) || self.modules.contains(name),
             RowKind::Package(package) => self.packages.contains(package.word()),
             RowKind::Sysctl(IPV6_FORWARDING, _) => self.ipv6,
+            RowKind::Metadata => !self.balances,
             _ => true,
         }
     }
@@ -384,9 +386,9 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         row.applies.to(wanted.role) && wanted.asks(row) && (balances || !wanted.balances)
     };
     for row in ROWS.iter().filter(asked) {
-        if wanted.skip.contains(row.name) {
-            plan.rows.push(state(row, HostVerdict::Skipped, false, "switched off by host.skip".into()));
-        } else if let Some(judged) = judge(row, facts, wanted) {
+        let is_skipped = wanted.skip.contains(row.name);
+        let judged = if is_skipped { Some(judge_skipped(row, facts)) } else { judge(row, facts, wanted) };
+        if let Some(judged) = judged {
             add_row(&mut plan, row, judged, wanted);
         }
     }
@@ -411,8 +413,14 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
         RowKind::Logind => machine::logind(facts, wanted.shutdown_period),
         RowKind::Package(package) => Some(machine::package(package, facts)),
         RowKind::Firewall => firewall::judge(facts, wanted),
+        RowKind::Metadata => metadata::judge(facts),
         RowKind::Check(check) => checks::judge(check, facts, wanted),
     }
+}
+
+fn judge_skipped(row: &Row, facts: &HostFacts) -> RowResult {
+    let steps = if row.kind == RowKind::Metadata { metadata::plan_removal(facts) } else { Vec::new() };
+    RowResult { verdict: HostVerdict::Skipped, steps, ..RowResult::ok("switched off by host.skip") }
 }
 
 fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowState {

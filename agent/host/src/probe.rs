@@ -14,7 +14,8 @@ use muster_core::types::{Known, try_known};
 pub use self::live::upstream_name_servers;
 pub use self::live::{container, k3s_process};
 pub(super) use self::live::{
-    default_route, effect_seen, forwarding as switches, is_bridge_of_pods, routes, sysctl_value,
+    default_route, effect_seen, forwarding as switches, is_bridge_of_pods, read_metadata_block, routes,
+    sysctl_value,
 };
 use self::services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
 use crate::facts::{firewall, kernel, swap, sysctl};

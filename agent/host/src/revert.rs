@@ -1,13 +1,15 @@
 //! Undoes exactly Muster's changes, by reading the journal backwards. Anything that somebody else has changed
 //! since is reported and left alone.
 
-use muster_core::profile::{Level, row};
+use muster_core::profile::{Level, METADATA_ROW, row};
 use muster_core::types::chain;
+use muster_sys::edge::net::metadata_block::MetadataBlock;
 
-use crate::apply::reload_owed;
+use crate::apply::{block_metadata, reload_owed};
 use crate::change_state::{ChangeState, change_state};
 use crate::journal_file::JournalFile;
-use crate::{Change, HostError, JournalEntry, JournalRecord, Machine, StepOutcome, StepReport};
+use crate::probe::read_metadata_block;
+use crate::{Change, HostAct, HostError, JournalEntry, JournalRecord, Machine, StepOutcome, StepReport};
 
 /// Undoes every change in the journal, the latest first; the journal is removed once it is empty.
 ///
@@ -15,13 +17,23 @@ use crate::{Change, HostError, JournalEntry, JournalRecord, Machine, StepOutcome
 /// When the journal cannot be read, trusted or written. A change that cannot be undone is no error: it stays
 /// in the journal and is reported.
 pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {
-    if machine.journal().is_absent() {
-        return Ok(Vec::new());
+    let mut reports = Vec::new();
+    if !machine.journal().is_absent() {
+        machine.lock()?;
+        let undone = locked(machine).await;
+        machine.unlock();
+        reports = undone?;
     }
-    machine.lock()?;
-    let reports = locked(machine).await;
-    machine.unlock();
-    reports
+    // The gate adds these rules, too, so they are not in the journal.
+    if read_metadata_block(machine.tree()).yes().is_some_and(|block| *block != MetadataBlock::Missing) {
+        reports.push(StepReport {
+            row: METADATA_ROW.into(),
+            level: Level::Needed,
+            what: HostAct::BlockMetadata(false).to_string(),
+            outcome: block_metadata(machine, false),
+        });
+    }
+    Ok(reports)
 }
 
 async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostError> {

@@ -361,6 +361,11 @@ impl Machine for PlayedMachine {
         self.plain(|machine| Ok(fs::remove_directory(&machine.tree.at(path)?)?))
     }
 
+    /// A captured machine has no routing rules.
+    fn block_metadata(&mut self, _: bool) -> Result<(), HostError> {
+        self.plain(|_| Ok(()))
+    }
+
     fn set_sysctl(&mut self, key: &str, value: &str) -> Result<(), HostError> {
         self.plain(|machine| {
             put(machine.root(), &format!("/proc/sys/{}", key_path(key)), &format!("{value}\n"));

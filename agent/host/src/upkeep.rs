@@ -7,11 +7,12 @@ use std::time::Duration;
 use muster_core::decide::Fault;
 use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
 use muster_core::types::Known;
+use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::routes::RouteTable;
 
 use crate::facts::swap::parse_swaps;
 use crate::facts::sysctl::plain;
-use crate::probe::{default_route, routes, switches, sysctl_value};
+use crate::probe::{default_route, read_metadata_block, routes, switches, sysctl_value};
 use crate::{HostError, HostWanted, Machine, StepOutcome, StepReport, Tree, apply, plan, probe_with};
 
 /// The pause between checks. Each reads some twenty small files of the kernel.
@@ -105,6 +106,7 @@ fn fault(of: &Row, repaired: &Repaired) -> Option<Fault> {
 fn subject(row: &Row) -> &'static str {
     match row.kind {
         RowKind::Sysctl(key, _) => key,
+        RowKind::Metadata => "the block of the metadata service",
         _ => row.name,
     }
 }
@@ -135,9 +137,12 @@ pub async fn repair<M: Machine>(
     Ok(Checked { off, still_off, reports })
 }
 
-/// Rows that are watched: sysctls without which pods lose their network, and swap.
+/// Rows that are watched: sysctls without which pods lose their network, swap, and the metadata block.
 fn is_watched(row: &Row) -> bool {
-    matches!((row.kind, row.level), (RowKind::Sysctl(..), Level::Needed) | (RowKind::Swap, _))
+    matches!(
+        (row.kind, row.level),
+        (RowKind::Sysctl(..), Level::Needed) | (RowKind::Swap | RowKind::Metadata, _)
+    )
 }
 
 /// The watched rows that are not met. An unreadable value does not count as changed.
@@ -152,6 +157,9 @@ pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> 
             .text("/proc/swaps")
             .yes()
             .is_some_and(|text| parse_swaps(text).is_ok_and(|all| !all.is_empty())),
+        RowKind::Metadata => {
+            read_metadata_block(tree).yes().is_some_and(|block| *block != MetadataBlock::Complete)
+        }
         _ => false,
     };
     ROWS.iter().filter(asked).filter(is_off).map(|row| row.name).collect()

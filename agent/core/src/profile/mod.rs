@@ -22,6 +22,9 @@ pub const NETWORK_MANAGER_FILE: &str = "/etc/NetworkManager/conf.d/90-muster.con
 /// with a `u`.
 pub const LOGIND_FILE: &str = "/etc/systemd/logind.conf.d/zz-muster.conf";
 
+/// The row that keeps pods away from a cloud's metadata service.
+pub const METADATA_ROW: &str = "metadata";
+
 /// The kernel's switch of forwarding for all interfaces of IPv4. `net.ipv4.conf.all.forwarding` is the same
 /// one.
 pub const FORWARDING: &str = "net.ipv4.ip_forward";
@@ -239,6 +242,8 @@ pub enum RowKind {
     Package(Package),
     /// The firewall of the host.
     Firewall,
+    /// The routing rules that keep pods away from a cloud's metadata service.
+    Metadata,
     /// A condition that is only checked.
     Check(Check),
 }
@@ -287,6 +292,7 @@ impl Row {
                 "ufw switched on, firewalld enabled, saved nftables or iptables rules that end in a refusal"
                     .into()
             }
+            RowKind::Metadata => "the routing rules 80 to 82 in `ip rule`".into(),
             RowKind::Check(check) => check.probed(),
         }
     }
@@ -300,6 +306,7 @@ impl Row {
             RowKind::Firewall => {
                 "with `host.firewall = \"open\"`: `ufw allow`; firewalld policies of our own"
             }
+            RowKind::Metadata => "the rules are added, also before each start of k3s",
             RowKind::Sysctl(..) => "written below `/proc/sys`",
             RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file is written"
@@ -315,6 +322,7 @@ impl Row {
             RowKind::Module(..) => "modprobe -r, if Muster loaded it and nothing uses it",
             RowKind::Package(_) => "the package removed, if Muster installed it; what came with it stays",
             RowKind::Firewall => "`ufw delete allow`; the files from before, or none",
+            RowKind::Metadata => "the rules are deleted, also if the row is skipped",
             RowKind::Sysctl(..) => "the value from before",
             RowKind::KeepModules | RowKind::KeepSysctls | RowKind::NetworkManager | RowKind::Logind => {
                 "the file from before, or none"

@@ -1,8 +1,8 @@
 //! The rows of the wanted host.
 
 use super::{
-    Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, Need, Package, Protocol, Row,
-    RowKind, Wish,
+    Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, Need, Package,
+    Protocol, Row, RowKind, Wish,
 };
 
 use Blocks::{Everything, Nothing, Server};
@@ -39,6 +39,13 @@ pub const ROWS: &[Row] = &[
         Muster,
         Everything,
         "a cluster may depend on a k3s that Muster did not install: nothing is changed on its machine",
+    ),
+    needed(
+        METADATA_ROW,
+        RowKind::Metadata,
+        Muster,
+        Everything,
+        "a pod that reaches a cloud's metadata service can get the cluster token from the user-data or with the machine's role",
     ),
     wished(
         "swap",

@@ -43,6 +43,8 @@ pub enum HostAct {
         /// As `ufw allow` takes it.
         rule: String,
     },
+    /// Adds the routing rules that block the metadata service, or deletes them.
+    BlockMetadata(bool),
     /// Sets a sysctl in the running kernel.
     SetSysctl {
         /// Its key, as sysctl takes it.
@@ -63,6 +65,8 @@ impl fmt::Display for HostAct {
                 write!(f, "install the package {}", package.name(*manager))
             }
             HostAct::UfwAllow { rule } => write!(f, "ufw allow {rule}"),
+            HostAct::BlockMetadata(true) => f.write_str("block the metadata service for pods"),
+            HostAct::BlockMetadata(false) => f.write_str("open the metadata service to pods"),
             HostAct::LoadModule { name } => write!(f, "load the module {name}"),
             HostAct::SetSysctl { key, before, after } => write!(f, "set {key} from {before} to {after}"),
         }

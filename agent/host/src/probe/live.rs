@@ -8,6 +8,7 @@ use muster_core::types::{Known, try_known, try_yes};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::mounts::Mount;
 use muster_sys::edge::net::link::{LinkKind, kind_of};
+use muster_sys::edge::net::metadata_block::{self, MetadataBlock};
 use muster_sys::edge::net::netif::routes::{Route, RouteTable, default_interface};
 use muster_sys::edge::net::netif::{self, Address};
 use muster_sys::edge::net::sockets::{self, ListeningSocket};
@@ -81,6 +82,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
             (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flatten().cloned().collect()),
         },
         addresses: addresses(tree),
+        metadata_block: read_metadata_block(tree),
         listeners: Known::Absent,
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
@@ -121,6 +123,13 @@ fn addresses(tree: &Tree) -> Known<Vec<Address>> {
         return Known::Absent;
     }
     netif::addresses().map_or_else(|error| Known::unknown("the interfaces", error.to_string()), Known::Yes)
+}
+
+pub(crate) fn read_metadata_block(tree: &Tree) -> Known<MetadataBlock> {
+    if tree.root() != Path::new("/") {
+        return Known::Absent;
+    }
+    Known::of_result("the routing rules", metadata_block::read())
 }
 
 fn flatten<T>(known: Known<Option<T>>) -> Known<T> {

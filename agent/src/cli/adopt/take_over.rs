@@ -58,6 +58,11 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
         here.settings.servers,
         names(&NodeInfo::is_server)
     );
+    if !here.settings.host.skip.contains(muster_core::profile::METADATA_ROW) {
+        paragraph!(
+            "Pods outside the host network lose access to a cloud's metadata service. If they use the machine's role, first set host.skip = [\"metadata\"] on each machine."
+        );
+    }
     paragraph!("Do not run the old installer, playbook or Terraform module on these machines again.");
     let is_private = |mode: &String| mode.trim_start_matches('0') == "600";
     let is_open = |flags: K3sFlags| !flags.values("write-kubeconfig-mode").iter().all(is_private);

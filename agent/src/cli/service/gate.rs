@@ -1,19 +1,23 @@
 //! `muster gate`: k3s's unit calls it before every start. It is quick and uses local facts only.
 
 use std::io::IsTerminal;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, FAILED};
+use muster_config::Env;
 use muster_core::decide::gate::{may_start, may_start_watched};
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::gate::GateLedger;
-use muster_core::types::{Known, chain};
+use muster_core::profile::METADATA_ROW;
+use muster_core::types::{Known, Rule, chain};
 use muster_k3s::config::started::Started;
 use muster_k3s::config::{containerd, kubelet};
 use muster_k3s::service::logtext::GATE_OPENED;
 use muster_k3s::service::proxy;
+use muster_k3s::settings::load_without_token;
 use muster_k3s::{Paths, probe};
+use muster_sys::edge::net::metadata_block;
 use muster_sys::ledger;
 
 use crate::cli::args::GateRole;
@@ -48,6 +52,14 @@ pub(crate) fn gate(
         Ok(()) => {
             // At a terminal this is only a query, and k3s does not start.
             if !std::io::stdin().is_terminal() {
+                if !watched && let Err(error) = block_metadata(ctx) {
+                    eprintln!(
+                        "muster gate: {}: cannot block the metadata service for pods: {error}; if it does not \
+                         lead to the token, set host.skip = [\"{METADATA_ROW}\"]",
+                        Rule::HostMetadata
+                    );
+                    return Ok(FAILED);
+                }
                 Started::note(&paths);
                 if !watched && let Err(error) = containerd::write_drop_in(&paths) {
                     eprintln!("muster: images may not survive a power cut: {}", chain(&error));
@@ -66,6 +78,14 @@ pub(crate) fn gate(
             eprintln!("muster gate: {}: {}; {}", why.rule, why.detail, why.next);
             Ok(FAILED)
         }
+    }
+}
+
+/// After a boot, k3s may start pods before the agent runs. Settings that cannot be read do not lift the block.
+fn block_metadata(ctx: &Invocation) -> std::io::Result<()> {
+    match load_without_token(Path::new("/"), &Env::of_process(), &ctx.flags) {
+        Ok(settings) if settings.host.skip.contains(METADATA_ROW) => Ok(()),
+        _ => metadata_block::set(),
     }
 }
 

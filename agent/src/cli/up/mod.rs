@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::terminal::screen::Detail;
-use muster_client::cli::{DONE, runtime, user_data};
+use muster_client::cli::{DONE, runtime};
 use muster_config::Env;
 use muster_core::status::Status;
 use muster_k3s::release::fetch::{AskVersion, RunBinary};
@@ -24,7 +24,6 @@ use muster_sys::edge::systemd::{self, InitKind};
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
 const LEAVE_UNIT: &str = include_str!("../../../../images/systemd/muster-leave.service");
-pub(super) const METADATA_UNIT: &str = user_data::new_machine::METADATA_UNIT;
 const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 /// Where the units look for the binary, as they are shipped.
 const BINARY: &str = "/usr/local/bin/muster";
@@ -166,11 +165,10 @@ async fn start_service(status_file: &Path, verbose: bool) -> anyhow::Result<()> 
     let absent = "neither systemd nor OpenRC runs here: start `muster run` under your own supervisor";
     let init = systemd::detect().into_result()?.context(absent)?;
     let files: &[(&str, &str, u32)] = match init.kind() {
-        // The other units are only installed here, not enabled.
+        // The second unit is only installed here, not enabled.
         InitKind::Systemd => &[
             ("/etc/systemd/system/muster.service", SYSTEMD_UNIT, 0o644),
             ("/etc/systemd/system/muster-leave.service", LEAVE_UNIT, 0o644),
-            ("/etc/systemd/system/muster-metadata.service", METADATA_UNIT, 0o644),
         ],
         InitKind::OpenRc => &[("/etc/init.d/muster", OPENRC_SCRIPT, 0o755)],
     };

@@ -68,7 +68,7 @@ impl Layer<'_> {
         put(conf::CONFIG_FILE, 0o644, self.conf.render().as_bytes())?;
         put(conf::TOKEN_FILE, 0o600, format!("{}\n", token()).as_bytes())?;
         // As in an image: all units are installed, and only the agent's is enabled.
-        for name in ["muster.service", "muster-leave.service", "muster-metadata.service"] {
+        for name in ["muster.service", "muster-leave.service"] {
             let unit = binaries::workspace().join("images/systemd").join(name);
             let unit = fs::read(&unit).with_context(|| format!("read {}", unit.display()))?;
             put(&format!("etc/systemd/system/{name}"), 0o644, &unit)?;

@@ -6,8 +6,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-use super::new_machine::METADATA_UNIT;
-
 /// Where the scripts find their data. Unlike `/run`, it survives a reboot in the first boot.
 pub(super) const DATA_DIR: &str = "/var/lib/cloud/muster";
 
@@ -67,7 +65,6 @@ fn fits_literal_block(text: &str) -> bool {
 /// The user-data of `muster invite --cloud-init`.
 pub fn wrap_invitation(invitation: &str) -> Zeroizing<String> {
     let mut config = CloudConfig::new("Made by muster invite. It contains a token: keep it secret.");
-    config.add_file("/etc/systemd/system/muster-metadata.service", 0o644, METADATA_UNIT);
     config.add_file(&format!("{DATA_DIR}/invitation"), 0o600, invitation);
     config.add_script("muster-did-not-join", include_str!("scripts/join.sh"));
     config.finish()

@@ -85,11 +85,8 @@ impl FirstBoot {
             set("secret", secret);
         }
 
-        if self.leaves_on_poweroff || self.cloud.is_some_and(Cloud::has_groups) {
-            set("units", "muster-metadata.service muster-leave.service");
-        } else {
-            set("units", "muster-metadata.service");
-        }
+        let leaves = self.leaves_on_poweroff || self.cloud.is_some_and(Cloud::has_groups);
+        set("units", if leaves { "muster-leave.service" } else { "" });
         text
     }
 }

@@ -6,7 +6,6 @@ use serde_json::Value as Json;
 
 pub const CONFIG_FILE: &str = "/etc/muster/muster.toml";
 pub const TOKEN_FILE: &str = "/etc/muster/token";
-pub const METADATA_UNIT: &str = include_str!("../../../../../images/systemd/muster-metadata.service");
 
 pub fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetting> {
     let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();

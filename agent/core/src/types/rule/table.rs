@@ -84,6 +84,10 @@ rules! {
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
             | "changes nothing on this machine, and parks"
             | "do not stop that k3s. To adopt its cluster: `muster adopt`. To leave the machine to its cluster: `systemctl disable --now muster`. If Muster installed that k3s and lost its state directory, put the directory back as it was last";
+        HostMetadata "host.metadata" Either:
+            "the routing rules that keep pods away from a cloud's [metadata service](clouds.md#pods-and-the-metadata-service) were deleted, or cannot be set"
+            | "sets them again, and does not start k3s without them"
+            | r#"find the program that deletes them, or use a kernel with policy routing. If no metadata service leads to the token, set `host.skip = ["metadata"]`"#;
         HostDefaultRoute "host.default-route" Either:
             "the machine has no default route, so it reaches no Kubernetes service"
             | "parks, unless `node-ip` or `interface` is set"

@@ -5,23 +5,19 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::Path;
 
-use netlink_packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
-};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, CacheInfo,
 };
 use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage};
-use netlink_sys::protocols::NETLINK_ROUTE;
-use netlink_sys::{Socket, SocketAddr};
 use nix::sys::socket::{LinkAddr, bind};
 
 use super::neighbour;
 use super::neighbour::Hardware;
 use crate::edge::fs;
 use crate::edge::net::netif;
+use crate::edge::net::netlink::{ask, encode};
 
 /// The message and the advice for an address that a machine outside the cluster has.
 pub fn address_in_use(address: IpAddr, by: Option<Hardware>) -> (String, &'static str) {
@@ -76,14 +72,14 @@ impl NetworkCard {
         lifetime.ifa_valid = seconds;
         message.attributes.push(AddressAttribute::CacheInfo(lifetime));
         message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad | AddressFlags::Noprefixroute));
-        ask(Request::new(libc::RTM_NEWADDR, &message), NLM_F_CREATE | NLM_F_REPLACE)
+        ask(libc::RTM_NEWADDR, NLM_F_CREATE | NLM_F_REPLACE, encode(&message)).map(drop)
     }
 
     /// Removes the address. It is no error if it is not there.
     pub fn remove_address(&self, address: IpAddr) -> io::Result<()> {
-        match ask(Request::new(libc::RTM_DELADDR, &self.message(address)), 0) {
+        match ask(libc::RTM_DELADDR, 0, encode(&self.message(address))) {
             Err(error) if error.raw_os_error() == Some(libc::EADDRNOTAVAIL) => Ok(()),
-            other => other,
+            other => other.map(drop),
         }
     }
 
@@ -115,7 +111,7 @@ impl NetworkCard {
         }));
 
         // This fails if the kernel has no such entry.
-        let _ = ask(Request::new(libc::RTM_DELNEIGH, &message), 0);
+        let _ = ask(libc::RTM_DELNEIGH, 0, encode(&message));
     }
 
     /// A socket for whole frames of the protocol that resolves this address, on this card.
@@ -163,59 +159,4 @@ fn receive_only_icmp(socket: &OwnedFd) -> io::Result<()> {
         )
     };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
-}
-
-/// A type of message, and its body. The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for
-/// links and routes.
-struct Request(u16, Vec<u8>);
-
-impl Request {
-    fn new(kind: u16, message: &impl Emitable) -> Self {
-        let mut body = vec![0; message.buffer_len()];
-        message.emit(&mut body);
-        Self(kind, body)
-    }
-}
-
-impl NetlinkSerializable for Request {
-    fn message_type(&self) -> u16 {
-        self.0
-    }
-
-    fn buffer_len(&self) -> usize {
-        self.1.len()
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer[..self.1.len()].copy_from_slice(&self.1);
-    }
-}
-
-/// The kernel answers with an error code, which is 0 on success.
-impl NetlinkDeserializable for Request {
-    type Error = io::Error;
-
-    fn deserialize(header: &NetlinkHeader, _: &[u8]) -> io::Result<Self> {
-        Err(io::Error::other(format!("the kernel answered with a message of type {}", header.message_type)))
-    }
-}
-
-/// One request about an address, and the kernel's answer.
-fn ask(message: Request, flags: u16) -> io::Result<()> {
-    let mut socket = Socket::new(NETLINK_ROUTE)?;
-    socket.bind_auto()?;
-    socket.connect(&SocketAddr::new(0, 0))?;
-    let mut header = NetlinkHeader::default();
-    header.flags = NLM_F_REQUEST | NLM_F_ACK | flags;
-    let mut message = NetlinkMessage::new(header, NetlinkPayload::InnerMessage(message));
-    message.finalize();
-    let mut bytes = vec![0; message.buffer_len()];
-    message.serialize(&mut bytes);
-    socket.send(&bytes, 0)?;
-    let (answer, _) = socket.recv_from_full()?;
-    let answer = NetlinkMessage::<Request>::deserialize(&answer).map_err(io::Error::other)?;
-    match answer.payload {
-        NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
-        _ => Ok(()),
-    }
 }

@@ -3,7 +3,11 @@
 #[cfg(target_os = "linux")]
 pub mod link;
 #[cfg(target_os = "linux")]
+pub mod metadata_block;
+#[cfg(target_os = "linux")]
 pub mod netif;
+#[cfg(target_os = "linux")]
+pub(super) mod netlink;
 #[cfg(target_os = "linux")]
 pub mod path;
 #[cfg(target_os = "linux")]

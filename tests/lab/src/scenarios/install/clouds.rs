@@ -90,13 +90,11 @@ pub(super) fn clouds(ctx: &mut Context) -> Result<()> {
     }
     for (host, cloud) in lab.hosts[STORES.len()..].iter().zip(PLAIN) {
         ensure!(is(host, conf::TOKEN_FILE, &token), "{cloud}'s token is not that of the user-data");
-        let rules = host.shell("nft list table inet muster_metadata")?;
-        ensure!(
-            ["hook forward", "169.254.42.42, 169.254.169.254 } tcp dport != 53 drop", "fd00:42::42"]
-                .iter()
-                .all(|part| rules.contains(part)),
-            "{cloud}: pods reach the metadata service: {rules}"
-        );
+        // The scenario `metadata-block` has a pod that tries it.
+        let forwarded =
+            format!("ip route get {METADATA} from 10.77.0.200 iif host0 ipproto tcp dport 80 2>&1; true");
+        let route = host.shell(&forwarded)?;
+        ensure!(route.contains("Permission denied"), "{cloud}: pods reach the metadata service: {route}");
         let answered =
             host.inside(&["curl", "-fsS", "--max-time", "5", &metadata.url], Duration::from_secs(10))?;
         ensure!(

@@ -45,11 +45,10 @@ const ASK_NOT: &str = "/etc/systemd/system/k3s.service.d/90-without-muster.conf"
 /// The unit that makes a machine leave when it is powered off. It is shipped, but not enabled.
 const LEAVES: &str = "/usr/lib/systemd/system/muster-leave.service";
 /// The files that the lab installs in a host, as a user would by hand.
-pub(super) const BY_HAND: [&str; 4] = [
+pub(super) const BY_HAND: [&str; 3] = [
     "/usr/local/bin/muster",
     "/etc/systemd/system/muster.service",
     "/etc/systemd/system/muster-leave.service",
-    "/etc/systemd/system/muster-metadata.service",
 ];
 const DATA: &str = "/var/lib/rancher/k3s/server/db";
 

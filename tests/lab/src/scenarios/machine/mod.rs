@@ -7,6 +7,7 @@ mod footprint;
 mod host;
 mod kubelet;
 pub(super) mod memory;
+mod metadata;
 mod provider_id;
 
 use super::Scenario;
@@ -17,6 +18,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     kubelet::SCENARIOS,
     footprint::SCENARIOS,
     memory::SCENARIOS,
+    metadata::SCENARIOS,
     provider_id::SCENARIOS,
     bad_host::SCENARIOS,
     bad_input::SCENARIOS,

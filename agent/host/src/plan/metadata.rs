@@ -1,0 +1,73 @@
+//! Plans the routing rules that keep pods away from a cloud's metadata service.
+//!
+//! Every machine gets them, because Muster cannot know what its user-data and its cloud identity lead to.
+
+use muster_core::types::Known;
+use muster_sys::edge::net::metadata_block::MetadataBlock;
+
+use super::{HostAct, RowResult};
+use crate::HostFacts;
+
+/// There is no row for an image, because the rules last only until the next boot.
+pub(super) fn judge(facts: &HostFacts) -> Option<RowResult> {
+    Some(match &facts.live.as_ref()?.metadata_block {
+        Known::Absent => return None,
+        Known::Unknown(unread) => RowResult::unknown(unread),
+        Known::Yes(MetadataBlock::Complete) => RowResult::ok("blocked for pods"),
+        Known::Yes(MetadataBlock::Partial | MetadataBlock::Missing) => {
+            RowResult::with_steps("open to pods", vec![HostAct::BlockMetadata(true)])
+        }
+    })
+}
+
+/// Whoever skips this row has pods that need the service, so the rules must not stay until the next boot.
+pub(super) fn plan_removal(facts: &HostFacts) -> Vec<HostAct> {
+    match facts.live.as_ref().and_then(|live| live.metadata_block.yes()) {
+        Some(MetadataBlock::Complete | MetadataBlock::Partial) => vec![HostAct::BlockMetadata(false)],
+        Some(MetadataBlock::Missing) | None => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::profile::METADATA_ROW;
+
+    use super::*;
+    use crate::testing::copy_of;
+    use crate::{HostPlan, HostWanted, Scope, Tree, plan, probe_as};
+
+    fn plan_with(block: Known<MetadataBlock>, wanted: &HostWanted) -> HostPlan {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
+        facts.live.as_mut().unwrap().metadata_block = block;
+        plan(&facts, wanted)
+    }
+
+    fn acts(block: MetadataBlock, wanted: &HostWanted) -> Vec<HostAct> {
+        let steps = plan_with(Known::Yes(block), wanted).steps;
+        steps.into_iter().filter(|step| step.row == METADATA_ROW).map(|step| step.act).collect()
+    }
+
+    fn skipping() -> HostWanted {
+        HostWanted { skip: [METADATA_ROW.to_owned()].into(), ..HostWanted::default() }
+    }
+
+    #[test]
+    fn the_block_is_set_by_default_and_removed_when_its_row_is_skipped() {
+        let default = HostWanted::default();
+        assert_eq!(acts(MetadataBlock::Missing, &default), [HostAct::BlockMetadata(true)]);
+        assert_eq!(acts(MetadataBlock::Partial, &default), [HostAct::BlockMetadata(true)]);
+        assert_eq!(acts(MetadataBlock::Complete, &default), []);
+
+        assert_eq!(acts(MetadataBlock::Missing, &skipping()), []);
+        assert_eq!(acts(MetadataBlock::Partial, &skipping()), [HostAct::BlockMetadata(false)]);
+        assert_eq!(acts(MetadataBlock::Complete, &skipping()), [HostAct::BlockMetadata(false)]);
+    }
+
+    #[test]
+    fn a_kernel_without_routing_rules_runs_no_k3s_unless_the_row_is_skipped() {
+        let unsupported = || Known::unknown("the routing rules", "Operation not supported");
+        assert!(!plan_with(unsupported(), &HostWanted::default()).may_run());
+        assert!(plan_with(unsupported(), &skipping()).may_run());
+    }
+}

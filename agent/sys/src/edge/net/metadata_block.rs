@@ -1,0 +1,198 @@
+//! Keeps pods away from the clouds' metadata services, which hand out the machine's user-data and its identity. With
+//! either, a pod could get the cluster token.
+//!
+//! The block consists of routing rules, because they need no package and survive the reload of a firewall:
+//!
+//! ```text
+//! 80: from all iif lo goto 82            the machine's own packets skip the block
+//! 81: from all to ADDRESS ... prohibit   one rule for each service
+//! 82: from all nop
+//! ```
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NlasIterator};
+use netlink_packet_route::route::RouteProtocol;
+use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage, RulePortRange};
+use netlink_packet_route::{AddressFamily, IpProtocol};
+
+use super::netlink::{ask, encode};
+
+/// The rules of CNI plugins and VPNs that route pods' packets begin at 100. A rule that is added without a
+/// priority goes before the first one, so lower numbers stay free.
+const SKIP_PRIORITY: u32 = 80;
+const BLOCK_PRIORITY: u32 = 81;
+const END_PRIORITY: u32 = 82;
+
+const SERVICES_V4: [Ipv4Addr; 4] = [
+    Ipv4Addr::new(169, 254, 169, 254),
+    // Scaleway, Azure's WireServer and Alibaba.
+    Ipv4Addr::new(169, 254, 42, 42),
+    Ipv4Addr::new(168, 63, 129, 16),
+    Ipv4Addr::new(100, 100, 100, 200),
+];
+/// AWS, Google, Akamai and Oracle.
+const SERVICES_V6: [Ipv6Addr; 4] = [
+    Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+    Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+];
+/// A pod can have this address, because it is in the IPv6 pod network of k3s's manual. Scaleway gives the user-data
+/// only to a privileged source port, so only those are blocked.
+const SCALEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42);
+const PRIVILEGED_PORTS: RulePortRange = RulePortRange { start: 1, end: 1_023 };
+/// Some of the addresses also resolve names on port 53, and send a load balancer's health checks from ephemeral
+/// ports, which pods must answer. The services use ports from 80 to 32526.
+const SERVICE_PORTS: RulePortRange = RulePortRange { start: 54, end: 32_767 };
+
+/// The size of the kernel's `fib_rule_hdr`, and the places of two of its fields.
+const HEADER: usize = 12;
+const FAMILY: usize = 0;
+const ACTION: usize = 7;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetadataBlock {
+    Complete,
+    Partial,
+    Missing,
+}
+
+pub fn read() -> io::Result<MetadataBlock> {
+    Ok(compare(&list_installed()?))
+}
+
+/// Adds the rules that are missing.
+pub fn set() -> io::Result<()> {
+    let installed = list_installed()?;
+    for rule in list_wanted(&installed).into_iter().filter(|rule| !is_among(rule, &installed)) {
+        // The gate and the agent may add a rule at the same time.
+        match ask(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule) {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+pub fn remove() -> io::Result<()> {
+    for rule in list_wanted(&list_installed()?).into_iter().rev() {
+        match ask(libc::RTM_DELRULE, 0, rule) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+fn list_installed() -> io::Result<Vec<Vec<u8>>> {
+    let installed = ask(libc::RTM_GETRULE, NLM_F_DUMP, encode(&RuleMessage::default()))?;
+    if !has_family(&installed, AddressFamily::Inet) {
+        return Err(io::Error::other("this kernel has no routing rules (CONFIG_IP_MULTIPLE_TABLES)"));
+    }
+    Ok(installed)
+}
+
+/// The kernel has default rules for each family that it supports.
+fn has_family(installed: &[Vec<u8>], family: AddressFamily) -> bool {
+    installed.iter().any(|rule| rule.get(FAMILY) == Some(&u8::from(family)))
+}
+
+fn compare(installed: &[Vec<u8>]) -> MetadataBlock {
+    let wanted = list_wanted(installed);
+    match wanted.iter().filter(|rule| is_among(rule, installed)).count() {
+        0 => MetadataBlock::Missing,
+        count if count == wanted.len() => MetadataBlock::Complete,
+        _ => MetadataBlock::Partial,
+    }
+}
+
+fn is_among(wanted: &[u8], installed: &[Vec<u8>]) -> bool {
+    installed.iter().any(|rule| is_same(wanted, rule))
+}
+
+/// The kernel lists a rule with more attributes than it was given.
+fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
+    if installed.len() < HEADER || installed[..=ACTION] != wanted[..=ACTION] {
+        return false;
+    }
+    let listed: Vec<_> = NlasIterator::new(&installed[HEADER..]).flatten().collect();
+    NlasIterator::new(&wanted[HEADER..])
+        .flatten()
+        .all(|one| listed.iter().any(|other| other.kind() == one.kind() && other.value() == one.value()))
+}
+
+/// In this order the machine itself is never blocked, not even between two rules.
+fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let mut rules = Vec::from(build_skip(AddressFamily::Inet));
+    rules.extend(SERVICES_V4.map(|address| build_block(address.into())));
+    if has_family(installed, AddressFamily::Inet6) {
+        rules.extend(build_skip(AddressFamily::Inet6));
+        rules.extend(SERVICES_V6.map(|address| build_block(address.into())));
+        let mut scaleway = build_block(SCALEWAY_V6.into());
+        scaleway.attributes.push(RuleAttribute::SourcePortRange(PRIVILEGED_PORTS));
+        rules.push(scaleway);
+    }
+    rules.iter().map(encode).collect()
+}
+
+fn build_skip(family: AddressFamily) -> [RuleMessage; 2] {
+    let mut skip = build_rule(family, SKIP_PRIORITY, RuleAction::Goto);
+    skip.attributes.extend([RuleAttribute::Iifname("lo".to_owned()), RuleAttribute::Goto(END_PRIORITY)]);
+    [build_rule(family, END_PRIORITY, RuleAction::Nop), skip]
+}
+
+fn build_block(address: IpAddr) -> RuleMessage {
+    let (family, bits) =
+        if address.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
+    let mut rule = build_rule(family, BLOCK_PRIORITY, RuleAction::Prohibit);
+    rule.header.dst_len = bits;
+    rule.attributes.extend([
+        RuleAttribute::Destination(address),
+        RuleAttribute::IpProtocol(IpProtocol::Tcp),
+        RuleAttribute::DestinationPortRange(SERVICE_PORTS),
+    ]);
+    rule
+}
+
+fn build_rule(family: AddressFamily, priority: u32, action: RuleAction) -> RuleMessage {
+    let mut rule = RuleMessage::default();
+    (rule.header.family, rule.header.action) = (family, action);
+    // systemd-networkd deletes the rules that it does not know, except those of the kernel.
+    rule.attributes = vec![RuleAttribute::Priority(priority), RuleAttribute::Protocol(RouteProtocol::Kernel)];
+    rule
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn default_rules(families: &[AddressFamily]) -> Vec<Vec<u8>> {
+        families.iter().map(|family| encode(&build_rule(*family, 32_766, RuleAction::ToTable))).collect()
+    }
+
+    #[test]
+    fn the_block_is_complete_only_with_every_rule() {
+        let mut installed = default_rules(&[AddressFamily::Inet, AddressFamily::Inet6]);
+        assert_eq!(compare(&installed), MetadataBlock::Missing);
+
+        for mut rule in list_wanted(&installed) {
+            rule.extend(encode(&RuleAttribute::Table(0)));
+            installed.push(rule);
+        }
+        assert_eq!(compare(&installed), MetadataBlock::Complete);
+
+        for deleted in 2..installed.len() {
+            let mut rest = installed.clone();
+            rest.remove(deleted);
+            assert_eq!(compare(&rest), MetadataBlock::Partial, "without rule {deleted}");
+        }
+    }
+
+    #[test]
+    fn a_kernel_without_ipv6_needs_no_rules_for_it() {
+        let wanted = list_wanted(&default_rules(&[AddressFamily::Inet]));
+        assert!(has_family(&wanted, AddressFamily::Inet) && !has_family(&wanted, AddressFamily::Inet6));
+    }
+}

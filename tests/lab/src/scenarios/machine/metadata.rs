@@ -1,0 +1,105 @@
+//! The block of the metadata service. The service is a mock on the lab's switch, which has no way out.
+
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::pods;
+use crate::scenarios::{Context, Scenario};
+use crate::shelf::{Files, Shelf};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "metadata-block",
+    "without nftables, a pod cannot read the metadata service; the block is restored, and k3s does not start without it",
+    block,
+)];
+
+const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
+const WIRE_SERVER: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
+const USER_DATA: &str = "the cluster token";
+const DELETE_RULES: &str = "while ip rule delete priority 81 2>/dev/null; do :; done";
+
+/// A real pod, or a network namespace that the host routes for, because the stand-in runs no pods.
+struct Pod<'a> {
+    host: &'a Host,
+    enter: &'static str,
+}
+
+impl<'a> Pod<'a> {
+    fn start(ctx: &Context, lab: &Lab, host: &'a Host) -> Result<Self> {
+        if ctx.binaries.real {
+            pods::apply(host, &[pods::deployment("client", 1, "")])?;
+            host.shell("k3s kubectl rollout status deployment/client")?;
+            return Ok(Self { host, enter: "k3s kubectl exec deployment/client --" });
+        }
+        host.shell(
+            "set -e; ip netns add pod; ip link add veth0 type veth peer name eth0 netns pod
+             ip address add 10.250.0.1/24 dev veth0; ip link set veth0 up
+             ip -n pod address add 10.250.0.2/24 dev eth0; ip -n pod link set eth0 up
+             ip -n pod route add default via 10.250.0.1",
+        )?;
+        lab.net().on_switch("ip").args(["route", "add", "10.250.0.0/24", "via", &host.address()]).ok()?;
+        Ok(Self { host, enter: "nsenter --net=/run/netns/pod busybox" })
+    }
+
+    /// An error is anything but the user-data or a refused connection.
+    fn can_read(&self, service: &Shelf) -> Result<bool> {
+        let fetch = format!("{} wget -q -O - {}/user-data", self.enter, service.url);
+        let done = self.host.inside(&["sh", "-c", &fetch], Duration::from_secs(60))?;
+        let has_read = done.stdout == USER_DATA;
+        ensure!(has_read || done.stderr.contains("can't connect"), "{fetch}: {}", done.stderr);
+        Ok(has_read)
+    }
+}
+
+fn block(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().up()?;
+    let host = &lab.hosts[0];
+    host.shell("mv /usr/sbin/nft /usr/sbin/nft.away")?;
+    let user_data = tempfile::NamedTempFile::new().context("a file for the user-data")?;
+    std::fs::write(user_data.path(), USER_DATA).context("write the user-data")?;
+    let serve = |address: Ipv4Addr, port: u16| {
+        lab.net()
+            .on_switch("ip")
+            .args(["address", "replace", &format!("{address}/32"), "dev", "br0"])
+            .ok()?;
+        let files = Files::from([("/user-data".to_owned(), user_data.path().to_owned())]);
+        Shelf::open_at(&lab.net(), SocketAddrV4::new(address, port), files)
+    };
+    let (metadata, wire_server, dns) =
+        (serve(METADATA, 80)?, serve(WIRE_SERVER, 32_526)?, serve(METADATA, 53)?);
+    let pod = Pod::start(ctx, &lab, host)?;
+
+    ensure!(pod.can_read(&dns)?, "a pod cannot reach the cloud's name server");
+    for service in [&metadata, &wire_server] {
+        ensure!(!pod.can_read(service)? && service.asked().is_empty(), "a pod reads {}", service.url);
+        let read = host.shell(&format!("curl -fsS --max-time 5 {}/user-data", service.url))?;
+        ensure!(read == USER_DATA, "the machine itself cannot read {}", service.url);
+    }
+    let route =
+        host.shell("ip route get fd00:ec2::254 from fd42::2 iif host0 ipproto tcp dport 80 2>&1; true")?;
+    ensure!(route.contains("Permission denied"), "IPv6 is not blocked: {route}");
+
+    host.shell(DELETE_RULES)?;
+    ctx.says(host, "host.metadata", 60)?;
+    ensure!(!pod.can_read(&metadata)?, "the deleted block is not restored");
+
+    // As after a boot in which k3s starts first.
+    host.shell(&format!("systemctl stop muster; {DELETE_RULES}"))?;
+    ensure!(pod.can_read(&metadata)?, "something else than the block keeps the pod out");
+    let said = host.refuses("setpriv --bounding-set -net_admin muster gate server </dev/null")?;
+    ensure!(said.contains("host.metadata"), "the gate refuses for another reason: {said}");
+    host.shell("systemctl restart k3s")?;
+    ctx.until("the pod can be entered", 30, || Ok(pod.can_read(&dns).ok()))?;
+    ensure!(!pod.can_read(&metadata)?, "k3s has started without the block");
+
+    host.write("/etc/muster/conf.d/70-metadata.toml", "host.skip = [\"metadata\"]\n")?;
+    host.shell("systemctl start muster")?;
+    ctx.until("the skipped block is removed", 30, || Ok(pod.can_read(&metadata)?.then_some(())))?;
+    host.shell("muster gate server </dev/null")?;
+    ensure!(pod.can_read(&metadata)?, "the gate sets a block that is skipped");
+    Ok(())
+}
