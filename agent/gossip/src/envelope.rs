@@ -16,6 +16,10 @@ pub(super) const COOKIE: usize = 16;
 /// way as the first send.
 pub(super) const PIECE: usize = MAX_DATAGRAM - HEADER - TAG - 1 - COOKIE - 6;
 
+/// The low bits of a counter are a keyed hash of the plaintext, and the high ones count the session's datagrams.
+/// That leaves 268 million datagrams for a session, which lasts four hours at most.
+pub(super) const HASH_MASK: u64 = (1 << 36) - 1;
+
 pub(super) const KIND_WHOLE: u8 = 1;
 pub(super) const KIND_FRAGMENT: u8 = 2;
 pub(super) const KIND_CHALLENGE: u8 = 3;
@@ -38,6 +42,11 @@ pub(super) struct Unsealed<'a> {
     pub(super) kind: u8,
     pub(super) cookie: Option<&'a [u8]>,
     pub(super) body: &'a [u8],
+}
+
+/// A datagram's number in its session. Muster 0.7.0 sends that number as the whole counter.
+pub(super) fn sequence(counter: u64) -> u64 {
+    if counter <= HASH_MASK { counter } else { counter >> HASH_MASK.count_ones() }
 }
 
 pub(super) fn nonce(counter: u64) -> Nonce {

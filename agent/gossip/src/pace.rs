@@ -71,8 +71,8 @@ const MAX_CLOCK_JUMP_MS: i64 = 1_000;
 /// The longest session. After a restore, a clock that nothing corrects shows no jump.
 const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 
-/// Decides when this node starts a new session. A virtual machine that was restored with its memory has keys
-/// and counters that were already used.
+/// Decides when this node starts a new session. A virtual machine that was restored with its memory repeats
+/// counters, which its peers drop as replays.
 pub(super) struct Renewal {
     apart: i64,
     since: Duration,

@@ -5,12 +5,14 @@
 //! version 1 | key id 4 | session 16 | counter 8 | AES-256-GCM( kind 1 | cookie 0 or 16 | body ) | tag 16
 //! ```
 //!
-//! The header is authenticated. Each boot session of a sender has a key of its own, so its counter is a sound
-//! nonce. A receiver knows a session together with its address and a window of counters. A datagram from an
-//! unknown session, or from a known one at another address, is answered with a challenge smaller than three
-//! times the request, and is not delivered. The sender then resends its last message for that address with
-//! the challenge's cookie. The cookie is a MAC over session, address and a coarse tick, so the receiver
-//! remembers nothing meanwhile. A challenge counts only if it names a datagram that was recently sent to the
+//! The header is authenticated. Each boot session of a sender has a key of its own, and the counter is the nonce.
+//! The counter only grows, and ends in a hash of the plaintext: see `Sealer::spend`.
+//!
+//! A receiver knows a session together with its address and a window of counters. A datagram from an unknown
+//! session, or from a known one at another address, is answered with a challenge smaller than three times the
+//! request, and is not delivered. The sender then resends its last message for that address with the
+//! challenge's cookie. The cookie is a MAC over session, address and a coarse tick, so the receiver remembers
+//! nothing meanwhile. A challenge counts only if it names a datagram that was recently sent to the
 //! challenge's own source address. It then also proves its own session fresh, so first contact costs one
 //! extra round trip for both sides together.
 //!
@@ -36,9 +38,9 @@ use zeroize::Zeroize;
 
 pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
-    COOKIE, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING, KIND_PING,
-    KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, PIECE, SessionRef, TAG, Unsealed, VERSION, WITH_COOKIE,
-    nonce, read_header, read_plain, unseal,
+    COOKIE, HASH_MASK, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING,
+    KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, PIECE, SessionRef, TAG, Unsealed, VERSION,
+    WITH_COOKIE, nonce, read_header, read_plain, sequence, unseal,
 };
 use super::keys::{GossipKeys, Ring, RingKeyId};
 use super::pending::Pending;
@@ -245,7 +247,7 @@ impl Sealer {
             KIND_RETIRED => return self.read_refusal(&sealed),
             _ => {}
         }
-        if self.sessions.get(&known).is_some_and(|session| !session.window.is_fresh(counter)) {
+        if self.sessions.get(&known).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {
             return Opened::Replayed;
         }
         if sealed.cookie.is_some_and(|cookie| self.is_cookie(now, &sealed.known.1, from, cookie)) {
@@ -257,7 +259,7 @@ impl Sealer {
             }
             return self.challenge(now, from, &sealed, out);
         } else if let Some(session) = self.sessions.get_mut(&known) {
-            session.window.mark(counter);
+            session.window.mark(sequence(counter));
             session.used = now;
         }
         match sealed.kind {
@@ -284,7 +286,7 @@ impl Sealer {
         if let Some(session) = self.sessions.get_mut(&known) {
             session.address = address;
             session.used = now;
-            session.window.mark(counter);
+            session.window.mark(sequence(counter));
             return;
         }
         if self.sessions.len() >= MAX_SESSIONS {
@@ -294,7 +296,7 @@ impl Sealer {
                 self.reassembly.forget(oldest);
             }
         }
-        let window = ReplayWindow::starting_at(counter);
+        let window = ReplayWindow::starting_at(sequence(counter));
         self.sessions.insert(known, PeerSession { address, window, used: now });
     }
 
@@ -404,14 +406,24 @@ impl Sealer {
     }
 
     fn seal_one(&mut self, plain: &mut Vec<u8>) -> Result<Vec<u8>, SealError> {
-        let counter = self.spend()?;
+        let counter = self.spend(plain)?;
         let key = self.own_key.as_ref().ok_or(SealError::Exhausted)?;
         seal_under((&self.ring.sealing().id, key), &self.session, counter, plain)
     }
 
     /// The next counter. It is spent before the cipher sees it: no error path may use a nonce twice.
-    fn spend(&mut self) -> Result<u64, SealError> {
-        self.counter = self.counter.checked_add(1).ok_or(SealError::Exhausted)?;
+    ///
+    /// A machine that is restored with its memory counts the same numbers again, and may even draw the same random
+    /// bytes. With the hash, it seals another plaintext under another nonce, except once in 2^36 datagrams.
+    fn spend(&mut self, plain: &[u8]) -> Result<u64, SealError> {
+        let next = (self.counter | HASH_MASK).checked_add(1).ok_or(SealError::Exhausted)?;
+        let mut context = hmac::Context::with_key(&self.mac);
+        context.update(b"nonce");
+        context.update(&next.to_be_bytes());
+        context.update(plain);
+        let mut hash = [0; 8];
+        hash.copy_from_slice(&context.sign().as_ref()[..8]);
+        self.counter = next | (u64::from_be_bytes(hash) & HASH_MASK);
         Ok(self.counter)
     }
 

@@ -45,7 +45,7 @@ impl Sealer {
         let mut plain = vec![KIND_RETIRED];
         plain.extend_from_slice(&known.1);
         let sealed =
-            self.spend().and_then(|own| seal_under((&known.0, &key), &self.session, own, &mut plain));
+            self.spend(&plain).and_then(|own| seal_under((&known.0, &key), &self.session, own, &mut plain));
         out.extend(sealed.ok().map(|bytes| Datagram { to: from, bytes }));
         Opened::Refused
     }

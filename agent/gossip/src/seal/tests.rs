@@ -360,8 +360,37 @@ fn challenges_are_limited_in_number() {
     assert_eq!(receiver.open(NOW, member, &greeting[1].bytes, &mut out), Opened::Challenged);
 }
 
-/// A machine that was restored with its memory, and its original, must not seal two texts under one key and
-/// counter.
+/// Two sealers with the same state are a machine and its snapshot.
+#[test]
+fn a_restored_snapshot_seals_no_other_text_under_a_used_nonce() {
+    let mut headers = BTreeSet::new();
+    for copy in ["original", "restored"] {
+        let (mut node, mut out) = (sealer(1, 1), Vec::new());
+        for _ in 0..1_000 {
+            node.seal(NOW, address(2), copy.as_bytes(), &mut out).unwrap();
+        }
+        let counters: Vec<u64> = out.iter().map(|sent| read_header(&sent.bytes).unwrap().1).collect();
+        assert!(counters.is_sorted(), "0.7.0 drops a counter that is lower than an earlier one");
+        headers.extend(out.iter().map(|sent| sent.bytes[..HEADER].to_vec()));
+    }
+    assert_eq!(headers.len(), 2_000);
+}
+
+#[test]
+fn overtaken_datagrams_count_once_also_with_the_plain_counters_of_0_7() {
+    for step in [1, HASH_MASK + 1] {
+        let (sender, mut receiver) = (sealer(1, 1), sealer(1, 2));
+        let (id, key) = (sender.ring.sealing().id, sender.own_key.as_ref().unwrap());
+        receiver.admit(NOW, (id, sender.session), address(1), step);
+        let opened = [5, 3, 4, 3, 1].map(|number| {
+            let sealed =
+                seal_under((&id, key), &sender.session, number * step, &mut vec![KIND_WHOLE]).unwrap();
+            receiver.open(NOW, address(1), &sealed, &mut Vec::new()) == Opened::Message(Vec::new())
+        });
+        assert_eq!(opened, [true, true, true, false, false], "in steps of {step}");
+    }
+}
+
 #[test]
 fn after_a_new_session_peers_go_on_and_nothing_old_counts() {
     let mut wire = Wire::new(vec![sealer(1, 1), sealer(1, 2)]);
