@@ -23,6 +23,13 @@ const NAMESPACE: &str = "
     SELECT deleted, value FROM kine
     WHERE name = '/registry/namespaces/kube-system' ORDER BY id DESC LIMIT 1";
 
+/// The first bytes of one Secret, as they were last written.
+const SECRET: &str = "
+    SELECT substr(value, 1, 8) FROM kine
+    WHERE name >= '/registry/secrets/' AND name < '/registry/secrets0' ORDER BY name DESC, id DESC LIMIT 1";
+/// Kubernetes puts this before a value that it has encrypted.
+const ENCRYPTED: &[u8] = b"k8s:enc:";
+
 /// Inspects the database for a k3s with this token. Changes nothing.
 ///
 /// The token is the cluster's as k3s gets it: with or without the hash of the CA and the user.
@@ -52,6 +59,7 @@ async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
         release,
         revision: 0,
         raised: 0,
+        encrypts: None,
         restored: false,
     };
     let mut session = match Session::open_server(place).await {
@@ -77,6 +85,7 @@ async fn missing(place: &DatabaseAddress) -> Result<DatabaseSeen, SqlError> {
 async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlError> {
     let server = session.server().await?;
     let (mut rows, mut cluster, mut revision, mut raised) = (Vec::new(), None, 0, 0);
+    let mut encrypts = None;
     if server.kine {
         let answer = session.ask(KEYS, &[]).await?;
         rows.extend(answer.iter().map(|row| keys::BootstrapRow {
@@ -86,6 +95,7 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlErr
         }));
         revision = highest(session).await?;
         raised = last_raised(session).await?;
+        encrypts = session.ask(SECRET, &[]).await?.first().map(|row| row.bytes(0) == Some(ENCRYPTED));
         cluster = match session.ask(NAMESPACE, &[]).await?.first() {
             Some(row) if !row.is(0) => {
                 let unread = "its namespace kube-system is stored in a form that Muster does not know";
@@ -101,6 +111,7 @@ async fn read(session: &mut Session, token: &str) -> Result<DatabaseSeen, SqlErr
     Ok(DatabaseSeen {
         keys,
         cluster,
+        encrypts,
         founder,
         backed_up_unix,
         faults,

@@ -153,7 +153,7 @@ impl Database {
         if tasks::inspects_database(record, settings) { self.seen(now) } else { uninspected() }
     }
 
-    fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
+    pub(super) fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
         self.probe.get(now).unwrap_or_else(uninspected)
     }
 

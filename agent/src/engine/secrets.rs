@@ -2,15 +2,17 @@
 
 use anyhow::Context as _;
 use muster_core::config::K3sSettings;
+use muster_core::database::Keys;
 use muster_core::decide::K3sWanted;
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
-use muster_core::types::{lock, server_url};
+use muster_core::types::{Known, lock, server_url};
 use muster_k3s::config::own;
 use muster_k3s::config::spec::K3sSpec;
 use muster_k3s::secrets::{encryption, key_file};
 use muster_k3s::supervisor::SupervisorApi;
+use muster_sys::edge::clock;
 
 use crate::engine::Real;
 
@@ -48,10 +50,29 @@ impl Real {
     /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making
     /// a key.
     pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> anyhow::Result<K3sSpec> {
-        let encrypts = joins.unwrap_or(spec.encrypts());
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
+        let is_fresh = !has_started && !lock(&self.ledger).record().is_member_server();
+        if joins.is_none() && is_fresh && spec.role == K3sRole::Server && self.database.is_used() {
+            return self.with_keys_of_database(spec);
+        }
+        let encrypts = joins.unwrap_or(spec.encrypts());
         if encrypts && spec.role == K3sRole::Server && (joins.is_some() || has_started) {
             key_file::prevent_own_key(&self.k3s.paths)?;
+        }
+        Ok(spec.with_encryption(encrypts))
+    }
+
+    /// Without a server to ask, the database shows whether the cluster is new, and whether it encrypts.
+    fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
+        let (paths, database) = (&self.k3s.paths, self.database.seen(clock::since_boot()));
+        let by_default =
+            encryption::is_wanted_when_new(&own::with_users_keys(&self.settings.k3s, paths).0, paths);
+        // k3s is not started while the database does not answer.
+        let Known::Yes(database) = database else { return Ok(spec.with_encryption(by_default)) };
+
+        let encrypts = spec.encrypts() || database.encrypts.unwrap_or(by_default);
+        if encrypts && database.keys == Keys::Saved {
+            key_file::prevent_own_key(paths)?;
         }
         Ok(spec.with_encryption(encrypts))
     }

@@ -132,6 +132,7 @@ impl State {
             release: String::new(),
             revision: 0,
             raised: 0,
+            encrypts: None,
             restored: false,
         }
     }

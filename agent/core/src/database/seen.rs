@@ -54,6 +54,8 @@ pub struct DatabaseSeen {
     /// The UID of the namespace `kube-system`, which identifies the cluster. An emptied database gets another
     /// UID under the same CA.
     pub cluster: Option<String>,
+    /// Whether its Secrets are encrypted. `None` while it has none.
+    pub encrypts: Option<bool>,
     /// The machine that may create the cluster here.
     pub founder: Option<Founder>,
     /// Time of the last recorded backup by the database's own tools, in seconds since 1970.

@@ -42,6 +42,12 @@ pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
     flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
+/// Whether a new cluster gets encryption. With etcd it would protect little by default, because the key lies on
+/// the same disk. An external database and its dumps are in other hands.
+pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
+    flag(FLAG, settings, paths).map_or(settings.datastore.is_some(), |value| !is_false(&value))
+}
+
 /// Why k3s cannot change keys step by step, so that Secrets stay readable.
 pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
     if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
@@ -103,7 +109,7 @@ pub async fn of_server(
 
 /// Reports that the setting was removed from a cluster that has keys.
 pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
-    (has_keys(paths) == Some(true) && !is_wanted(settings, paths))
+    (has_keys(paths) == Some(true) && !is_wanted_when_new(settings, paths))
         .then(|| K3sFileFault::EncryptionUnset.why())
 }
 

@@ -23,6 +23,7 @@ fn database(keys: Keys, founder: Option<u8>) -> Known<DatabaseSeen> {
         release: "PostgreSQL 15.8".to_owned(),
         revision: 0,
         raised: 0,
+        encrypts: None,
         restored: false,
     })
 }
