@@ -192,7 +192,7 @@ pub(super) enum Command {
     ///
     /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. A journal
     /// can hold anything, even an application's password: read the archive before you share it.
-    #[command(after_help = "Examples:\n  muster support\n  muster support --no-journals")]
+    #[command(after_help = "Examples:\n  muster support\n  muster support --k3s-journal")]
     Support(support::SupportArgs),
     /// Show what happened to the cluster, and what this machine decided. Needs root.
     ///

@@ -30,7 +30,6 @@ const COMMANDS: [(&str, &[&str]); 7] = [
     ("decisions.jsonl", &["log", "--lines", "5000", "--output", "json"]),
 ];
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-const SERVICES: [&str; 3] = ["muster", "k3s", "k3s-agent"];
 const JOURNAL_LINES: usize = 3_000;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -38,7 +37,10 @@ pub(super) struct SupportArgs {
     /// Where to write the archive. Without this: muster-support-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]
     pub(super) to: Option<PathBuf>,
-    /// Leave the journals out. Programs can write anything there, including secrets that Muster cannot recognise.
+    /// Add the journal of k3s. It can contain an application's secrets, which Muster cannot recognise.
+    #[arg(long, conflicts_with = "no_journals")]
+    k3s_journal: bool,
+    /// Leave Muster's own journal out, too.
     #[arg(long)]
     no_journals: bool,
 }
@@ -55,7 +57,8 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
     let runtime = runtime()?;
     let mut files = runtime.block_on(collect(ctx))?;
     if !args.no_journals {
-        files.extend(runtime.block_on(journals()));
+        let services: &[&str] = if args.k3s_journal { &["muster", "k3s", "k3s-agent"] } else { &["muster"] };
+        files.extend(runtime.block_on(journals(services)));
     }
     fs::write_atomic(&to, &pack(&name, &files, &redactor)?, 0o600)?;
     if ctx.json {
@@ -67,10 +70,13 @@ pub(super) fn support(ctx: &Invocation, args: SupportArgs) -> anyhow::Result<u8>
         "It has the status, the settings, the decision log and the host checks. The secrets of Muster and k3s on this machine are \
          masked, and so is text that looks like a secret. Names and addresses are not."
     );
-    if !args.no_journals {
+    if args.k3s_journal {
         paragraph!(
-            "It also has the end of the journals of Muster and k3s. A journal can hold anything, even an application's password. \
-             To leave the journals out: muster support --no-journals"
+            "It also has the end of the journals of Muster and k3s. That of k3s can contain an application's password."
+        );
+    } else if !args.no_journals {
+        paragraph!(
+            "It also has the end of Muster's journal. If the problem is in k3s, add its journal with --k3s-journal."
         );
     }
     println!("Read it before you share it.");
@@ -106,10 +112,10 @@ async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
     Ok(files)
 }
 
-async fn journals() -> Vec<(String, String)> {
+async fn journals(services: &[&str]) -> Vec<(String, String)> {
     let mut files = Vec::new();
     let Known::Yes(init) = systemd::detect() else { return files };
-    for service in SERVICES {
+    for &service in services {
         // Unlike `tail`, this has the times and reaches into earlier boots.
         let args = ["-u", service, "-n", &JOURNAL_LINES.to_string(), "-o", "short-iso", "--no-pager", "-q"];
         let text = match init.kind() {

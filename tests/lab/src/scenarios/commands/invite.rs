@@ -121,6 +121,14 @@ fn invite(ctx: &mut Context) -> Result<()> {
         "the archive lacks the status or the journal"
     );
     ensure!(!archive.contains(token.trim()), "the archive has the token");
+    let files = run(first, "tar -tzf /root/report.tar.gz")?;
+    ensure!(!files.contains("journal-k3s"), "the archive has k3s's journal unasked: {files}");
+    let archive = run(
+        first,
+        "muster support --k3s-journal --to /root/long.tar.gz >/dev/null && tar -xzOf /root/long.tar.gz",
+    )?;
+    ensure!(archive.contains("k3s["), "the archive lacks k3s's journal");
+    ensure!(!archive.contains(token.trim()), "the archive with k3s's journal has the token");
     let files = run(
         first,
         "muster support --no-journals --to /root/short.tar.gz >/dev/null && tar -tzf /root/short.tar.gz",
