@@ -71,6 +71,9 @@ pub(super) enum Command {
         /// Return as soon as the service has started.
         #[arg(long)]
         no_wait: bool,
+        /// Lower the number of servers without asking.
+        #[arg(long)]
+        yes: bool,
     },
     /// Print user-data with which new machines create a cluster by themselves. Run it on any machine, without root.
     ///

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use anyhow::ensure;
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
-use muster_client::cli::terminal::{Terminal, screen};
+use muster_client::cli::terminal::screen;
 use muster_config::Flags;
 use muster_features::revisions::receipt::Machine;
 
@@ -97,7 +97,6 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
     let Ok(now) = ctx.load() else { return Ok(()) };
-    confirm_fewer_servers(ctx, now.settings.servers, usize::try_from(servers)?)?;
 
     let is_set = now.revision.values.contains_key("servers");
     let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");
@@ -117,8 +116,12 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks on a terminal. A script only gets a warning, because `muster up` has never needed `--yes`.
-fn confirm_fewer_servers(ctx: &Invocation, configured: usize, wanted: usize) -> anyhow::Result<()> {
+/// A script that repeats the cluster's first `muster up --servers 1` must not demote its servers.
+pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Result<()> {
+    let Some(wanted) = ctx.flags.servers else { return Ok(()) };
+    let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
+    let Ok(now) = ctx.load() else { return Ok(()) };
+    let (configured, wanted) = (now.settings.servers, usize::try_from(wanted)?);
     if !ctx.record().is_ok_and(|record| record.is_member_server()) {
         return Ok(());
     }
@@ -132,7 +135,6 @@ fn confirm_fewer_servers(ctx: &Invocation, configured: usize, wanted: usize) -> 
     if wanted == 1 {
         eprintln!("The cluster then stops when its only server fails.");
     }
-    let can_ask = Terminal::current().stdin && Terminal::current().stdout;
-    ensure!(!can_ask || screen::is_confirmed(false), "to keep the servers, run muster up without --servers");
+    ensure!(screen::is_confirmed(yes), "to keep the servers, run muster up without --servers");
     Ok(())
 }

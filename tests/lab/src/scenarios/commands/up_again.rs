@@ -8,7 +8,7 @@ use crate::scenarios::{Context, Scenario};
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new(
         "up-fewer-servers",
-        "muster up --servers 1 among three servers asks on a terminal, and warns a script",
+        "muster up --servers 1 among three servers asks on a terminal, and needs --yes in a script",
         fewer_servers,
     ),
     Scenario::new(
@@ -43,7 +43,12 @@ fn fewer_servers(ctx: &mut Context) -> Result<()> {
     ensure!(run(server, "muster config get servers")?.trim() == "3", "the answer no has changed the setting");
     ctx.fact("refused", shown);
 
-    let warning = run(server, "cd /etc/muster && muster up --servers 1 --token-file token 2>&1 >/dev/null")?;
+    let refused = server.refuses("muster up --servers 1 </dev/null")?;
+    ensure!(refused.contains("add --yes"), "{refused}");
+    ensure!(run(server, "muster config get servers")?.trim() == "3", "a script has changed the setting");
+
+    let warning =
+        run(server, "cd /etc/muster && muster up --yes --servers 1 --token-file token 2>&1 >/dev/null")?;
     ensure!(warning.contains("from 3 to 1"), "{warning}");
     ctx.formed(&lab, &lab.hosts, 1, 240).map(drop)
 }
