@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{Cidr, SweepNetwork, SweepSettings};
+use muster_core::config::discovery::{Cidr, SweepNetwork, SweepSettings, is_public};
 use muster_core::discovery::pace::Pace;
 use muster_gossip::Prober;
 use muster_sys::edge::net::netif;
@@ -207,7 +207,12 @@ impl Sweep {
         let mut networks: Vec<Cidr> = Vec::new();
         for wanted in &self.settings.networks {
             let network = match wanted {
-                SweepNetwork::Local => self.routes.local(own)?.0,
+                SweepNetwork::LocalIfPrivate if is_public(own) => {
+                    return Err(Failure::new(format!(
+                        "{own} is a public address, so its network is not scanned; name other machines in seeds"
+                    )));
+                }
+                SweepNetwork::Local | SweepNetwork::LocalIfPrivate => self.routes.local(own)?.0,
                 SweepNetwork::Of(network) => *network,
             };
             if let Some(reason) = network.unfit_for_sweep() {

@@ -66,7 +66,7 @@ impl Checker<'_> {
     fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
         let is_configured = is_told(self.merged) || super::names_peers(self.merged);
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
-            return if is_configured || lone { Vec::new() } else { vec![SweepNetwork::Local] };
+            return if is_configured || lone { Vec::new() } else { vec![SweepNetwork::LocalIfPrivate] };
         }
         self.list(Key::DiscoverySweepNetworks, |text| {
             if text == "local" {
@@ -192,9 +192,9 @@ mod tests {
 
     #[test]
     fn a_machine_that_knows_a_token_and_nothing_else_sweeps_and_one_that_is_told_or_alone_does_not() {
-        use muster_core::config::discovery::SweepNetwork::Local;
+        use muster_core::config::discovery::SweepNetwork::{Local, LocalIfPrivate};
         let networks = |toml: &str| check_toml(toml).unwrap().discovery.sweep.map(|sweep| sweep.networks);
-        assert_eq!(networks(""), Some(vec![Local]));
+        assert_eq!(networks(""), Some(vec![LocalIfPrivate]));
         assert_eq!(networks("seeds = [\"10.0.0.1\"]"), None);
         assert_eq!(networks("servers = 1"), None);
         assert_eq!(networks("[discovery]\nmdns = \"on\""), None);

@@ -32,6 +32,8 @@ pub struct DnsSettings {
 pub enum SweepNetwork {
     /// The network of this node's address.
     Local,
+    /// The default: the same, unless that address is public. Providers lock machines that scan their neighbours.
+    LocalIfPrivate,
     Of(Cidr),
 }
 
@@ -119,6 +121,17 @@ impl DiscoverySettings {
     pub fn looks(&self) -> bool {
         let asks = |cloud: &CloudSettings| cloud.find != Find::Metadata;
         self.clouds.iter().any(asks) || Self { clouds: Vec::new(), ..self.clone() } != Self::default()
+    }
+}
+
+/// Whether strangers can have addresses next to this one, and send to it. VPNs and carriers use 100.64.0.0/10.
+pub fn is_public(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(v4) => {
+            let is_shared = Cidr::around([100, 64, 0, 0].into(), 10).contains(ip);
+            !(v4.is_private() || is_shared || v4.is_link_local() || v4.is_loopback())
+        }
+        IpAddr::V6(v6) => !(v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_loopback()),
     }
 }
 

@@ -131,6 +131,32 @@ async fn a_network_that_is_too_large_is_refused_and_said() {
     assert_eq!(cause, "10.0.0.0/8: it is larger than /16; name the parts that machines are in");
 }
 
+struct Subnet;
+
+impl Routes for Subnet {
+    fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure> {
+        Ok((Cidr::around(own, 24), 1))
+    }
+    fn source(&self, _to: SocketAddr) -> Option<IpAddr> {
+        None
+    }
+}
+
+#[tokio::test]
+async fn a_public_network_is_scanned_only_on_request() {
+    let mut sweep = Sweep { routes: Box::new(Subnet), ..sweep(7_846, Vec::new()).await };
+    for (wanted, own, is_scanned) in [
+        (SweepNetwork::LocalIfPrivate, "192.168.1.5", true),
+        (SweepNetwork::LocalIfPrivate, "100.64.0.5", true),
+        (SweepNetwork::LocalIfPrivate, "203.0.113.5", false),
+        (SweepNetwork::Local, "203.0.113.5", true),
+    ] {
+        sweep.settings.networks = vec![wanted];
+        let networks = sweep.networks(own.parse().unwrap()).ok();
+        assert_eq!(networks, is_scanned.then(|| vec![network(own, 24)]), "{wanted:?} at {own}");
+    }
+}
+
 proptest! {
     #[test]
     fn a_pass_meets_every_address_once_in_an_order_of_its_own(dice: u64, prefix in 20_u8..=32, other in 22_u8..=31) {
