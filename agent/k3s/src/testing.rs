@@ -16,6 +16,7 @@ pub fn settings() -> K3sSettings {
         cluster_dns: None,
         cluster_domain: "cluster.local".into(),
         flannel_backend: "vxlan".into(),
+        flannel_backend_named: false,
         disable: Vec::new(),
         tls_san: Vec::new(),
         token: None,

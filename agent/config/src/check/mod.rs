@@ -433,6 +433,7 @@ impl<'a> Checker<'a> {
             cluster_dns,
             cluster_domain: cluster_domain?,
             flannel_backend,
+            flannel_backend_named: self.merged.origin(Key::K3sFlannelBackend) != super::merge::SetBy::Default,
             disable,
             tls_san,
             token: secrets.and_then(|secrets| secrets.k3s.clone()),

@@ -103,6 +103,8 @@ pub struct K3sSettings {
     pub cluster_dns: Option<String>,
     pub cluster_domain: String,
     pub flannel_backend: String,
+    /// Whether an operator chose it, as opposed to the default.
+    pub flannel_backend_named: bool,
     /// Packaged components switched off.
     pub disable: Vec<String>,
     /// More names for the API certificate.

@@ -92,6 +92,7 @@ fn defaults() -> Settings {
             cluster_dns: None,
             cluster_domain: "cluster.local".to_owned(),
             flannel_backend: "vxlan".to_owned(),
+            flannel_backend_named: false,
             disable: Vec::new(),
             tls_san: Vec::new(),
             token: None,

@@ -13,13 +13,18 @@ use muster_client::cli::context::{Invocation, require_root};
 use muster_client::cli::terminal::screen::Detail;
 use muster_client::cli::{DONE, runtime};
 use muster_config::Env;
+use muster_core::config::Settings;
+use muster_core::config::discovery::is_public;
 use muster_core::status::Status;
+use muster_host::{Scope, Tree};
 use muster_k3s::release::fetch::{AskVersion, RunBinary};
-use muster_k3s::settings::load_making_token;
+use muster_k3s::settings::{load, load_making_token};
 use muster_k3s::{PACKAGED, program};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::systemd::{self, InitKind};
+
+use crate::engine::start::node_address;
 
 /// The units, as the image builds ship them.
 const SYSTEMD_UNIT: &str = include_str!("../../../../images/systemd/muster.service");
@@ -44,6 +49,9 @@ pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
 /// Returns the path of the new agent's status.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
+    // A machine that makes its own token cannot belong to a cluster that exists.
+    let is_new_cluster = load(Path::new("/"), &Env::of_command(), &ctx.flags)
+        .is_err_and(|errors| errors.lone_token().is_some());
     let loaded = load_making_token(Path::new("/"), &Env::of_command(), &ctx.flags, clock::random)?;
     if ctx.flags.config_dir.is_some() {
         bail!(
@@ -52,7 +60,12 @@ pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Res
     }
     let verbose = detail.is_verbose();
     super::revisions::set_servers(ctx)?;
-    keep(ctx, verbose)?;
+    let mut set = ctx.flags.settings();
+    if is_new_cluster && needs_wireguard(&loaded.settings) {
+        eprintln!("This machine has a public address, so pod traffic uses WireGuard on UDP 51820-51821.");
+        set.push(("k3s.flannel-backend", "wireguard-native".into()));
+    }
+    keep(&set, verbose)?;
     install_binary(verbose)?;
     let status_file = muster_report::file::status_path(&loaded.settings.run_dir);
     runtime()?.block_on(start_service(&status_file, verbose))?;
@@ -82,23 +95,34 @@ fn has_created_cluster(status: &Status) -> bool {
     status.certificate.as_ref().is_some_and(|certificate| certificate.founder.as_str() == status.node.id)
 }
 
+/// Without the kernel module, the agent asks for a choice: `vxlan-public`.
+fn needs_wireguard(settings: &Settings) -> bool {
+    if settings.k3s.flannel_backend_named || !node_address(settings).is_ok_and(|choice| is_public(choice.ip))
+    {
+        return false;
+    }
+    let files = muster_host::probe_as(&Tree::new(Path::new("/")), Scope::Live).files;
+    [files.builtin, files.loadable]
+        .iter()
+        .any(|names| names.yes().is_some_and(|names| names.contains("wireguard")))
+}
+
 /// Saves the flags for later boots, and keeps those saved earlier.
-fn keep(ctx: &Invocation, verbose: bool) -> anyhow::Result<()> {
+fn keep(set: &[(&str, serde_json::Value)], verbose: bool) -> anyhow::Result<()> {
     fs::create_directory(Path::new("/etc/muster/conf.d"), 0o755)?;
-    let set = ctx.flags.settings();
     if set.is_empty() {
         return Ok(());
     }
     let old = text::read(Path::new(KEPT), text::MOST).with_context(|| format!("cannot read {KEPT}"))?;
     let old = old.unwrap_or_default();
-    let new = kept::over(&old, &set).with_context(|| format!("cannot change {KEPT}; nothing was changed"))?;
+    let new = kept::over(&old, set).with_context(|| format!("cannot change {KEPT}; nothing was changed"))?;
     if new != old {
         fs::write_atomic(Path::new(KEPT), new.as_bytes(), 0o644)?;
     }
     if verbose {
         println!("saved these flags in {KEPT}");
     }
-    let others = kept::others(&old, &set);
+    let others = kept::others(&old, set);
     if !others.is_empty() {
         println!("still in force from earlier calls: {}", others.join(", "));
     }

@@ -6,14 +6,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{alone, api, founders, restore};
-use crate::config::discovery::Find;
+use crate::config::discovery::{Find, is_public};
 use crate::config::{FoundingMode, Settings};
+use crate::database::Keys;
 use crate::decide::facts::{Neighbours, SourceSeen};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, WAITING_TICK, waits};
 use crate::decide::ready::{lacks_binary, lacks_host};
 use crate::decide::rules::{Check, RuleResult, first};
 use crate::gossip::{MOST_MEMBERS, WantedRole};
+use crate::ledger::Data;
 use crate::types::{Known, Phase, Rule, Why};
 
 /// The most peers with other parameters to name, so that the message fits on one line.
@@ -36,6 +38,8 @@ const FENCES: &[Check] = &[
     lost_its_certificate,
     an_api_stands_in_the_way,
     neighbours_are_unknown,
+    // The cluster would not be safe.
+    vxlan_would_be_public,
     // This machine could not run one.
     host_is_not_ready,
     no_server_may_run_here,
@@ -252,6 +256,27 @@ fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 
 fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Seeking, api::hinders(seen, settings)?)
+}
+
+/// Anybody who reaches VXLAN's port can send packets into the pod network. WireGuard needs another port and a
+/// kernel module on every machine, so the operator chooses. A cluster that is restored or continued keeps its backend.
+fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    let address = seen.node.address;
+    if settings.k3s.flannel_backend_named || !is_public(address) || seen.record.data != Data::None {
+        return None;
+    }
+    let is_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);
+    if is_in_database || restore::backup(seen, settings).is_some() || restore::is_proven(seen, settings) {
+        return None;
+    }
+
+    let detail = format!(
+        "no cluster is created, because {address} is a public address, and anybody who reaches it could send \
+         packets into the default pod network"
+    );
+    let next = "set k3s.flannel-backend = \"wireguard-native\" on every machine, and open UDP 51820-51821. Only if \
+                a firewall admits UDP 8472 from the nodes alone, set it to \"vxlan\". Then restart Muster";
+    stays_out(Phase::Seeking, Why::new(Rule::VxlanPublic, detail, next))
 }
 
 fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {

@@ -428,6 +428,10 @@ rules! {
             r#"this machine may not create a cluster (`founding = "never"`), and no machine that answers knows one"#
             | "waits for one"
             | r#"only if there is no cluster: set `founding = "auto"`"#;
+        VxlanPublic "vxlan-public" Person:
+            "this machine has a public address, and `k3s.flannel-backend` is not set. The default, VXLAN, has [neither authentication nor encryption](security.md#the-pod-network)"
+            | "creates no cluster, but joins or restores one"
+            | r#"on every machine, set `k3s.flannel-backend = "wireguard-native"` and restart Muster. Set it to `"vxlan"` only behind a firewall that admits UDP 8472 from the nodes alone"#;
         BackupsFound "backups-found" Either:
             "no machine that answers knows a cluster, and the [store](backups.md#after-the-loss-of-every-machine) has backups of one with this name and token"
             | "creates no new cluster; joins as soon as a machine of the old one answers"

@@ -4,6 +4,7 @@ mod death;
 mod divide;
 mod form;
 mod large_founding;
+mod public;
 mod surroundings;
 
 use super::Scenario;
@@ -14,4 +15,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     divide::SCENARIOS,
     large_founding::SCENARIOS,
     surroundings::SCENARIOS,
+    public::SCENARIOS,
 ];

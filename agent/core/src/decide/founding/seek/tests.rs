@@ -257,6 +257,22 @@ fn who_may_not_found_says_for_what_it_waits() {
 }
 
 #[test]
+fn a_public_address_creates_no_cluster_until_a_backend_is_chosen_and_still_restores_one() {
+    let mut ours = settings(&[]);
+    let mut seen = alone(&ours);
+    hears(&mut seen, claim(2, &ours), &ours);
+    seen.node.address = [203, 0, 113, 1].into();
+    assert_eq!(rule(&decide(&seen, &ours)), "vxlan-public");
+
+    let mut restoring = seen.clone();
+    record(&mut restoring).restores = Some("monday".into());
+    assert_ne!(rule(&decide(&restoring, &ours)), "vxlan-public");
+
+    ours.k3s.flannel_backend_named = true;
+    assert_eq!(rule(&decide(&seen, &ours)), "waiting-for-founders");
+}
+
+#[test]
 fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     let ours = settings(&[]);
     let mut seen = alone(&ours);

@@ -1,0 +1,48 @@
+//! New clusters on public addresses. The lab's switch has no way out.
+
+use anyhow::{Result, ensure};
+
+use crate::conf;
+use crate::scenarios::{Context, Scenario};
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "public-address",
+    "on a public address, muster up chooses WireGuard; without that module it waits for a choice",
+    choose_backend,
+)];
+
+const ADDRESS: &str = "203.0.113.1";
+
+fn choose_backend(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().default_waits().without_muster().unwatched().off()?;
+    let host = &lab.hosts[0];
+    for file in [conf::CONFIG_FILE, conf::TOKEN_FILE] {
+        std::fs::remove_file(host.path(file))?;
+    }
+    if let Some(text) = ctx.conf().surroundings() {
+        host.write("/etc/muster/conf.d/10-lab.toml", text)?;
+    }
+    lab.start(&lab.hosts)?;
+    lab.booted(&lab.hosts, ctx.limit(30))?;
+    host.shell(&format!("ip address add {ADDRESS}/24 dev host0"))?;
+    let up = format!(
+        "muster up --no-wait --servers 1 --node-ip {ADDRESS} --k3s-version {} --k3s-sources {}",
+        lab.version,
+        conf::K3S_SOURCE
+    );
+
+    host.shell(&up)?;
+    ctx.says(host, "vxlan-public", 30)?;
+    ensure!(host.k3s_config().is_none(), "k3s is configured for VXLAN on a public address");
+
+    // The same machine anew, with a kernel that lists WireGuard. The hosts' real kernel may lack it.
+    host.shell(
+        "set -e; systemctl stop muster; rm -r /var/lib/muster /etc/muster/conf.d/50-up.toml; rm -f /etc/muster/token
+         modules=/lib/modules/$(uname -r); mkdir -p $modules
+         echo kernel/drivers/net/wireguard/wireguard.ko >>$modules/modules.builtin",
+    )?;
+    host.shell(&up)?;
+    let config = ctx.until("k3s is configured", 60, || Ok(host.k3s_config()))?;
+    ensure!(config.contains("wireguard-native"), "k3s does not get WireGuard: {config}");
+    Ok(())
+}
