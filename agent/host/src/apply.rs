@@ -124,7 +124,8 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
         }
         let outcome = match &step.act {
             HostAct::ReloadUnits => reload(machine, &mut journal, Reload::Units).await?,
-            HostAct::BlockMetadata(is_on) => block_metadata(machine, *is_on),
+            HostAct::BlockMetadata(is_on) => outcome_of(machine.block_metadata(*is_on)),
+            HostAct::UfwDelete { rule } => outcome_of(machine.ufw(false, rule).await),
             act => perform(machine, &mut journal, step.row, act).await?,
         };
         reports.push(report(step, outcome));
@@ -134,8 +135,8 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
     Ok(reports)
 }
 
-pub(super) fn block_metadata<M: Machine>(machine: &mut M, is_on: bool) -> StepOutcome {
-    match machine.block_metadata(is_on) {
+pub(super) fn outcome_of(result: Result<(), HostError>) -> StepOutcome {
+    match result {
         Ok(()) => StepOutcome::Done,
         Err(error) => StepOutcome::Failed(chain(&error)),
     }
@@ -234,6 +235,7 @@ fn is_ours(journal: &JournalFile, change: &Change) -> bool {
             key == now && after == wanted
         }
         (Change::Swap { path, .. }, Change::Swap { path: now, .. }) => path == now,
+        (Change::Ufw { rule }, Change::Ufw { rule: now }) => rule == now,
         _ => false,
     })
 }

@@ -12,6 +12,7 @@ pub mod sysctl;
 pub mod template;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use muster_core::profile::{Manager, Package};
 use muster_core::types::Known;
@@ -116,6 +117,8 @@ pub struct FileFacts {
     pub ufw: Known<()>,
     /// The rules that ufw has, as `ufw allow` takes them.
     pub ufw_rules: Known<BTreeSet<String>>,
+    /// Those of them that Muster added.
+    pub ufw_own_rules: Known<BTreeSet<String>>,
     /// Our two firewalld policies.
     pub firewalld_policies: [Known<FileState>; 2],
     /// The rule files of nftables with a chain that drops packets by default.
@@ -190,6 +193,8 @@ pub struct LiveFacts {
     pub addresses: Known<Vec<Address>>,
     /// Absent for a captured machine.
     pub metadata_block: Known<MetadataBlock>,
+    /// The other nodes that flannel knows; absent for a captured machine.
+    pub vxlan_peers: Known<Vec<IpAddr>>,
     /// The routes of both families.
     pub routes: Known<Vec<Route>>,
     /// Interface of an IPv4 default route.

@@ -25,6 +25,7 @@ mod measured;
 mod metadata;
 mod modules;
 mod networks;
+mod node_networks;
 mod runtime;
 mod step;
 mod swap;
@@ -38,7 +39,7 @@ use muster_config::nearest_row;
 use muster_core::config::{Engine, Limits, Reboots, Settings};
 use muster_core::gossip::WantedRole;
 use muster_core::profile::{Blocks, IPV6_FORWARDING, Level, Need, Package, ROWS, Row, RowKind, row};
-use muster_core::types::{Rule, Why};
+use muster_core::types::{Known, Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
 use muster_k3s::config::memory_reserve::MissingReserve;
@@ -115,6 +116,8 @@ pub struct HostWanted {
     pub packages: BTreeSet<String>,
     /// The ports to open; none while the configuration is unknown.
     pub opening: Option<OpenPorts>,
+    /// The addresses of the other machines that are known.
+    pub peers: Known<BTreeSet<IpAddr>>,
     /// Whether a firewall is opened, or only reported.
     pub open_firewall: bool,
     /// Identifiers that this machine shares with others, as a running agent reports them; for the doctor.
@@ -175,13 +178,14 @@ impl HostWanted {
             ];
             packages.extend(wants.into_iter().filter(|(_, is)| *is).map(|(one, _)| one.word().to_owned()));
         }
+        let record = Known::of_result("the ledger", ledger::peek(&settings.state_dir));
         Self {
             skip,
             role: settings.role,
             balances,
             k3s_runs,
-            knows_cluster: ledger::peek(&settings.state_dir)
-                .is_ok_and(|record| record.is_some_and(|record| !record.is_new())),
+            knows_cluster: matches!(&record, Known::Yes(Some(record)) if !record.is_new()),
+            peers: record.map(|record| node_networks::list_peers(settings, record.as_ref())),
             networks: ClusterNetworks::of(settings),
             gossip_port: (!agent_runs).then_some(settings.gossip_port),
             node_address_given: !settings.node_ips.is_empty() || settings.interface.is_some(),

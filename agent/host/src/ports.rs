@@ -17,6 +17,8 @@ pub struct Port {
     /// The roles that need it.
     pub on: Applies,
     pub from: &'static str,
+    /// Whether a firewall must keep everybody else out.
+    pub is_only_for_nodes: bool,
     /// The flannel backend that needs it; none when it is always needed.
     pub backend: Option<&'static str>,
     pub what: &'static str,
@@ -30,10 +32,15 @@ const fn port(
     from: &'static str,
     what: &'static str,
 ) -> Port {
-    Port { protocol, first: Some(first), last, on, from, backend: None, what }
+    Port { protocol, first: Some(first), last, on, from, is_only_for_nodes: false, backend: None, what }
 }
 
 impl Port {
+    const fn only_for_nodes(mut self) -> Self {
+        self.is_only_for_nodes = true;
+        self
+    }
+
     const fn of(mut self, backend: &'static str) -> Self {
         self.backend = Some(backend);
         self
@@ -42,9 +49,11 @@ impl Port {
 
 pub const PORTS: &[Port] = &[
     port(Protocol::Tcp, 6443, 6443, Applies::Server, "all nodes", "supervisor and API"),
-    port(Protocol::Tcp, 2379, 2380, Applies::Server, "servers", "etcd"),
+    port(Protocol::Tcp, 2379, 2380, Applies::Server, "servers, **nobody else**", "etcd").only_for_nodes(),
     port(Protocol::Tcp, 10250, 10250, Applies::Every, "all nodes", "kubelet"),
-    port(Protocol::Udp, 8472, 8472, Applies::Every, "all nodes", "flannel's VXLAN").of("vxlan"),
+    port(Protocol::Udp, 8472, 8472, Applies::Every, "all nodes, **nobody else**", "flannel's VXLAN")
+        .of("vxlan")
+        .only_for_nodes(),
     port(Protocol::Udp, 51820, 51821, Applies::Every, "all nodes", "flannel's WireGuard, both families")
         .of("wireguard-native"),
     gossip(Protocol::Udp, "Muster's gossip (`gossip-port`)"),
@@ -56,14 +65,27 @@ pub const PEER_PORTS: [u16; 4] = [6443, 2379, 2380, 10250];
 
 /// The port that the configuration names.
 const fn gossip(protocol: Protocol, what: &'static str) -> Port {
-    Port { protocol, first: None, last: 0, on: Applies::Every, from: "all nodes", backend: None, what }
+    Port {
+        protocol,
+        first: None,
+        last: 0,
+        on: Applies::Every,
+        from: "all nodes",
+        is_only_for_nodes: false,
+        backend: None,
+        what,
+    }
 }
 
 /// The ports and networks to open on one machine.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OpenPorts {
     /// Protocol, first and last port.
     pub ports: BTreeSet<(Protocol, u16, u16)>,
+    /// The same for the ports that only `nodes` may reach.
+    pub node_ports: BTreeSet<(Protocol, u16, u16)>,
+    /// The networks and single addresses of the nodes. The plan fills them in.
+    pub nodes: BTreeSet<String>,
     /// Networks that are trusted: those of pods and services.
     pub networks: BTreeSet<String>,
     /// Whether Keepalived needs VRRP, an IP protocol of its own, between machines.
@@ -81,7 +103,7 @@ impl OpenPorts {
                 (Protocol::Udp, gossip, gossip),
             ];
             let vrrp = settings.engine == Engine::HaproxyKeepalived;
-            return Self { ports: ports.into(), networks: BTreeSet::new(), vrrp };
+            return Self { ports: ports.into(), vrrp, ..Self::default() };
         }
         let networks = [&settings.k3s.cluster_cidr, &settings.k3s.service_cidr];
         Self::new(
@@ -100,54 +122,69 @@ impl OpenPorts {
 
     /// The ports for a role. Each of `networks` is a comma-separated list.
     pub fn new(role: WantedRole, backend: &str, gossip: u16, networks: &[&str]) -> Self {
-        let wanted = PORTS.iter().filter(|port| port.on.to(role));
-        let wanted = wanted.filter(|port| port.backend.is_none_or(|needs| needs == backend));
-        Self {
-            ports: wanted
-                .map(|port| match port.first {
-                    Some(first) => (port.protocol, first, port.last),
-                    None => (port.protocol, gossip, gossip),
-                })
-                .collect(),
-            networks: networks
-                .iter()
-                .flat_map(|list| list.split(','))
-                .map(|one| one.trim().to_owned())
-                .collect(),
-            vrrp: false,
+        let networks = networks.iter().flat_map(|list| list.split(','));
+        let mut opening =
+            Self { networks: networks.map(|one| one.trim().to_owned()).collect(), ..Self::default() };
+        for port in
+            PORTS.iter().filter(|port| port.on.to(role) && port.backend.is_none_or(|needs| needs == backend))
+        {
+            let (first, last) = port.first.map_or((gossip, gossip), |first| (first, port.last));
+            let ports = if port.is_only_for_nodes { &mut opening.node_ports } else { &mut opening.ports };
+            ports.insert((port.protocol, first, last));
         }
+        opening
     }
 
     /// The ports in one line.
     pub fn describe(&self) -> String {
-        let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
-            true => format!("{} {first}", protocol.word().to_uppercase()),
-            false => format!("{} {first}-{last}", protocol.word().to_uppercase()),
-        });
-        let networks = self.networks.iter().map(|network| format!("all from {network}"));
-        let vrrp = self.vrrp.then(|| "VRRP (IP protocol 112)".to_owned());
-        ports.chain(networks).chain(vrrp).collect::<Vec<_>>().join(", ")
+        let name = |(protocol, first, last): &(Protocol, u16, u16)| {
+            format!("{} {}", protocol.word().to_uppercase(), port_range(*first, *last, '-'))
+        };
+        let nodes = match Vec::from_iter(self.nodes.iter().map(String::as_str)).join(" and ") {
+            nodes if nodes.is_empty() => "the nodes".to_owned(),
+            nodes => format!("the nodes ({nodes})"),
+        };
+        let mut parts: Vec<String> = self.ports.iter().map(name).collect();
+        parts.extend(self.node_ports.iter().map(|port| format!("{} only from {nodes}", name(port))));
+        parts.extend(self.networks.iter().map(|network| format!("all from {network}")));
+        parts.extend(self.vrrp.then(|| "VRRP (IP protocol 112)".to_owned()));
+        parts.join(", ")
     }
 
     /// The rules as `ufw allow` takes them, in order.
     pub fn ufw_rules(&self) -> Vec<String> {
-        let ports = self.ports.iter().map(|(protocol, first, last)| match first == last {
-            true => format!("{first}/{}", protocol.word()),
-            false => format!("{first}:{last}/{}", protocol.word()),
-        });
-        ports.chain(self.networks.iter().map(|network| format!("from {network}"))).collect()
+        let mut rules = Vec::new();
+        for (protocol, first, last) in &self.ports {
+            rules.push(format!("{}/{}", port_range(*first, *last, ':'), protocol.word()));
+        }
+        for (protocol, first, last) in &self.node_ports {
+            let (protocol, range) = (protocol.word(), port_range(*first, *last, ':'));
+            rules.extend(
+                self.nodes.iter().map(|nodes| format!("proto {protocol} from {nodes} to any port {range}")),
+            );
+        }
+        rules.extend(self.networks.iter().map(|network| format!("from {network}")));
+        rules
     }
+}
+
+pub(crate) fn port_range(first: u16, last: u16, separator: char) -> String {
+    if first == last { first.to_string() } else { format!("{first}{separator}{last}") }
+}
+
+/// Whether a rule of ufw opens a port that only nodes may reach.
+pub(crate) fn opens_node_port(rule: &str) -> bool {
+    PORTS.iter().filter(|port| port.is_only_for_nodes).any(|port| {
+        let range = port_range(port.first.unwrap_or(port.last), port.last, ':');
+        rule == format!("{range}/{}", port.protocol.word()) || rule.ends_with(&format!(" port {range}"))
+    })
 }
 
 /// The table of `docs/host.md`, made from [`PORTS`].
 pub fn document_ports() -> String {
     let mut text = String::from("| port | on | from | what |\n|---|---|---|---|\n");
     for port in PORTS {
-        let number = match port.first {
-            None => "7846".to_owned(),
-            Some(first) if first == port.last => first.to_string(),
-            Some(first) => format!("{first}-{}", port.last),
-        };
+        let number = port.first.map_or("7846".to_owned(), |first| port_range(first, port.last, '-'));
         let on = match port.on {
             Applies::Every => "every node",
             Applies::Server => "servers",
@@ -187,14 +224,15 @@ mod tests {
         let opening =
             |role, backend| OpenPorts::new(role, backend, 7846, &["10.42.0.0/16,fd42::/56", "10.43.0.0/16"]);
         assert_eq!(
-            opening(WantedRole::Auto, "vxlan").ufw_rules(),
+            OpenPorts { nodes: ["10.0.0.0/24".to_owned()].into(), ..opening(WantedRole::Auto, "vxlan") }
+                .ufw_rules(),
             [
-                "2379:2380/tcp",
                 "6443/tcp",
                 "7846/tcp",
                 "10250/tcp",
                 "7846/udp",
-                "8472/udp",
+                "proto tcp from 10.0.0.0/24 to any port 2379:2380",
+                "proto udp from 10.0.0.0/24 to any port 8472",
                 "from 10.42.0.0/16",
                 "from 10.43.0.0/16",
                 "from fd42::/56"

@@ -114,13 +114,8 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
             let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
             if is_enabled { Known::Yes(()) } else { Known::Absent }
         }),
-        ufw_rules: match (tree.text("/etc/ufw/user.rules"), tree.text("/etc/ufw/user6.rules")) {
-            (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
-            (Known::Absent, Known::Absent) => Known::Absent,
-            (v4, v6) => Known::Yes(
-                v4.yes().into_iter().chain(v6.yes()).flat_map(|text| firewall::parse_ufw(text)).collect(),
-            ),
-        },
+        ufw_rules: ufw_rules(tree, firewall::parse_ufw),
+        ufw_own_rules: ufw_rules(tree, firewall::parse_own_ufw),
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
         nftables_drops: nftables_drops(tree),
         multipath_spares_disks: multipath_spares_disks(tree),
@@ -137,6 +132,14 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         ),
         apparmor_parser: any_there(tree, &["/usr/sbin/apparmor_parser", "/sbin/apparmor_parser"]),
         machine_id: tree.text("/etc/machine-id").map(|id| id.trim().to_owned()),
+    }
+}
+
+fn ufw_rules(tree: &Tree, parse: fn(&str) -> BTreeSet<String>) -> Known<BTreeSet<String>> {
+    match (tree.text("/etc/ufw/user.rules"), tree.text("/etc/ufw/user6.rules")) {
+        (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),
+        (Known::Absent, Known::Absent) => Known::Absent,
+        (v4, v6) => Known::Yes(v4.yes().into_iter().chain(v6.yes()).flat_map(|text| parse(text)).collect()),
     }
 }
 

@@ -1,7 +1,10 @@
 //! Makes the text of files from values.
 
+use muster_core::profile::Protocol;
+
 use crate::OpenPorts;
 use crate::facts::swap::{FstabLine, fstab_line, fstab_lines};
+use crate::ports::port_range;
 
 /// The prefix of a disabled line in fstab. The unchanged line follows.
 pub const FSTAB_MARK: &str = "#muster-swap-off# ";
@@ -58,23 +61,22 @@ pub fn firewalld_policies(opening: &OpenPorts) -> [String; 2] {
              <egress-zone name=\"{egress}\"/>\n{body}</policy>\n"
         )
     };
-    let rule = |side: &str, network: &String| {
+    let rule = |side: &str, network: &String, port: &str| {
         let family = if network.contains(':') { "ipv6" } else { "ipv4" };
         format!(
-            "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n    <accept/>\n  </rule>\n"
+            "  <rule family=\"{family}\">\n    <{side} address=\"{network}\"/>\n{port}    <accept/>\n  </rule>\n"
         )
     };
-    let ports: String = opening
-        .ports
-        .iter()
-        .map(|(protocol, first, last)| {
-            let range = if first == last { first.to_string() } else { format!("{first}-{last}") };
-            format!("  <port port=\"{range}\" protocol=\"{}\"/>\n", protocol.word())
-        })
-        .collect();
+    let element = |(protocol, first, last): &(Protocol, u16, u16)| {
+        format!("  <port port=\"{}\" protocol=\"{}\"/>\n", port_range(*first, *last, '-'), protocol.word())
+    };
+    let mut ports: String = opening.ports.iter().map(element).collect();
+    for port in opening.node_ports.iter().map(|port| format!("  {}", element(port))) {
+        ports.extend(opening.nodes.iter().map(|nodes| rule("source", nodes, &port)));
+    }
     let vrrp = if opening.vrrp { "  <protocol value=\"vrrp\"/>\n" } else { "" };
-    let from: String = opening.networks.iter().map(|network| rule("source", network)).collect();
-    let to: String = opening.networks.iter().map(|network| rule("destination", network)).collect();
+    let from: String = opening.networks.iter().map(|network| rule("source", network, "")).collect();
+    let to: String = opening.networks.iter().map(|network| rule("destination", network, "")).collect();
     [policy("HOST", ports + vrrp + &from), policy("ANY", from + &to)]
 }
 

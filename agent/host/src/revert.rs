@@ -5,7 +5,7 @@ use muster_core::profile::{Level, METADATA_ROW, row};
 use muster_core::types::chain;
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 
-use crate::apply::{block_metadata, reload_owed};
+use crate::apply::{outcome_of, reload_owed};
 use crate::change_state::{ChangeState, change_state};
 use crate::journal_file::JournalFile;
 use crate::probe::read_metadata_block;
@@ -30,7 +30,7 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
             row: METADATA_ROW.into(),
             level: Level::Needed,
             what: HostAct::BlockMetadata(false).to_string(),
-            outcome: block_metadata(machine, false),
+            outcome: outcome_of(machine.block_metadata(false)),
         });
     }
     Ok(reports)

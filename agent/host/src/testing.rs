@@ -450,9 +450,10 @@ impl Machine for PlayedMachine {
 
     async fn ufw(&mut self, allow: bool, rule: &str) -> Result<(), HostError> {
         self.plain(|machine| {
-            let (protocol, port, from) = match rule.strip_prefix("from ") {
-                Some(network) => ("any", "any", network),
-                None => rule.split_once('/').map(|(port, protocol)| (protocol, port, "0.0.0.0/0")).unwrap(),
+            let (protocol, port, from) = match rule.split(' ').collect::<Vec<_>>()[..] {
+                ["from", network] => ("any", "any", network),
+                ["proto", protocol, "from", network, "to", "any", "port", port] => (protocol, port, network),
+                _ => rule.split_once('/').map(|(port, protocol)| (protocol, port, "0.0.0.0/0")).unwrap(),
             };
             let tuple = format!("### tuple ### allow {protocol} {port} 0.0.0.0/0 any {from} in");
             machine.lines("/etc/ufw/user.rules", |lines| match allow {

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 /// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`,
-/// `from 10.42.0.0/16`. Rules with more conditions (an interface, a direction, a refusal) are left out,
-/// because they open less than ours.
+/// `from 10.42.0.0/16`, `proto udp from 10.0.0.0/24 to any port 8472`. Rules with more conditions (an interface, a
+/// direction, a refusal) are left out, because they open less than ours.
 pub fn parse_ufw(text: &str) -> BTreeSet<String> {
     let tuples = text.lines().filter_map(|line| line.strip_prefix("### tuple ### "));
     tuples
@@ -19,11 +19,19 @@ pub fn parse_ufw(text: &str) -> BTreeSet<String> {
                 ("tcp" | "udp", port) if port != "any" && anywhere(from) => {
                     Some(format!("{port}/{protocol}"))
                 }
+                ("tcp" | "udp", port) if port != "any" => {
+                    Some(format!("proto {protocol} from {from} to any port {port}"))
+                }
                 ("any", "any") if !anywhere(from) => Some(format!("from {from}")),
                 _ => None,
             }
         })
         .collect()
+}
+
+/// The rules with the comment `muster`, which ufw stores in hexadecimal.
+pub fn parse_own_ufw(text: &str) -> BTreeSet<String> {
+    text.lines().filter(|line| line.ends_with(" comment=6d7573746572")).flat_map(parse_ufw).collect()
 }
 
 /// Whether an nftables.conf(5) has a base chain on input or forward that refuses whatever it has not
@@ -85,8 +93,9 @@ mod tests {
             ### tuple ### allow tcp 9000 0.0.0.0/0 any 0.0.0.0/0 in_eth0\n### END RULES ###\n";
         assert_eq!(
             parse_ufw(text).into_iter().collect::<Vec<_>>(),
-            ["22/tcp", "2379:2380/tcp", "from 10.42.0.0/16"]
+            ["22/tcp", "2379:2380/tcp", "from 10.42.0.0/16", "proto tcp from 10.0.0.0/24 to any port 10250"]
         );
+        assert_eq!(Vec::from_iter(parse_own_ufw(text)), ["2379:2380/tcp"]);
         assert!(parse_ufw("").is_empty());
     }
 

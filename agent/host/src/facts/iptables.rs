@@ -32,6 +32,17 @@ impl ClosedChain {
         })
     }
 
+    /// Whether a rule names this port, and accepts it from every address.
+    pub fn exposes_port(&self, protocol: Protocol, port: u16) -> bool {
+        self.accepts.iter().any(|rule| {
+            rule.protocol.as_deref() == Some(protocol.word())
+                && rule.ports.iter().any(|range| range.contains(&port))
+                && rule.source.is_none()
+                && rule.interface.is_none()
+                && !rule.has_other
+        })
+    }
+
     /// Whether a rule accepts everything from a network.
     pub fn accepts_network(&self, network: &IpNet) -> bool {
         let covers = |rule: &Match| match rule.source {

@@ -43,6 +43,10 @@ pub enum HostAct {
         /// As `ufw allow` takes it.
         rule: String,
     },
+    /// Deletes a rule that Muster added to ufw.
+    UfwDelete {
+        rule: String,
+    },
     /// Adds the routing rules that block the metadata service, or deletes them.
     BlockMetadata(bool),
     /// Sets a sysctl in the running kernel.
@@ -65,6 +69,7 @@ impl fmt::Display for HostAct {
                 write!(f, "install the package {}", package.name(*manager))
             }
             HostAct::UfwAllow { rule } => write!(f, "ufw allow {rule}"),
+            HostAct::UfwDelete { rule } => write!(f, "ufw delete allow {rule}"),
             HostAct::BlockMetadata(true) => f.write_str("block the metadata service for pods"),
             HostAct::BlockMetadata(false) => f.write_str("open the metadata service to pods"),
             HostAct::LoadModule { name } => write!(f, "load the module {name}"),

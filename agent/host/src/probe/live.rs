@@ -1,6 +1,7 @@
 //! The running kernel and this boot.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 
 use muster_core::profile::{Effect, Protocol, ROWS, RowKind};
@@ -12,6 +13,7 @@ use muster_sys::edge::net::metadata_block::{self, MetadataBlock};
 use muster_sys::edge::net::netif::routes::{Route, RouteTable, default_interface};
 use muster_sys::edge::net::netif::{self, Address};
 use muster_sys::edge::net::sockets::{self, ListeningSocket};
+use muster_sys::edge::net::vxlan;
 
 use super::parsed;
 use crate::facts::links::{InitLimits, Link, parse_init_limits};
@@ -83,6 +85,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         },
         addresses: addresses(tree),
         metadata_block: read_metadata_block(tree),
+        vxlan_peers: vxlan_peers(tree),
         listeners: Known::Absent,
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
@@ -130,6 +133,13 @@ pub(crate) fn read_metadata_block(tree: &Tree) -> Known<MetadataBlock> {
         return Known::Absent;
     }
     Known::of_result("the routing rules", metadata_block::read())
+}
+
+fn vxlan_peers(tree: &Tree) -> Known<Vec<IpAddr>> {
+    if tree.root() != Path::new("/") {
+        return Known::Absent;
+    }
+    Known::of_result("flannel's peers", vxlan::list_peers())
 }
 
 fn flatten<T>(known: Known<Option<T>>) -> Known<T> {

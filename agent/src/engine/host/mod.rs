@@ -28,6 +28,8 @@ use super::tasks::{Job, Probe};
 const HOST_INTERVAL: Duration = Duration::from_secs(2);
 /// The same for a host with faults that block nothing.
 const HOST_SLOW_INTERVAL: Duration = Duration::from_secs(60);
+/// The same for a host whose firewall Muster opens, which must admit new nodes.
+const FIREWALL_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Host {
     job: Job<(Pass, Option<Examined>)>,
@@ -180,11 +182,13 @@ impl Host {
 
     /// Whether a pass is due: something is wrong or outdated, or k3s starts with another release next.
     pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
-        let Pass { seen, tolerated, ended, .. } = &self.last;
-        let blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
-        let pause = if blocked { HOST_INTERVAL } else { HOST_SLOW_INTERVAL };
-        let faulty = blocked || !tolerated.is_empty();
-        let due = faulty && now.saturating_sub(*ended) >= pause || !self.last.is_for(release);
+        let Pass { seen, tolerated, ended, wanted, .. } = &self.last;
+        let is_blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
+        let age = now.saturating_sub(*ended);
+        let due = is_blocked && age >= HOST_INTERVAL
+            || wanted.open_firewall && age >= FIREWALL_INTERVAL
+            || !tolerated.is_empty() && age >= HOST_SLOW_INTERVAL
+            || !self.last.is_for(release);
         seen.prepared && (due || self.is_outdated) && !self.job.runs()
     }
 

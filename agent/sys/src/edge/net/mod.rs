@@ -14,6 +14,8 @@ pub mod path;
 pub mod presence;
 #[cfg(target_os = "linux")]
 pub mod sockets;
+#[cfg(target_os = "linux")]
+pub mod vxlan;
 
 use std::net::IpAddr;
 

@@ -77,6 +77,11 @@ fn cycle(host: &Host, said: &Said) -> Result<(String, String)> {
     Ok(open)
 }
 
+fn is_only_for_nodes(listing: &str) -> bool {
+    let mut rules = listing.lines().filter(|line| line.contains("8472") || line.contains("2379"));
+    rules.all(|rule| rule.contains("10.77.0.0/24"))
+}
+
 pub(super) fn on_request(ctx: &mut Context) -> Result<()> {
     let lab = ctx.cluster().agents(1).default_waits().without_muster().off()?;
     for host in &lab.hosts {
@@ -98,6 +103,8 @@ pub(super) fn on_request(ctx: &mut Context) -> Result<()> {
     }
     ensure!(rules.contains("--dport 6443 -j ACCEPT"), "the kernel has no such rule: {rules}");
 
+    ensure!(is_only_for_nodes(&open), "ufw admits others than the nodes: {open}");
+
     hand(firewalld, "firewalld").context("install firewalld")?;
     firewalld.shell(
         "systemctl enable --now firewalld.service >/dev/null 2>&1 && firewall-cmd --state >/dev/null",
@@ -107,9 +114,12 @@ pub(super) fn on_request(ctx: &mut Context) -> Result<()> {
         rules: "nft -s list ruleset",
     };
     let (open, rules) = cycle(firewalld, &said).context("firewalld")?;
-    for line in ["muster-host", "muster-pods", "6443/tcp", "2379-2380/tcp", "8472/udp", "10.42.0.0/16"] {
+    for line in
+        ["muster-host", "muster-pods", "6443/tcp", "port=\"2379-2380\"", "port=\"8472\"", "10.42.0.0/16"]
+    {
         ensure!(open.contains(line), "firewalld does not list {line}: {open}");
     }
+    ensure!(is_only_for_nodes(&open), "firewalld admits others than the nodes: {open}");
     ensure!(rules.contains("dport 6443"), "the kernel has no such rule: {rules}");
     Ok(())
 }

@@ -1,0 +1,62 @@
+//! Finds the addresses from which a firewall admits VXLAN and etcd.
+//!
+//! A private address stands for its subnet, so that the rules rarely change and a new machine is admitted at once. A
+//! public address stands only for itself, because its neighbours are strangers.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use muster_core::config::discovery::{Cidr, is_public};
+use muster_core::config::{Seed, Settings};
+use muster_core::ledger::Record;
+use muster_core::types::Unread;
+use muster_sys::edge::net::netif::Address;
+
+use super::HostWanted;
+use crate::LiveFacts;
+
+/// The other machines that the settings name, or that gossip has found. Gossip's port is open to everybody.
+pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeSet<IpAddr> {
+    let mut peers = settings.listed_founders.clone();
+    for seed in &settings.seeds {
+        if let Seed::Address(address) = seed {
+            peers.insert(address.ip());
+        }
+    }
+    if let Some(record) = record {
+        peers.extend(record.peers.values().map(|peer| peer.address.ip()));
+        peers.extend(record.voters.values());
+    }
+    peers
+}
+
+pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<String>, Unread> {
+    // Advice may name too few nodes, but a rule that admits one must not be deleted on a guess.
+    let peers = match wanted.peers.clone().into_result() {
+        Err(unread) if wanted.open_firewall => return Err(unread),
+        peers => peers.ok().flatten().unwrap_or_default(),
+    };
+    let own = live.addresses.clone().into_result()?.unwrap_or_default();
+    let of_flannel = live.vxlan_peers.clone().into_result()?.unwrap_or_default();
+    let interface = wanted.interface.as_ref().or(live.route4.yes()).or(live.route6.yes());
+
+    let is_private = |ip: &IpAddr| match ip {
+        IpAddr::V6(ip) => ip.is_unique_local(),
+        IpAddr::V4(_) => !is_public(*ip),
+    };
+    let here =
+        own.iter().filter(|one| Some(&one.interface) == interface).map(|one| one.ip).filter(is_private);
+    let nodes = here.chain(peers).chain(of_flannel);
+    Ok(nodes.map(|ip| cover(ip, &own)).collect())
+}
+
+fn cover(ip: IpAddr, own: &[Address]) -> String {
+    if is_public(ip) {
+        return ip.to_string();
+    }
+    // The size of a subnet is known only if this machine is in it. Google gives every machine a /32.
+    let (usual, single) = if ip.is_ipv4() { (24, 32) } else { (64, 128) };
+    let mut subnets =
+        own.iter().filter(|one| one.prefix < single).map(|one| Cidr::around(one.ip, one.prefix));
+    subnets.find(|subnet| subnet.contains(ip)).unwrap_or(Cidr::around(ip, usual)).to_string()
+}
