@@ -346,6 +346,19 @@ impl Database {
         );
         Ok(self.admin(DATABASE, &sql)?.lines().map(str::to_owned).collect())
     }
+
+    /// The value of a key in PostgreSQL, with escapes for unprintable bytes.
+    ///
+    /// # Errors
+    /// The database is down, or has no such table.
+    pub fn value(&self, key: &str) -> Result<String> {
+        self.admin(
+            DATABASE,
+            &format!(
+                "SELECT encode(value, 'escape') FROM kine WHERE name = '{key}' ORDER BY id DESC LIMIT 1"
+            ),
+        )
+    }
 }
 
 /// A program of the newest PostgreSQL that is installed; Debian keeps them off the path.

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::check::Checker;
 use crate::conf;
@@ -18,6 +18,7 @@ use crate::scan::{Needle, Report};
 use crate::scenarios::Scenario;
 use crate::scenarios::context::{Context, founder, without};
 use crate::scenarios::healing::heal::{quick, role};
+use crate::scenarios::pods::volumes;
 use crate::setup::layer;
 use crate::status::Why;
 use crate::{belongings, cgroup, probe, sweep, view, wire};
@@ -27,6 +28,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("database-emptied", "the MariaDB under a running cluster is emptied: every k3s stops, no second cluster; filled again, all serve", |ctx| emptied(ctx, Kind::Mysql)),
     Scenario::new("database-password", "a wrong password of a MariaDB is named, and heeded when it is corrected", |ctx| password(ctx, Kind::Mysql)),
     Scenario::new("database-all-lost", "the servers of a cluster in a PostgreSQL are destroyed, then all machines: new ones of the same names go on with it", |ctx| all_lost(ctx, Kind::Postgres)),
+    Scenario::new("database-secrets", "a new cluster in a PostgreSQL encrypts its Secrets, and a new machine reads them from the database alone", |ctx| secrets(ctx, true)),
+    Scenario::new("database-secrets-plain", "a cluster in a PostgreSQL without encryption stays so on a new machine that has no setting", |ctx| secrets(ctx, false)),
     Scenario::new("database-found-postgres", "five servers at once on an empty PostgreSQL are one cluster; its password is seen nowhere", |ctx| found(ctx, Kind::Postgres, 1)),
     Scenario::new("database-found-mysql", "the same on a MariaDB", |ctx| found(ctx, Kind::Mysql, 1)),
     Scenario::new("database-places", "a server on a PostgreSQL keeps its place while it reboots, gives it up when it is replaced, and leaves in good order", |ctx| places(ctx, Kind::Postgres)).long(),
@@ -579,6 +582,36 @@ pub(super) fn all_lost(ctx: &mut Context, kind: Kind) -> Result<()> {
         ensure!(violations.is_empty(), "{}", violations.join("; "));
     }
     Ok(())
+}
+
+/// The only server is replaced by a machine without any setting for encryption.
+fn secrets(ctx: &mut Context, by_default: bool) -> Result<()> {
+    let (lab, database) = prepared(ctx, Kind::Postgres, 1, 1)?;
+    let host = &lab.hosts[0];
+    if !by_default {
+        host.write("/etc/muster/conf.d/70-plain.toml", "k3s.server-config.secrets-encryption = false\n")?;
+    }
+    let write = |name: &str| -> Result<()> {
+        let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name }, "data": { "key": "dmFsdWU=" } });
+        volumes::post(host, "namespaces/default/secrets", &secret)?;
+        let value = database.value(&format!("/registry/secrets/default/{name}"))?;
+        ensure!(value.starts_with("k8s:enc:") == by_default, "the Secret {name} is stored as {value}");
+        let said = host.shell("muster why; muster config check; true")?;
+        ensure!(!said.contains("secrets-encryption"), "a setting is asked for: {said}");
+        Ok(())
+    };
+    lab.start(&lab.hosts)?;
+    whole(ctx, &lab, &lab.hosts, 1, 120)?;
+    write("first")?;
+
+    end_watch(ctx)?;
+    host.wipe()?;
+    tell(ctx, &database, host)?;
+    lab.start(&lab.hosts)?;
+    whole(ctx, &lab, &lab.hosts, 1, 180)?;
+    let read = host.shell("k3s kubectl get --raw /api/v1/namespaces/default/secrets/first")?;
+    ensure!(read.contains("dmFsdWU="), "the new machine cannot read the Secret: {read}");
+    write("second")
 }
 
 /// While a server reboots, a new machine joins as an agent. A server that was replaced returns as an agent. A
