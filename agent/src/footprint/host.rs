@@ -33,7 +33,9 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
 
     vec![
         row(
-            format!("Swap, kernel modules and sysctls; `/etc/fstab`, {prepared}"),
+            format!(
+                "Swap, kernel modules, sysctls, and routing rules that block the metadata service; `/etc/fstab`, {prepared}"
+            ),
             ["[The host](host.md) is prepared. `muster plan` shows each change first", "`host.skip`", REVERT],
         ),
         row(

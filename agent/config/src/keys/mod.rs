@@ -278,7 +278,7 @@ keys! {
         "the machine's";
     DiscoverySweepNetworks "discovery.sweep.networks" ["local"] Cluster Workers List None,
         "Networks whose addresses are all tried: `local`, or IPv4 networks up to a /16.",
-        "`[\"local\"]` where nothing else says where to look, else `[]`";
+        "`[\"local\"]` where nothing else says where to look and the address is not a public IPv4 one, else `[]`";
     DiscoverySweepRate "discovery.sweep.rate" Cluster Workers Whole whole(450),
         "How many addresses are tried in a second, 16 to 10,000.";
     DiscoveryMdns "discovery.mdns" ["on", "off"] Cluster Workers Text text("off"),

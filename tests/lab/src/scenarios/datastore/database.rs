@@ -589,7 +589,7 @@ fn secrets(ctx: &mut Context, by_default: bool) -> Result<()> {
     let (lab, database) = prepared(ctx, Kind::Postgres, 1, 1)?;
     let host = &lab.hosts[0];
     if !by_default {
-        host.write("/etc/muster/conf.d/70-plain.toml", "k3s.server-config.secrets-encryption = false\n")?;
+        host.write("/etc/rancher/k3s/config.yaml.d/70-plain.yaml", "secrets-encryption: false\n")?;
     }
     let write = |name: &str| -> Result<()> {
         let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name }, "data": { "key": "dmFsdWU=" } });

@@ -84,7 +84,9 @@ fn block(ctx: &mut Context) -> Result<()> {
     ensure!(route.contains("Permission denied"), "IPv6 is not blocked: {route}");
 
     host.shell(DELETE_RULES)?;
-    ctx.says(host, "host.metadata", 60)?;
+    ctx.until("the repair is reported", 60, || {
+        Ok(host.shell("muster why; true")?.contains("host.metadata").then_some(()))
+    })?;
     ensure!(!pod.can_read(&metadata)?, "the deleted block is not restored");
 
     // As after a boot in which k3s starts first.
