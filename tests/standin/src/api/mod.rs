@@ -1,5 +1,6 @@
 //! The few Kubernetes objects that are served, stored under `/registry` as the apiserver does (but as JSON).
 
+mod admission;
 pub mod objects;
 pub mod patch;
 pub mod resources;

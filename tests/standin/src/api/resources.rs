@@ -50,6 +50,22 @@ pub const SNAPSHOT_FILES: Resource = Resource {
     stored: "k3s.cattle.io/etcdsnapshotfiles",
 };
 
+pub const POLICIES: Resource = Resource {
+    group: "admissionregistration.k8s.io",
+    ..core("validatingadmissionpolicies", "ValidatingAdmissionPolicy", false, "validatingadmissionpolicies")
+};
+pub const POLICY_BINDINGS: Resource = Resource {
+    plural: "validatingadmissionpolicybindings",
+    kind: "ValidatingAdmissionPolicyBinding",
+    stored: "validatingadmissionpolicybindings",
+    ..POLICIES
+};
+
+pub const CLUSTER_ROLE_BINDINGS: Resource = Resource {
+    group: "rbac.authorization.k8s.io",
+    ..core("clusterrolebindings", "ClusterRoleBinding", false, "clusterrolebindings")
+};
+
 const fn apps(plural: &'static str, kind: &'static str) -> Resource {
     Resource { group: "apps", version: "v1", plural, kind, namespaced: true, stored: plural }
 }
@@ -66,6 +82,9 @@ pub const ALL: &[Resource] = &[
     LEASES,
     ENDPOINT_SLICES,
     SNAPSHOT_FILES,
+    CLUSTER_ROLE_BINDINGS,
+    POLICIES,
+    POLICY_BINDINGS,
     PODS,
     core("services", "Service", true, "services/specs"),
     core("endpoints", "Endpoints", true, "services/endpoints"),

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::admission::NodeAdmission;
 use super::resources::{self, NODES, Target};
 use super::{Failure, objects, patch};
 use crate::auth::User;
@@ -70,7 +71,7 @@ fn selects_field(selector: &str, object: &Value) -> bool {
 }
 
 /// Whether this user may do this. Administrators may do everything; a kubelet only what the node authorizer
-/// grants (its own Node, node leases); everybody else reads nodes and endpoint slices.
+/// grants (its own Node, node leases); an agent's other two users what the roles of k3s and Kubernetes grant.
 fn allowed(request: &Request<'_>, target: &Target) -> bool {
     let user = request.user;
     if user.groups.iter().any(|g| g == "system:masters") {
@@ -101,10 +102,31 @@ fn allowed(request: &Request<'_>, target: &Target) -> bool {
             _ => false,
         };
     }
-    if user.name == "system:k3s-controller" {
-        return reads && matches!(target.resource.plural, "nodes" | "endpointslices" | "endpoints" | "pods");
+    let lists = reads && target.name.is_empty();
+    match (user.name.as_str(), target.resource.plural, target.subresource.as_str()) {
+        ("system:k3s-controller", "nodes", "status") => request.method == "PATCH",
+        ("system:k3s-controller", "nodes" | "endpointslices" | "endpoints" | "pods", "") => reads,
+        ("system:k3s-controller", "namespaces", "") => lists,
+        ("system:kube-proxy", "nodes", "") => reads,
+        ("system:kube-proxy", "services" | "endpoints" | "endpointslices", "") => lists,
+        ("system:kube-proxy", "events", "") => matches!(request.method, "POST" | "PUT" | "PATCH"),
+        _ => false,
     }
-    false
+}
+
+/// Whether a stored binding gives one of the user's groups the role `cluster-admin`.
+async fn is_bound_as_administrator(store: &Store, user: &User) -> Result<bool, Failure> {
+    let (bindings, _) = objects::list(store, &resources::CLUSTER_ROLE_BINDINGS, "").await?;
+    let is_its_group = |subject: &Value| {
+        subject["kind"] == "Group" && user.groups.iter().any(|group| subject["name"] == **group)
+    };
+
+    for binding in bindings.iter().filter(|binding| binding["roleRef"]["name"] == "cluster-admin") {
+        if binding["subjects"].as_array().is_some_and(|subjects| subjects.iter().any(is_its_group)) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn forbidden(request: &Request<'_>, target: &Target) -> Failure {
@@ -189,11 +211,20 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
     if !evicts && !matches!(target.subresource.as_str(), "" | "status") {
         return Err(missing());
     }
-    if !allowed(request, &target) {
+    if !allowed(request, &target) && !is_bound_as_administrator(store, request.user).await? {
         return Err(forbidden(request, &target));
     }
     let Target { resource, namespace, name, subresource } = &target;
     let collection = name.is_empty();
+    let is_dry_run = parameter(request.query, "dryRun").is_some();
+    if is_dry_run && request.method != "PATCH" && !evicts {
+        return Err(Failure::new(405, "the stand-in serves a dry run only for a patch or an eviction"));
+    }
+    let mut admission = None;
+    if *resource == NODES && request.method != "GET" {
+        admission = Some(NodeAdmission::load(store, &request.user.name, is_dry_run).await?);
+    }
+    let admit = |old: &Value, new: &Value| admission.as_ref().map_or(Ok(()), |rules| rules.admit(old, new));
     match request.method {
         // There are no disruption budgets: every eviction is granted, and the pod is gone at once.
         "POST" if evicts => {
@@ -202,7 +233,9 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
             if own.is_some_and(|own| pod["spec"]["nodeName"] != own) {
                 return Err(forbidden(request, &target));
             }
-            objects::delete(store, resource, namespace, name, pod["metadata"]["uid"].as_str()).await?;
+            if !is_dry_run {
+                objects::delete(store, resource, namespace, name, pod["metadata"]["uid"].as_str()).await?;
+            }
             Ok((
                 201,
                 json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201}),
@@ -227,10 +260,14 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
             if *resource == NODES && own.is_some_and(|own| object["metadata"]["name"] != own) {
                 return Err(forbidden(request, &target));
             }
+            admit(&Value::Null, &object)?;
             Ok((201, objects::create(store, resource, namespace, object).await?))
         }
         "PUT" if !collection => {
             let object = json_body(request)?;
+            if admission.is_some() {
+                admit(&objects::get(store, resource, namespace, name).await?, &object)?;
+            }
             Ok((200, objects::replace(store, resource, namespace, name, object).await?))
         }
         "PATCH" if !collection => {
@@ -255,8 +292,12 @@ pub async fn serve(store: &Store, request: &Request<'_>) -> Result<(u16, Value),
                     let keep = if subresource.is_empty() { "status" } else { "spec" };
                     next[keep] = current[keep].clone();
                 }
+                admit(current, &next)?;
                 Ok(next)
             };
+            if is_dry_run {
+                return Ok((200, edit(&objects::get(store, resource, namespace, name).await?)?));
+            }
             Ok((200, objects::change(store, resource, namespace, name, wanted, edit).await?))
         }
         "DELETE" if !collection => {

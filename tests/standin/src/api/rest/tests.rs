@@ -27,6 +27,7 @@ impl Api {
     ) -> Result<(u16, Value), Failure> {
         let user = match who {
             "admin" => User { name: "system:admin".into(), groups: vec!["system:masters".into()] },
+            "controller" => User { name: "system:k3s-controller".into(), groups: Vec::new() },
             node => User { name: format!("system:node:{node}"), groups: vec!["system:nodes".into()] },
         };
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
@@ -127,4 +128,39 @@ async fn a_kubelet_lists_and_evicts_its_own_pods_alone() {
     assert_eq!(api.ask("a", "POST", &eviction("theirs"), json!({})).await.unwrap_err().code, 403);
     assert_eq!(api.ask("a", "POST", &eviction("mine"), json!({})).await.unwrap().0, 201);
     assert_eq!(api.ask("a", "POST", &eviction("mine"), json!({})).await.unwrap_err().code, 404);
+}
+
+#[tokio::test]
+async fn k3ss_controller_labels_any_node_through_its_status_and_a_kubelet_gives_itself_no_role() {
+    let api = Api::new();
+    api.ask("a", "POST", "/api/v1/nodes", node("a")).await.unwrap();
+    let role = || json!({"metadata": {"labels": {"node-role.kubernetes.io/etcd": "true"}}});
+
+    for who in ["a", "controller"] {
+        assert_eq!(api.ask(who, "PATCH", "/api/v1/nodes/a", role()).await.unwrap_err().code, 403, "{who}");
+    }
+    let (_, patched) = api.ask("controller", "PATCH", "/api/v1/nodes/a/status", role()).await.unwrap();
+    assert_eq!(patched["metadata"]["labels"]["node-role.kubernetes.io/etcd"], "true");
+}
+
+#[tokio::test]
+async fn a_dry_run_stores_nothing() {
+    let api = Api::new();
+    let (_, made) = api.ask("admin", "POST", "/api/v1/nodes", node("a")).await.unwrap();
+    let patch = json!({"metadata": {"labels": {"pool": "b"}}});
+    api.ask("admin", "PATCH", "/api/v1/nodes/a?dryRun=All", patch).await.unwrap();
+    assert_eq!(api.ask("admin", "GET", "/api/v1/nodes/a", Value::Null).await.unwrap().1, made);
+}
+
+#[tokio::test]
+async fn a_group_is_an_administrator_while_a_binding_says_so() {
+    let api = Api::new();
+    let bindings = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+    let binding = json!({
+        "metadata": {"name": "x"}, "roleRef": {"name": "cluster-admin"},
+        "subjects": [{"kind": "Group", "name": "system:nodes"}],
+    });
+    api.ask("admin", "POST", bindings, binding).await.unwrap();
+    api.ask("a", "DELETE", &format!("{bindings}/x"), Value::Null).await.unwrap();
+    assert_eq!(api.ask("a", "GET", bindings, Value::Null).await.unwrap_err().code, 403);
 }
