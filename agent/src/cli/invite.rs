@@ -9,7 +9,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::Terminal;
 use muster_client::cli::user_data::cloud_config::wrap_invitation;
-use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers, quoted};
+use muster_client::cli::user_data::new_machine::{CONFIG_FILE, TOKEN_FILE, quoted};
+use muster_client::cli::user_data::workers::{keep_for_workers, refuse_shared_password};
 use muster_client::cli::{DONE, FAILED, output};
 use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::k3s_flags::{describes_one_machine, plain_key};
@@ -60,6 +61,9 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     if let Some(why) = ctx.load()?.kept.map(|kept| kept.why()) {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
+    if args.worker {
+        refuse_shared_password(&own.k3s)?;
+    }
     let keys = own.cluster_keys().context("this machine has no cluster token")?;
     let token =
         own.token.cluster().filter(|_| !args.worker).map_or(keys.worker_token.expose(), Secret::expose);
@@ -88,11 +92,6 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         return Ok(FAILED);
     }
     let (has, wants) = (servers.len(), own.servers);
-    if args.worker && own.k3s.token.is_some() && own.k3s.token == own.k3s.agent_token {
-        eprintln!(
-            "Warning: k3s has one password for servers and agents here, and the invitation contains it."
-        );
-    }
     match () {
         () if status.only_watches() => {
             eprintln!("A machine of this cluster keeps its role. A new one waits for the take-over.")
@@ -232,7 +231,8 @@ mod tests {
     }
 
     const WITH_SECRETS: &str = "cluster = \"shop\"\nnode-name = \"first\"\nnode-ip = \"10.0.0.1\"\nseeds = [\"10.0.0.9\"]\n\
-        [k3s]\ndisable = [\"traefik\"]\n[k3s.server-config]\nkube-apiserver-arg = [\"oidc-client-secret=hunter2-of-k3s\"]\nkubelet-arg = [\"max-pods=50\"]\n\
+        [k3s]\ndisable = [\"traefik\"]\n[k3s.server-config]\nkube-apiserver-arg = [\"oidc-client-secret=hunter2-of-k3s\"]\netcd-s3-access-key = \"hunter2\"\n\
+        [k3s.agent-config]\nkubelet-arg = [\"max-pods=50\"]\n\
         [backup]\nbucket = \"backups\"\nregion = \"eu-west-1\"\ncredentials-file = \"SECRET\"\n\
         [discovery.hetzner]\nfind = \"label:muster=shop\"\ntoken-file = \"SECRET\"\n";
 
@@ -254,9 +254,9 @@ mod tests {
 
     #[test]
     fn the_flags_of_one_machine_stay_there() {
-        let config = "[k3s.server-config]\nnode-external-ip = \"192.0.2.7\"\nkubelet-arg = [\"provider-id=a://7\", \"v=2\"]\n";
+        let config = "[k3s.agent-config]\nnode-external-ip = \"192.0.2.7\"\nkubelet-arg = [\"provider-id=a://7\", \"v=2\"]\n";
         for worker in [false, true] {
-            assert_eq!(json!(invited(config, worker).1.k3s.server_config), json!({ "kubelet-arg": ["v=2"] }));
+            assert_eq!(json!(invited(config, worker).1.k3s.agent_config), json!({ "kubelet-arg": ["v=2"] }));
         }
     }
 

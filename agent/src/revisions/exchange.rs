@@ -44,6 +44,10 @@ fn for_workers(revisions: &Revisions) -> Revisions {
     for change in &mut copy.history {
         change.lines.clear();
         change.names.clear();
+        // k3s's error may quote a server's flag.
+        if let Some(failure) = &mut change.undone {
+            failure.cause = "a server has the cause".to_owned();
+        }
     }
     copy
 }
@@ -130,7 +134,7 @@ impl Exchange {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::config::revisions::Revision;
+    use muster_core::config::revisions::{Failure, Revision};
     use muster_core::founding::testing::certificate;
     use muster_core::gossip::testing::signer;
 
@@ -156,14 +160,15 @@ mod tests {
         let files = files.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
         let after = Revision { values, files, ..Revision::default() };
         let all = Revisions::propose(None, &certificate(1).ca_hash, "a", after, 0).unwrap();
-        let all = all.begin(vec!["backup.bucket: 1".into()], 0);
+        let mut all = all.begin(vec!["backup.bucket: 1".into()], 0);
+        all.history[0].undone = Some(Failure { machine: "a".into(), cause: "bad flag hunter2".into() });
         FILE.write(state.path(), &all).unwrap();
         let [whole, part] = [0, 1].map(|at| server.offer(at).unwrap());
         assert!(server.open(0, &whole) == Some(all.clone()));
         assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
         assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
         let Revisions { after: got, history, .. } = worker.open(1, &part).unwrap();
-        assert!(history[0].lines.is_empty());
+        assert!(history[0].lines.is_empty() && !format!("{history:?}").contains("hunter2"));
         assert_eq!(
             Vec::from_iter(got.differences(&Revision::default())),
             [

@@ -1,6 +1,6 @@
 //! The files that k3s's flags name, and those of `--file`: where they go, and whether k3s can use them there.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -9,13 +9,14 @@ use muster_config::files::file_kinds::{Directories, FileKind, path_of};
 use muster_config::files::yaml;
 use muster_config::flag_files::{named_by_flags, named_by_registries};
 use muster_core::config::K3sSettings;
-use muster_core::config::k3s_flags::{is_for_agents, plain_key};
+use muster_core::config::k3s_flags::is_for_agents;
 use muster_sys::edge::fs;
 use serde_json::Value;
 
 use super::UserDataArgs;
 use super::first_boot::MachineFile;
 use super::users_file::read_users_file;
+use super::workers::filter_flags;
 
 const K3S_DIRECTORY: &str = "/etc/rancher/k3s";
 pub(super) const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
@@ -33,6 +34,10 @@ struct Collector<'a> {
     unplaced: BTreeMap<String, PathBuf>,
     /// The path at which k3s reads its registries.
     registries: String,
+    /// The paths that the flags of these machines name.
+    named: BTreeSet<String>,
+    /// For workers: the paths that the servers' flags name.
+    named_by_servers: BTreeSet<String>,
     warnings: Vec<String>,
 }
 
@@ -58,6 +63,8 @@ pub(super) fn collect(
         sources: BTreeMap::new(),
         unplaced: BTreeMap::new(),
         registries: REGISTRIES.to_owned(),
+        named: BTreeSet::new(),
+        named_by_servers: BTreeSet::new(),
         warnings: Vec::new(),
     };
     for option in &args.file {
@@ -68,11 +75,17 @@ pub(super) fn collect(
     collector.add_files_of_config()?;
     collector.add_files_of_registries()?;
     for (name, source) in std::mem::take(&mut collector.unplaced) {
-        collector.add_by_content(&name, &source)?;
+        match collector.named_by_servers.iter().find(|path| file_name(path) == name) {
+            Some(_) => collector.note_left_out(&source),
+            None => collector.add_by_content(&name, &source)?,
+        }
     }
 
     let flaws = collector.check_files()?;
     collector.warnings.extend(flaws);
+    if args.worker {
+        collector.remove_servers_parts()?;
+    }
     Ok((collector.files.into_values().collect(), collector.warnings))
 }
 
@@ -86,6 +99,10 @@ fn resembles_manifest(text: &str) -> bool {
 
 fn file_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
+}
+
+fn has_flags(path: &str) -> bool {
+    path == CONFIG || path.starts_with(DROP_INS)
 }
 
 impl Collector<'_> {
@@ -106,7 +123,10 @@ impl Collector<'_> {
 
     fn add_files_of_settings(&mut self) -> anyhow::Result<()> {
         let k3s = self.k3s;
-        let of_servers = if self.args.worker { Vec::new() } else { named_by_flags(&k3s.server_config) };
+        let mut of_servers = named_by_flags(&k3s.server_config);
+        if self.args.worker {
+            self.named_by_servers.extend(of_servers.drain(..).map(|file| file.path.to_owned()));
+        }
 
         for file in of_servers.into_iter().chain(named_by_flags(&k3s.agent_config)) {
             self.add_named(&file.setting, file.path, self.find_nearby(file.path))?;
@@ -120,14 +140,17 @@ impl Collector<'_> {
             self.add(CONFIG, &source)?;
         }
 
-        let configs = self.files.iter().filter(|(path, _)| *path == CONFIG || path.starts_with(DROP_INS));
+        let configs = self.files.iter().filter(|(path, _)| has_flags(path));
         // A fault of the syntax is reported with the other checks.
         let configs: Vec<_> = configs.filter_map(|(_, file)| yaml::entries(&file.content).ok()).collect();
 
-        for mut flags in configs.into_iter().map(BTreeMap::from_iter) {
-            flags.retain(|flag, _| !self.args.worker || is_for_agents(plain_key(flag)));
+        for flags in configs.into_iter().map(BTreeMap::from_iter) {
             for file in named_by_flags(&flags) {
-                self.add_named(&file.setting, file.path, None)?;
+                if self.args.worker && !is_for_agents(file.flag) {
+                    self.named_by_servers.insert(file.path.to_owned());
+                } else {
+                    self.add_named(&file.setting, file.path, None)?;
+                }
             }
         }
         Ok(())
@@ -160,6 +183,7 @@ impl Collector<'_> {
     }
 
     fn add_named(&mut self, setting: &str, path: &str, nearby: Option<PathBuf>) -> anyhow::Result<()> {
+        self.named.insert(path.to_owned());
         if setting == "private-registry" {
             path.clone_into(&mut self.registries);
         }
@@ -215,6 +239,29 @@ impl Collector<'_> {
         ensure!(self.files.insert(path.to_owned(), file).is_none(), "two files are for {path}");
         self.sources.insert(path.to_owned(), source.to_owned());
         Ok(())
+    }
+
+    /// Leaves out the files and flags that only a server reads.
+    fn remove_servers_parts(&mut self) -> anyhow::Result<()> {
+        let servers_directory = self.k3s.data_dir.join("server");
+        for (path, mut file) in std::mem::take(&mut self.files) {
+            let source = self.sources[&path].clone();
+            let is_servers =
+                file.path.starts_with(&servers_directory) || self.named_by_servers.contains(&path);
+            if is_servers && !self.named.contains(&path) {
+                self.note_left_out(&source);
+                continue;
+            }
+            if has_flags(&path) {
+                file.content = filter_flags(&file.content).with_context(|| source.display().to_string())?;
+            }
+            self.files.insert(path, file);
+        }
+        Ok(())
+    }
+
+    fn note_left_out(&mut self, source: &Path) {
+        self.warnings.push(format!("Workers do not get {}, because only servers read it.", source.display()));
     }
 
     fn place_of(&self, kind: FileKind) -> String {

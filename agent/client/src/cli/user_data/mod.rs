@@ -17,6 +17,7 @@ mod ssh_keys;
 #[cfg(test)]
 mod tests;
 mod users_file;
+pub mod workers;
 
 use std::io::Write;
 use std::net::IpAddr;

@@ -16,8 +16,9 @@ use super::UserDataArgs;
 use super::cloud::Cloud;
 use super::first_boot::MachineFile;
 use super::k3s_config::GivenFiles;
-use super::new_machine::{CONFIG_FILE, TOKEN_FILE, keep_for_workers};
+use super::new_machine::{CONFIG_FILE, TOKEN_FILE};
 use super::users_file::read_users_file;
+use super::workers::{keep_for_workers, refuse_shared_password};
 
 /// Settings that cannot be the same on two machines.
 const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];
@@ -68,6 +69,7 @@ pub(super) fn build_settings(
     check_fit(args, &loaded)?;
 
     if args.worker {
+        refuse_shared_password(&loaded.settings.k3s)?;
         settings = keep_for_workers(settings);
     }
     let mut files = vec![render_config(&settings)?];

@@ -114,6 +114,72 @@ fn a_worker_gets_no_secret_of_the_servers() {
 }
 
 #[test]
+fn the_same_options_give_a_worker_none_of_the_servers_files_and_flags() {
+    let workstation = Workstation::new();
+    let home = workstation.0.path().display();
+    workstation.write(
+        "settings.toml",
+        "[k3s.server-config]\netcd-s3-access-key = \"canary\"\nembedded-registry = true\n\
+         kube-apiserver-arg = [\"token-auth-file=/etc/kubernetes/users.csv\"]\n",
+    );
+    let files = [
+        ("app.yaml", "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {password: canary}\n"),
+        ("users.csv", "canary,jane,1\n"),
+        ("webhook.conf", "token: canary\n"),
+        ("resolv.conf", "nameserver 10.0.0.53\n"),
+        (
+            "config.yaml",
+            "# token: canary\ncluster-cidr: 10.99.0.0/16\nkubelet-arg+: [max-pods=50]\nresolv-conf: /etc/k3s/resolv.conf\n\
+             kube-apiserver-arg: [audit-webhook-config-file=/etc/kubernetes/webhook.conf, oidc-client-id=canary]\n",
+        ),
+    ];
+    let mut options = format!("--file /var/lib/rancher/k3s/server/manifests/shop/db.yaml={home}/app.yaml");
+    for (name, content) in files {
+        workstation.write(name, content);
+        options += &format!(" --file {home}/{name}");
+    }
+    let count_canaries =
+        |files: &BTreeMap<String, String>| files.values().filter(|text| text.contains("canary")).count();
+
+    assert_eq!(count_canaries(&written_files(&workstation.run(&options).unwrap().text)), 6);
+
+    let worker = workstation.run(&format!("{options} --worker")).unwrap();
+    let given = written_files(&worker.text);
+    assert_eq!(count_canaries(&given), 0);
+    assert!(worker.notes.concat().contains("app.yaml, because only servers read it"));
+    assert!(
+        given.contains_key("/etc/k3s/resolv.conf")
+            && given["/etc/muster/muster.toml"].contains("embedded-registry")
+    );
+    let flags = muster_config::files::yaml::entries(&given["/etc/rancher/k3s/config.yaml"]).unwrap();
+    assert_eq!(
+        serde_json::Value::from_iter(flags),
+        serde_json::json!({
+            "cluster-cidr": "10.99.0.0/16", "kubelet-arg+": ["max-pods=50"], "resolv-conf": "/etc/k3s/resolv.conf",
+        })
+    );
+}
+
+#[test]
+fn no_worker_gets_a_password_of_k3s_that_admits_servers() {
+    let workstation = Workstation::new();
+    workstation.write(
+        "settings.toml",
+        "[k3s]\ntoken-file = \"/etc/muster/k3s-token\"\nagent-token-file = \"/etc/muster/k3s-agent-token\"\n",
+    );
+    workstation.write("k3s-token", "the-password-of-the-servers\n");
+    workstation.write("k3s-agent-token", "the-password-of-the-servers\n");
+    workstation.run("").unwrap();
+    assert!(workstation.refusal("--worker").contains("one password for servers and agents"));
+
+    workstation.write("k3s-agent-token", "another-password-for-agents\n");
+    let given = written_files(&workstation.run("--worker").unwrap().text);
+    assert!(
+        given.contains_key("/etc/muster/k3s-agent-token") && !given.contains_key("/etc/muster/k3s-token")
+    );
+}
+
+#[test]
 fn every_cloud_has_a_form_for_servers_and_for_workers() {
     let workstation = Workstation::new();
     for cloud in ["aws", "gcp", "azure", "openstack", "hetzner --founders 10.0.0.1,10.0.0.2,10.0.0.3"] {

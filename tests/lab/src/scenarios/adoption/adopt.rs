@@ -356,6 +356,10 @@ fn sqlite(ctx: &mut Context) -> Result<()> {
     ensure!(pods(host)? == running, "the pods were {running:?}, and are {:?}", pods(host)?);
 
     new.shell(&format!("rm -r {CONFIG} {CONFIG}.d /usr/local/bin/k3s"))?;
+    let said = host.refuses("muster invite --worker")?;
+    let token = host.shell("cat /var/lib/rancher/k3s/server/token")?;
+    let password = token.trim().rsplit(':').next().unwrap_or_default();
+    ensure!(said.contains("one password") && !said.contains(password), "a worker gets the servers' password");
     join(ctx, host, "", new)?;
     ctx.formed(&both, &both.hosts, 1, 60)?;
     host.power_cut()?;
