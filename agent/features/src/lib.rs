@@ -17,6 +17,7 @@ pub mod k3s_upgrade;
 pub mod leftovers;
 pub mod local_volumes;
 pub mod muster_upgrade;
+pub mod node_protection;
 pub mod passwords;
 pub mod pod_tests;
 pub mod pruning;
@@ -53,5 +54,6 @@ pub fn list() -> Features {
         .with::<pod_tests::PodTests>()
         .with::<pruning::Pruning>()
         .with::<leftovers::Leftovers>()
+        .with::<node_protection::NodeProtection>()
         .with::<consent::Consents>()
 }

@@ -18,7 +18,7 @@ pub trait DataDirectory {
     fn data_dir(&self) -> &Path;
 }
 
-/// A client that sends only GET requests. It cannot be turned into a [`KubeApi`].
+/// A client that sends only GET requests and dry runs. It cannot be turned into a [`KubeApi`].
 pub struct KubeReader<'a> {
     http: &'a Http,
     base: String,
@@ -47,6 +47,13 @@ impl<'a> KubeReader<'a> {
 
     pub async fn get(&self, path: &str, most_bytes: usize) -> Result<HttpResponse, HttpError> {
         self.http.get(&self.tls.request(&format!("{}{path}", self.base), DEADLINE, most_bytes)).await
+    }
+
+    /// The API checks this merge patch, and stores nothing.
+    pub(crate) async fn dry_run_patch(&self, path: &str, patch: &Value) -> Result<HttpResponse, HttpError> {
+        let url = format!("{}{path}?dryRun=All", self.base);
+        let request = self.tls.request(&url, DEADLINE, 1024 * 1024);
+        self.http.write(WriteMode::Merge, &request, patch.to_string().into_bytes()).await
     }
 }
 

@@ -44,7 +44,7 @@ impl KubeReader<'_> {
             }
         }
 
-        for node in self.nodes("").await? {
+        for node in self.nodes_as_written("").await? {
             for kind in list_annotations(&node) {
                 add(kind, &node.name, &node.resource_version);
             }

@@ -17,6 +17,7 @@ pub mod local_volumes;
 pub mod network_targets;
 pub mod objects;
 pub mod orders;
+pub mod protection;
 pub mod quotes;
 pub mod reports;
 pub mod snapshots;
@@ -48,6 +49,8 @@ const MAX_PAGES: usize = 100;
 /// Annotation with the etcd member name of a server.
 pub const ETCD_NAME: &str = "etcd.k3s.cattle.io/node-name";
 pub const ETCD_ADDRESS: &str = "etcd.k3s.cattle.io/node-address";
+/// The annotation that makes k3s remove a Node's etcd member.
+pub const ETCD_REMOVAL: &str = "etcd.k3s.cattle.io/remove";
 /// Annotations with the flags and the variables of a node's k3s, as JSON.
 pub const NODE_ARGUMENTS: &str = "k3s.io/node-args";
 pub const NODE_ENVIRONMENT: &str = "k3s.io/node-env";
@@ -107,6 +110,8 @@ pub struct NodeInfo {
     pub taints: Vec<String>,
     /// Whether volumes are attached to it.
     pub volumes: bool,
+    /// Whether orders were left out of its labels and annotations, because an agent could have written them.
+    pub has_ignored_orders: bool,
 }
 
 impl NodeInfo {
@@ -165,6 +170,7 @@ impl From<Node> for NodeInfo {
             volumes: !node.status.volumes_attached.is_empty(),
             annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
             labels,
+            has_ignored_orders: false,
         }
     }
 }
@@ -262,17 +268,16 @@ impl KubeReader<'_> {
         Ok((!plans.is_empty()).then_some(UpgradePlans::Other))
     }
 
-    /// A node by name. Absent only when the API reports that there is none.
-    pub async fn node(&self, name: &str) -> Known<NodeInfo> {
+    async fn node_as_written(&self, name: &str) -> Known<NodeInfo> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }
 
     /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list
-    /// them on every release.
+    /// them on every release. Their orders may be forged, so whoever obeys them uses [`Self::nodes`].
     ///
     /// # Errors
     /// When a page is missing. No partial list is returned.
-    pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
+    pub async fn nodes_as_written(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
         let what = "the list of nodes";
         let mut first = format!("/api/v1/nodes?limit={PAGE_SIZE}");
         if !selector.is_empty() {

@@ -113,7 +113,10 @@ impl Real {
             }
             Act::Mark => self.mark().await?,
             Act::RecordInstance { instance } => self.record_instance(&instance).await?,
-            Act::Heal { remedy, why } => self.heal(remedy, &why).await,
+            Act::Heal { remedy, why } => match self.check_protection(&remedy).await {
+                Ok(()) => self.heal(remedy, &why).await,
+                Err(error) => Outcome::failed(error),
+            },
             Act::ResetEtcd { number, attempt } => self.reset_etcd(number, attempt)?,
             Act::Restore { backup, ballot, terms } => self.restore(backup, ballot, *terms)?,
             Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,

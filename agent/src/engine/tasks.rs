@@ -26,6 +26,7 @@
 //! | etcd's space | `etcd_space.rs` | on a server whose k3s runs or starts | 10 s; 2 s under the alarm | |
 //! | swap and sysctls | `host_upkeep.rs` | on a prepared host with data | 20 s | |
 //! | redundant data | `pruning/mod.rs` | on a Ready member | 1 h | |
+//! | the admission policy | `node_protection.rs` | on a server that serves | 10 s | |
 //! | leftovers in the API | `leftovers.rs` | on the healer | 5 min; 15 s after a change | |
 //! | clues in k3s's log | `pod_tests/mod.rs` | while the pod test fails | 30 s | |
 //! | the pods' network | `pod_tests/prober.rs` | on a Ready member with flannel | 60 s; 2 to 20 s while it fails | 150 s |

@@ -86,6 +86,8 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
         VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
         VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
         VolumeStep::Free { claim, volume, .. } => {
+            // Otherwise any agent could have written the instance on the volume's Node.
+            api.require_protection(&context.node.name).await?;
             let claims = add_machines(api.list_local_claims().await?, context).claims;
             if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster()) {
                 return Ok(Outcome::Refused(format!(

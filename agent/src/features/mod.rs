@@ -12,6 +12,7 @@ mod k3s_upgrade;
 mod leftovers;
 mod local_volumes;
 pub(crate) mod muster_upgrade;
+mod node_protection;
 mod passwords;
 mod pod_tests;
 mod pruning;
@@ -43,6 +44,7 @@ pub fn list() -> DriverList {
         .with::<pod_tests::PodTestDriver>()
         .with::<pruning::PruningDriver>()
         .with::<leftovers::LeftoverDriver>()
+        .with::<node_protection::ProtectionDriver>()
         .with::<consent::ConsentDriver>()
 }
 

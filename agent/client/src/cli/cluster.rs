@@ -1,5 +1,6 @@
 //! The cluster to which a command gives an order through its API.
 
+use anyhow::Context;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
 use muster_kube::KubeApi;
@@ -22,4 +23,13 @@ impl<'a> Cluster<'a> {
         // The ledger only tells of an adoption or a recovery, and a server publishes no status during either.
         Ok(Self { status, record: Record::new(""), api: remote.api(http), runtime: super::runtime()? })
     }
+}
+
+/// Waits until an order on this Node would count. The servers remove one that is written earlier.
+pub(super) async fn await_protection(status: &Status, api: &KubeApi<'_>, node: &str) -> anyhow::Result<()> {
+    // A cluster of that version has no policy, and obeys without one.
+    if status.version.starts_with("0.7.") {
+        return Ok(());
+    }
+    api.await_protection(node).await.context("nothing was changed")
 }

@@ -16,7 +16,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use serde_json::json;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, await_protection};
 use super::order::{Follow, Wait, reserve_stdout, submit_and_follow};
 use super::remote::Remote;
 use super::terminal::screen;
@@ -51,7 +51,7 @@ pub fn reboot_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RebootArgs
 
 pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyhow::Result<u8> {
     let Cluster { status, api, runtime, .. } = cluster;
-    let nodes = runtime.block_on(api.nodes(""))?;
+    let nodes = runtime.block_on(api.nodes_as_written(""))?;
     let annotate = |node: &NodeInfo, boot: Option<&str>| {
         let fields = json!({ "metadata": { "annotations": { REBOOT: boot } } });
         runtime.block_on(api.merge_node(&node.name, fields, Some(&node.uid))).context("run the command again")
@@ -74,12 +74,15 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
         return Ok(FAILED);
     }
 
+    if let Some(first) = ordered.first() {
+        runtime.block_on(await_protection(&status, &api, &first.name))?;
+    }
     let submit = || ordered.iter().try_for_each(|node| annotate(node, node.boot_id.as_deref()));
     let mut current = None;
     let mut next_list = Duration::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
         if clock::since_boot() >= next_list {
-            current = runtime.block_on(api.nodes("")).ok();
+            current = runtime.block_on(api.nodes_as_written("")).ok();
             next_list = clock::since_boot() + LIST_INTERVAL;
         }
         receipt(status, &ordered, current.as_deref())

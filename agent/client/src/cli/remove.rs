@@ -21,7 +21,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use serde_json::json;
 
-use super::cluster::Cluster;
+use super::cluster::{Cluster, await_protection};
 use super::context::required;
 use super::order::{Follow, reserve_stdout, submit_and_follow};
 use super::remote::Remote;
@@ -110,6 +110,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let now_unix = clock::wall_seconds();
     let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
     if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
+        runtime.block_on(await_protection(&status, &api, name))?;
         let by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
         let annotation = write_leave_order(identity, by, now_unix, args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { LEAVE: annotation } } });

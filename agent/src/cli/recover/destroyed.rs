@@ -82,6 +82,7 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         return Ok(false);
     }
     for node in &nodes {
+        api.await_protection(&node.name).await?;
         let label = serde_json::json!({ "metadata": { "labels": { DESTROYED: "true" } } });
         api.merge_node(&node.name, label, Some(&node.uid)).await?;
     }

@@ -6,6 +6,7 @@ pub(super) mod instances;
 pub(super) mod leadership;
 pub(crate) mod leave_order;
 mod name_request;
+mod protection;
 pub(super) mod survey;
 
 use std::path::Path;

@@ -5,6 +5,7 @@ mod patch;
 
 use std::collections::BTreeMap;
 
+use muster_kube::protection::policy::Stage;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::{Value, json};
@@ -82,6 +83,10 @@ impl Api {
         let body: Value = serde_json::from_slice(request.body()).unwrap_or_default();
         let method = request.method().as_str();
 
+        // Muster's admission policy is in force, unless a story answers the probe itself.
+        if method == "PATCH" && request.uri().query() == Some("dryRun=All") {
+            return reply(403, json!({ "message": Stage::InForce.message() }));
+        }
         if Place::parse(path).name.is_none() {
             return if method == "POST" { self.create(path, body) } else { self.select(request) };
         }

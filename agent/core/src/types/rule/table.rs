@@ -976,6 +976,10 @@ rules! {
             "the API has refused a change of CoreDNS or Traefik"
             | "retries"
             | "allow it, or set `healing.spread-add-ons` to `off`";
+        OrdersUnprotected "orders-unprotected" Either:
+            "the admission policy `muster-node-protection` is not in force, so [orders on Nodes](security.md#orders-on-nodes) are ignored"
+            | "a server writes the policy, and removes earlier orders"
+            | "run `muster why` on a server. It needs Muster 0.8.0, k3s v1.30, and the admission plugin ValidatingAdmissionPolicy";
         RemedyFailed "remedy-failed" Muster:
             "a repair failed, or is no longer safe"
             | "looks again"

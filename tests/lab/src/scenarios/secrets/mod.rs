@@ -1,10 +1,13 @@
 //! Tokens, keys and certificates.
 
+mod api_client;
 pub(super) mod encryption;
 pub(super) mod expiry;
+mod forged_orders;
 pub(super) mod leak;
 pub(super) mod token;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] = &[token::SCENARIOS, encryption::SCENARIOS, expiry::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] =
+    &[token::SCENARIOS, encryption::SCENARIOS, expiry::SCENARIOS, forged_orders::SCENARIOS];

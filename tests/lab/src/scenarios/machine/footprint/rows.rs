@@ -100,6 +100,8 @@ pub(super) const ROWS: &[Row] = &[
         "lacks $NODE an-old-answer; lacks $CORE/pods muster-test-gone",
     ),
     row("Every five minutes", DELETION),
+    row("[No agent may give orders]", IN_USE),
+    row("Orders from a time without that policy", DELETION),
     Row {
         why: "[The host](host.md) is prepared",
         end: End::Uninstalled,

@@ -1,0 +1,49 @@
+//! Keeps the admission policy in force that lets only administrators give orders through a Node.
+//!
+//! Every server does that, because during an upgrade the healer may not know the policy yet.
+
+mod step;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::footprint::Write;
+use muster_core::types::{Rule, Why};
+
+pub use step::Protect;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodeProtection {
+    /// Whether this server has looked for the policy, and has not found it in force.
+    pub is_in_doubt: bool,
+    /// Whether this machine's Node has an order that does not count.
+    pub ignores_orders: bool,
+}
+
+impl Feature for NodeProtection {
+    const NAME: &str = "node_protection";
+    const WRITES: &[Write] = step::WRITES;
+    type Step = Protect;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Protect> {
+        let is_due = keeps_policy(seen) && seen.own.is_in_doubt;
+        Work::of(is_due.then_some(Protect)).explained(report_ignored_orders(seen))
+    }
+}
+
+/// A cluster that Muster only watches is not changed.
+pub fn keeps_policy(seen: View<'_, NodeProtection>) -> bool {
+    seen.kernel.serves() && seen.record.adopting().is_none()
+}
+
+fn report_ignored_orders(seen: View<'_, NodeProtection>) -> Option<Why> {
+    if !seen.own.ignores_orders {
+        return None;
+    }
+    let detail = format!(
+        "{} ignores an order on its Node, because the admission policy muster-node-protection is not in force",
+        seen.node.name
+    );
+    let next =
+        "a server with Muster 0.8.0 or later writes the policy and removes the order. Then give it again";
+    Some(Why::new(Rule::OrdersUnprotected, detail, next))
+}

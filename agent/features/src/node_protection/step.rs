@@ -1,0 +1,59 @@
+//! The installation of the admission policy.
+
+use muster_core::feature::{Declaration, Guard, Retry, Step};
+use muster_core::footprint::Field::{Annotation, Label};
+use muster_core::footprint::Verb::{Create, Update};
+use muster_core::footprint::{Purpose, Write, patch, whole};
+use muster_core::types::Rule;
+use muster_core::types::labels::{DESTROYED, ORDER};
+
+pub(super) const WRITES: &[Write] = &[
+    Write {
+        requests: &[
+            whole(&[Create, Update], "validatingadmissionpolicies", "muster-node-protection"),
+            whole(&[Create, Update], "validatingadmissionpolicybindings", "muster-node-protection"),
+            patch("nodes", "*", &[Annotation("muster.internal/probe")]),
+        ],
+        purpose: Purpose {
+            why: "[No agent may give orders](security.md#orders-on-nodes). The patch is a dry run that tests the policy",
+            stopped_by: "",
+            undone: "Delete them after Muster has gone",
+        },
+    },
+    Write {
+        requests: &[patch(
+            "nodes",
+            "*",
+            &[
+                Label(ORDER),
+                Label(DESTROYED),
+                Annotation("muster.internal/leave"),
+                Annotation("muster.internal/reboot"),
+                Annotation("etcd.k3s.cattle.io/remove"),
+                Annotation("etcd.k3s.cattle.io/node-name"),
+            ],
+        )],
+        purpose: Purpose {
+            why: "Orders from a time without that policy are removed, and so is the name of another Node's etcd member",
+            stopped_by: "",
+            undone: "Give the order again",
+        },
+    },
+];
+
+/// It reads the policy again, and changes nothing if that is in force.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Protect;
+
+impl Step for Protect {
+    fn declare(&self) -> Declaration {
+        Declaration {
+            admission: None,
+            guard: Guard::Server,
+            log: None,
+            failure: Rule::OrdersUnprotected,
+            retry: Retry::BackOff,
+            writes: WRITES,
+        }
+    }
+}

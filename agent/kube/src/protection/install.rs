@@ -1,0 +1,154 @@
+//! Puts the policy in force. Several servers may do that at once, and any of them may stop halfway.
+//!
+//! ```text
+//! policy (pending) --> binding --> enforced --> earlier orders removed --> policy (in force)
+//! ```
+
+use std::time::Duration;
+
+use anyhow::bail;
+use muster_sys::edge::http::WriteMode;
+use serde_json::{Value, json};
+
+use super::policy::{NAME, Stage, build_binding, build_policy, contains};
+use super::{Orders, POLL_INTERVAL};
+use crate::{ETCD_NAME, ETCD_REMOVAL, KubeApi, KubeError, KubeReader, NodeInfo};
+
+pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+/// An API server loads changed policies once a second, so the others may be later than this one.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
+const ENFORCEMENT_ATTEMPTS: usize = 30;
+
+struct Stored {
+    policy: Option<Value>,
+    binding: Option<Value>,
+}
+
+impl Stored {
+    fn is_bound(&self) -> bool {
+        self.binding.as_ref().is_some_and(|binding| contains(&binding["spec"], &build_binding()["spec"]))
+    }
+
+    /// `None` if an object is missing, or somebody has changed it.
+    fn stage(&self) -> Option<Stage> {
+        let policy = self.policy.as_ref().filter(|_| self.is_bound())?;
+        Stage::ALL.into_iter().find(|stage| contains(&policy["spec"], &build_policy(*stage)["spec"]))
+    }
+}
+
+impl KubeReader<'_> {
+    /// Whether the policy and its binding are stored as Muster leaves them.
+    pub async fn is_policy_installed(&self) -> Result<bool, KubeError> {
+        Ok(self.read_policy().await?.stage() == Some(Stage::InForce))
+    }
+
+    /// The policy comes first, so that its version also guards a write that follows from the binding.
+    async fn read_policy(&self) -> Result<Stored, KubeError> {
+        let policy = self.find_object(&format!("{POLICIES}/{NAME}")).await?;
+        let binding = self.find_object(&format!("{BINDINGS}/{NAME}")).await?;
+        Ok(Stored { policy, binding })
+    }
+}
+
+impl KubeApi<'_> {
+    /// Takes the steps that are missing. `own_node` is this server's Node.
+    pub async fn protect_nodes(&self, own_node: &str) -> anyhow::Result<()> {
+        let stored = self.read_policy().await?;
+        if stored.stage().is_none() {
+            match self.store(POLICIES, build_policy(Stage::Pending), stored.policy.as_ref()).await {
+                Ok(true) => {}
+                Ok(false) => return Ok(()),
+                Err(KubeError::Status { status: 404, .. }) => {
+                    bail!("this Kubernetes has no ValidatingAdmissionPolicy. Upgrade k3s to v1.30 or later")
+                }
+                Err(error) => return Err(error.into()),
+            }
+            if !stored.is_bound() {
+                self.store(BINDINGS, build_binding(), stored.binding.as_ref()).await?;
+            }
+            tracing::info!("the admission policy {NAME} was missing or changed, and has been written");
+        }
+        self.await_enforcement(own_node).await?;
+
+        // If the policy is still pending after the list was read, no order in the list has ever counted.
+        let nodes = self.nodes_as_written("").await?;
+        let stored = self.read_policy().await?;
+        match stored.stage() {
+            Some(Stage::Pending) => {}
+            Some(Stage::InForce) => return Ok(()),
+            None => {
+                bail!("something changes or deletes the admission policy {NAME} as soon as it is written")
+            }
+        }
+        for node in &nodes {
+            self.remove_unprotected_orders(node).await?;
+        }
+        self.store(POLICIES, build_policy(Stage::InForce), stored.policy.as_ref()).await?;
+        Ok(())
+    }
+
+    /// Creates an object, or replaces the version that was read. False if another server was faster.
+    async fn store(
+        &self,
+        collection: &str,
+        mut object: Value,
+        over: Option<&Value>,
+    ) -> Result<bool, KubeError> {
+        let what = format!("the admission policy {NAME}");
+        let written = match over {
+            None => self.put(WriteMode::Create, collection, &object, &what).await,
+            Some(stored) => {
+                object["metadata"]["resourceVersion"] = stored["metadata"]["resourceVersion"].clone();
+                self.put(WriteMode::Replace, &format!("{collection}/{NAME}"), &object, &what).await
+            }
+        };
+        match written {
+            Err(KubeError::Status { status: 409, .. }) => Ok(false),
+            written => written.map(|()| true),
+        }
+    }
+
+    async fn await_enforcement(&self, node: &str) -> anyhow::Result<()> {
+        for _ in 0..ENFORCEMENT_ATTEMPTS {
+            if self.is_policy_enforced(node).await? {
+                tokio::time::sleep(PROPAGATION_DELAY).await;
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.node_as_written(node).await.required("this server has no Node yet")?;
+        bail!(
+            "the API server does not enforce the admission policy {NAME}. Check that kube-apiserver-arg does not \
+             disable the plugin ValidatingAdmissionPolicy"
+        )
+    }
+
+    async fn remove_unprotected_orders(&self, node: &NodeInfo) -> Result<(), KubeError> {
+        let mut orders = Orders::of(node);
+        if node.annotations.contains_key(ETCD_REMOVAL) {
+            orders.annotations.push(ETCD_REMOVAL);
+        }
+        if names_other_member(node) {
+            orders.annotations.push(ETCD_NAME);
+        }
+        if orders.is_empty() {
+            return Ok(());
+        }
+
+        let mut patch = json!({});
+        for (part, keys) in [("labels", &orders.labels), ("annotations", &orders.annotations)] {
+            for key in keys {
+                patch["metadata"][part][*key] = Value::Null;
+                tracing::warn!(node = %node.name, "{key} is removed, because any agent could have written it");
+            }
+        }
+        self.merge_node(&node.name, patch, Some(&node.uid)).await
+    }
+}
+
+/// k3s removes the etcd member that a deleted Node names. If the name was right, its server writes it again.
+fn names_other_member(node: &NodeInfo) -> bool {
+    let Some(member) = &node.etcd_name else { return false };
+    member.rsplit_once('-').is_none_or(|(host, _)| host != node.name)
+}

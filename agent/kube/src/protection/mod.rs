@@ -1,0 +1,130 @@
+//! An order on a Node counts only while the API server keeps agents from writing one.
+//!
+//! Whoever reads an order asks the policy itself, with a dry run. So a policy that is missing, deleted or not
+//! enforced never passes for one in force.
+
+mod install;
+pub mod policy;
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use muster_core::types::labels::{DESTROYED, ORDER};
+use muster_core::types::{Known, chain, try_yes};
+use serde_json::json;
+
+pub use self::install::{BINDINGS, POLICIES};
+use self::policy::{PROBE, Stage};
+use crate::objects::Refusal;
+use crate::orders::{LEAVE, REBOOT};
+use crate::{KubeError, KubeReader, NodeInfo, refused};
+
+const UNPROTECTED: &str = "orders on Nodes are ignored, because the admission policy muster-node-protection is \
+     not in force. For the cause, run on a server: muster why";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The labels and annotations of a Node that make Muster act.
+#[derive(Default)]
+struct Orders {
+    labels: Vec<&'static str>,
+    annotations: Vec<&'static str>,
+}
+
+impl Orders {
+    fn of(node: &NodeInfo) -> Self {
+        let mut orders = Self::default();
+        if node.labels.contains_key(ORDER) {
+            orders.labels.push(ORDER);
+        }
+        // With the taint it has been carried out, and tells Muster to remove that taint if the machine returns.
+        if node.labels.contains_key(DESTROYED) && !node.is_out_of_service() {
+            orders.labels.push(DESTROYED);
+        }
+        orders
+            .annotations
+            .extend([LEAVE, REBOOT].into_iter().filter(|key| node.annotations.contains_key(*key)));
+        orders
+    }
+
+    fn is_empty(&self) -> bool {
+        self.labels.is_empty() && self.annotations.is_empty()
+    }
+}
+
+fn ignore_orders(node: &mut NodeInfo) {
+    let orders = Orders::of(node);
+    node.has_ignored_orders = !orders.is_empty();
+    node.labels.retain(|key, _| !orders.labels.contains(&key.as_str()));
+    node.annotations.retain(|key, _| !orders.annotations.contains(&key.as_str()));
+}
+
+impl KubeReader<'_> {
+    /// A Node by name, without the orders that an agent could have written. Absent only when the API reports
+    /// that there is none.
+    pub async fn node(&self, name: &str) -> Known<NodeInfo> {
+        let mut node = try_yes!(self.node_as_written(name).await);
+        if Orders::of(&node).is_empty() {
+            return Known::Yes(node);
+        }
+        match self.ask_policy(name).await {
+            // The first reading may be older than the removal of unprotected orders.
+            Ok(Some(Stage::InForce)) => self.node_as_written(name).await,
+            Ok(_) => {
+                ignore_orders(&mut node);
+                Known::Yes(node)
+            }
+            Err(error) => Known::unknown(format!("node {name}"), chain(&error)),
+        }
+    }
+
+    /// As [`Self::nodes_as_written`], without the orders that an agent could have written.
+    pub async fn nodes(&self, selector: &str) -> Result<Vec<NodeInfo>, KubeError> {
+        let mut nodes = self.nodes_as_written(selector).await?;
+        let Some(ordered) = nodes.iter().find(|node| !Orders::of(node).is_empty()) else { return Ok(nodes) };
+
+        if self.ask_policy(&ordered.name).await? == Some(Stage::InForce) {
+            return self.nodes_as_written(selector).await;
+        }
+        nodes.iter_mut().for_each(ignore_orders);
+        Ok(nodes)
+    }
+
+    /// Fails unless orders count now. `node` is any Node that this client may patch.
+    pub async fn require_protection(&self, node: &str) -> anyhow::Result<()> {
+        ensure!(self.ask_policy(node).await? == Some(Stage::InForce), UNPROTECTED);
+        Ok(())
+    }
+
+    /// As [`Self::require_protection`], but gives the servers of a new or restored cluster time for the policy.
+    pub async fn await_protection(&self, node: &str) -> anyhow::Result<()> {
+        const ATTEMPTS: usize = 40;
+
+        for _ in 1..ATTEMPTS {
+            if self.ask_policy(node).await? == Some(Stage::InForce) {
+                return Ok(());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        self.require_protection(node).await
+    }
+
+    /// Whether the API server enforces the policy, at any stage.
+    pub async fn is_policy_enforced(&self, node: &str) -> Result<bool, KubeError> {
+        Ok(self.ask_policy(node).await?.is_some())
+    }
+
+    /// `None` if the policy did not refuse the dry run.
+    async fn ask_policy(&self, node: &str) -> Result<Option<Stage>, KubeError> {
+        let patch = json!({ "metadata": { "annotations": { PROBE: "true" } } });
+        let answer = self.dry_run_patch(&format!("/api/v1/nodes/{node}"), &patch).await?;
+
+        match answer.status {
+            403 => {
+                let message = Refusal::parse(&answer.body).message.unwrap_or_default();
+                Ok(Stage::ALL.into_iter().find(|stage| message.ends_with(stage.message())))
+            }
+            401 | 409 | 429 | 500.. => Err(refused("the check of the admission policy", &answer)),
+            _ => Ok(None),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Watches the admission policy in the background, and puts it in force.
+
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::node_protection::{NodeProtection, Protect, keeps_policy};
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const NO_ADMIN: &str = "there is no admin certificate";
+
+struct PolicyCheck {
+    reader: Reader,
+    node: String,
+    /// Only a restart of k3s changes that, and each test is a refused request in the owner's audit log.
+    is_enforced: bool,
+}
+
+impl PolicyCheck {
+    async fn is_in_force(&mut self) -> anyhow::Result<bool> {
+        let api = self.reader.kube().required(NO_ADMIN)?;
+        if !api.is_policy_installed().await? {
+            return Ok(false);
+        }
+        self.is_enforced = self.is_enforced || api.is_policy_enforced(&self.node).await?;
+        Ok(self.is_enforced)
+    }
+}
+
+impl Sensor for PolicyCheck {
+    /// Whether the policy is in doubt.
+    type Reading = bool;
+
+    async fn read(&mut self, output: &Output<bool>) -> Duration {
+        // The step makes the same requests, and reports their failure.
+        output.publish(!self.is_in_force().await.unwrap_or(false));
+        CHECK_INTERVAL
+    }
+}
+
+pub(super) struct ProtectionDriver {
+    check: Probe<PolicyCheck>,
+}
+
+impl Driver for ProtectionDriver {
+    type Feature = NodeProtection;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { check: Probe::new(context.wake) }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> NodeProtection {
+        NodeProtection {
+            is_in_doubt: self.check.get(tick.now),
+            ignores_orders: context.k3s().node().yes().is_some_and(|node| node.has_ignored_orders),
+        }
+    }
+
+    fn steer(&mut self, seen: View<'_, NodeProtection>, context: &Context<'_>) {
+        self.check.run_if(keeps_policy(seen), || PolicyCheck {
+            reader: context.reader(),
+            node: context.node.name.clone(),
+            is_enforced: false,
+        });
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<Protect>,
+        _: View<'_, NodeProtection>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let writer = controls.reader().into_writer(&step)?;
+        let node = controls.node.name.clone();
+        let work = async move { writer.kube().required(NO_ADMIN)?.protect_nodes(&node).await };
+
+        // The check starts again at once.
+        Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.check.stop()))
+    }
+}
+
+#[cfg(test)]
+mod stories;
