@@ -1,6 +1,7 @@
 //! Tokens, keys and certificates.
 
 mod api_client;
+mod boundaries;
 pub(super) mod encryption;
 pub(super) mod expiry;
 mod forged_orders;
@@ -9,5 +10,10 @@ pub(super) mod token;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] =
-    &[token::SCENARIOS, encryption::SCENARIOS, expiry::SCENARIOS, forged_orders::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] = &[
+    token::SCENARIOS,
+    encryption::SCENARIOS,
+    expiry::SCENARIOS,
+    forged_orders::SCENARIOS,
+    boundaries::SCENARIOS,
+];

@@ -67,7 +67,7 @@ pub(crate) fn wait_for(ctx: &Context, host: &Host, line: &str, seconds: u64) -> 
 }
 
 /// Adds a bare machine by an invitation.
-pub(super) fn invite_host(ctx: &mut Context, lab: &mut Lab, flags: &str) -> Result<Host> {
+pub(crate) fn invite_host(ctx: &mut Context, lab: &mut Lab, flags: &str) -> Result<Host> {
     let index = u8::try_from(lab.hosts.len() + 1)?;
     let new = ctx.add_host(lab, index, &format!("node{index}"))?;
     std::fs::remove_dir_all(new.path("/etc/muster"))?;
