@@ -193,9 +193,6 @@ impl World {
         let Some(recovers) = &mut self.recovers else { return cluster };
         let log = recovers.logs.get(&member).copied().unwrap_or_default();
         recovers.logs.insert(self.next_member, log);
-        if let Some(heals) = &mut self.heals {
-            heals.count_anew(1);
-        }
         let members = &self.etcds[cluster].members;
         if !members.iter().any(|one| one.number != number && self.keeps(cluster, one)) {
             return cluster;

@@ -35,6 +35,8 @@ pub enum Control {
     NoGrace,
     /// Healing: nobody counts the living voters before a member is removed.
     NoQuorumCheck,
+    /// Healing: an agent that may not be a server counts as a dead server's replacement.
+    NoReplacement,
     /// Healing: every server acts, whoever holds the Lease.
     WithoutLease,
     /// Healing: a member is removed while another one is still a learner.
@@ -120,6 +122,7 @@ impl Control {
     pub const HEALING: &[Control] = &[
         Control::NoGrace,
         Control::NoQuorumCheck,
+        Control::NoReplacement,
         Control::WithoutLease,
         Control::LearnerPending,
         Control::UnknownIsDead,

@@ -75,6 +75,9 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
     if script.scene.is_some() {
         settings.role = WantedRole::Auto;
     }
+    if script.control == Control::NoReplacement && at >= founders {
+        settings.role = WantedRole::Agent;
+    }
     settings.healing.grace = Duration::from_secs(30);
     settings.healing.patience = Duration::from_secs(60);
     settings.healing.drain = Duration::from_secs(10);
@@ -134,10 +137,8 @@ fn until_learning(world: &mut World) -> Option<Duration> {
 }
 
 fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
-    let voters = world.voters().len();
     if let Some(heals) = &mut world.heals {
         heals.begun = true;
-        heals.voters_then = voters;
         heals.crash_at = script.calm.flatten();
     }
     world.outage = Duration::from_secs(5 + 60 * dice.below(2));
@@ -149,6 +150,14 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
     if script.control == Control::NoDoor {
         world.image_all_anew();
         return;
+    }
+    if matches!(script.control, Control::NoQuorumCheck | Control::NoReplacement) {
+        world.play(Scene::Killed, false);
+        if script.control == Control::NoQuorumCheck {
+            world.pass(Duration::from_secs(20));
+            world.play(Scene::Leaves, false);
+        }
+        return world.pass(Duration::from_secs(120));
     }
     if script.control == Control::LearnerPending {
         world.play(Scene::Killed, false);

@@ -182,7 +182,6 @@ impl World {
             let slow = self.control == Control::LearnerPending && self.etcds[cluster].members.len() > 3;
             if progress && self.dice.chance(if slow { 4 } else { 500 }) {
                 self.etcds[cluster].members[at].learner = false;
-                self.voter_added(cluster);
                 self.machine(number).next = now;
             }
         }
@@ -207,7 +206,6 @@ impl World {
         }
         self.coverage.fault("learner-promoted-by-its-agent");
         self.etcds[cluster].members[at].learner = false;
-        self.voter_added(cluster);
         Outcome::Done
     }
 

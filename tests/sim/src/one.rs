@@ -217,6 +217,7 @@ impl Door for One<'_> {
         if self.world.heals.is_some() {
             self.read_healing(&mut readings);
             self.world.read_cloud(self.number, &mut readings);
+            self.world.break_replacement(&mut readings);
         }
         let (world, at) = (&mut *self.world, usize::from(self.number) - 1);
         let mut seen = world.machines[at].memory.observe(readings, &world.settings[at]);

@@ -263,12 +263,8 @@ impl World {
             let held = self.etcds[cluster].kube.nodes.iter().find(|(name, node)| {
                 !self.may_run_pods_of(node) && node.deleting.is_none() && is_advised(name)
             });
-            let Some((name, member)) = held.map(|(name, node)| (name.clone(), node.member)) else { continue };
+            let Some(name) = held.map(|(name, _)| name.clone()) else { continue };
 
-            let is_member = self.etcds[cluster].members.iter().any(|one| Some(one.id) == member);
-            if let Some(heals) = &mut self.heals {
-                heals.by_hand += usize::from(is_member);
-            }
             self.say(0, || format!("a person deletes the Node {name}"));
             self.delete_node(cluster, &name);
         }

@@ -104,10 +104,8 @@ pub fn run(script: Script) -> History {
         _ => until(&mut world, FORMATION_TIMEOUT, |_| {}, World::is_whole).is_some(),
     };
     if formed {
-        let voters = world.voters().len();
         if let Some(heals) = &mut world.heals {
             heals.begun = true;
-            heals.voters_then = voters;
             heals.crash_at = match script.calm {
                 Some(planned) => planned,
                 None if dice.chance(400) => {

@@ -1,15 +1,22 @@
 //! The invariants for the removal of a member, checked against the true state, which no agent sees.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use muster_core::decide::Readings;
+use muster_core::gossip::{Role, WantedRole};
+
+use crate::control::Control;
 use crate::k3s::Member;
 use crate::kube::Node;
-use crate::machine::{Crash, Data};
+use crate::machine::{Crash, Data, Machine};
 use crate::world::World;
 
 /// The time that an agent has to notice a change: gossip marks a machine as dead after six seconds, and k3s
 /// is polled every four.
 const NOTICE_GRACE: Duration = Duration::from_secs(15);
+/// Kubernetes needs 40 s to mark a kubelet as silent, and a server's grace begins only then.
+const GRACE_DELAY: Duration = Duration::from_secs(35);
 
 /// Why a Node is deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,16 +90,10 @@ impl World {
                 machine.healer.serves_since = None;
             }
         }
-        if let Some(heals) = &mut self.heals {
-            // A member that was being removed, but stayed and serves again, counts as a voter again.
-            let serves = self.etcds.iter().flat_map(|etcd| &etcd.members);
-            let serves = serves.filter(|m| serving.contains(&m.number) && !m.learner);
-            let stays = |m: &&Member| {
-                self.etcds.iter().all(|etcd| etcd.kube.nodes.values().all(|n| n.member != Some(m.id)))
-            };
-            for member in serves.filter(stays) {
-                heals.voters_then += usize::from(heals.counted.remove(&member.id));
-            }
+        if self.has_replacement()
+            && let Some(heals) = &mut self.heals
+        {
+            heals.replacement_seen = Some(now);
         }
         let Some(target) = self.wanted() else { return };
         let voters: usize =
@@ -112,12 +113,31 @@ impl World {
         Some(self.settings[usize::from(machine.number) - 1].servers)
     }
 
-    /// A learner has become a voter.
-    pub fn voter_added(&mut self, cluster: usize) {
-        let voters = self.etcds[cluster].members.iter().filter(|member| !member.learner).count();
-        if let Some(heals) = &mut self.heals {
-            heals.count_anew(voters);
+    /// The broken agent takes every agent for a spare.
+    pub fn break_replacement(&self, seen: &mut Readings) {
+        if self.control != Control::NoReplacement {
+            return;
         }
+        let peers = Arc::make_mut(&mut seen.peers);
+        for peer in peers.peers.values_mut().filter(|peer| peer.claim.role == Role::Agent) {
+            let claim = peer.claim_mut();
+            (claim.wants, claim.eligible) = (WantedRole::Auto, true);
+        }
+    }
+
+    fn has_replacement(&self) -> bool {
+        self.machines.iter().any(|machine| self.could_replace(machine))
+    }
+
+    /// Whether a machine runs, may be a server, and is no member with its data and its address.
+    fn could_replace(&self, machine: &Machine) -> bool {
+        let is_member = match machine.disk.data {
+            Data::Server { cluster, member } => {
+                self.etcds[cluster].members.iter().any(|one| one.id == member && one.at == machine.at)
+            }
+            Data::Empty | Data::Agent { .. } => false,
+        };
+        machine.up && !is_member && self.settings[usize::from(machine.number) - 1].role != WantedRole::Agent
     }
 
     /// Reports two agents that may act at the same time.
@@ -174,79 +194,77 @@ impl World {
         }
     }
 
-    /// Checks the same invariants for a member.
+    /// Checks the invariants before a member is removed.
     pub fn check_member(&mut self, by: u8, cluster: usize, member: &Member, name: &str, kind: Removal) {
         let members = &self.etcds[cluster].members;
-        let now = self.now;
-        let lately = |m: &Member| {
-            let served = self.machines[usize::from(m.number) - 1].healer.served;
-            served.is_some_and(|at| now.saturating_sub(at) <= NOTICE_GRACE) || self.serves(cluster, m)
+        let fault = if let Some(learner) = members.iter().find(|one| one.learner && one.id != member.id) {
+            Some(format!("is removed while node{} is a learner", learner.number))
+        } else if member.learner {
+            None
+        } else {
+            self.find_lost_majority(cluster, member)
+                .or_else(|| self.find_missing_cause(by, cluster, member, kind))
         };
-        let voters: Vec<&Member> = members.iter().filter(|member| !member.learner).collect();
-        let mut broken = None;
-        if let Some(learner) = members.iter().find(|m| m.learner && m.id != member.id) {
-            broken = Some(format!("{name} is removed while node{} is a learner", learner.number));
+        if let Some(fault) = fault {
+            self.broken(|| format!("{name} {fault}"));
         }
+    }
+
+    fn is_recent(&self, at: Option<Duration>) -> bool {
+        at.is_some_and(|at| self.now.saturating_sub(at) <= NOTICE_GRACE)
+    }
+
+    /// The live voters must be a majority before and after a voter's removal.
+    fn find_lost_majority(&self, cluster: usize, removed: &Member) -> Option<String> {
+        let is_live = |member: &Member| {
+            let served = self.machines[usize::from(member.number) - 1].healer.served;
+            self.is_recent(served) || self.serves(cluster, member)
+        };
+        let voters = || self.etcds[cluster].members.iter().filter(|member| !member.learner);
+        let (all, live) = (voters().count(), voters().filter(|member| is_live(member)).count());
+        let (others, live_others) = (all - 1, live - usize::from(is_live(removed)));
+
+        if others == 0 {
+            Some("is removed, and is the last voter".to_owned())
+        } else if 2 * live <= all {
+            Some(format!("is removed while {live} of {all} voters live"))
+        } else if 2 * live_others <= others {
+            Some(format!("is removed, and {live_others} of the {others} others live"))
+        } else {
+            None
+        }
+    }
+
+    /// A demoted voter must be surplus. One that is removed as dead must not serve, must be gone or past its grace,
+    /// and must be surplus or have a replacement.
+    fn find_missing_cause(&self, by: u8, cluster: usize, member: &Member, kind: Removal) -> Option<String> {
+        let settings = &self.settings[usize::from(by) - 1];
+        let voters = self.etcds[cluster].members.iter().filter(|member| !member.learner).count();
+        let is_surplus = voters > settings.servers;
+        match kind {
+            Removal::Surplus if !is_surplus => {
+                return Some(format!("is demoted, and {voters} of {} vote", settings.servers));
+            }
+            Removal::Surplus | Removal::Leaves | Removal::Gone => return None,
+            Removal::Dead | Removal::Newcomer | Removal::Nodeless => {}
+        }
+
         let machine = &self.machines[usize::from(member.number) - 1];
-        if !member.learner {
-            let living = voters.iter().filter(|m| m.id != member.id && lately(m)).count();
-            let left = voters.len() - 1;
-            let nodes = &self.etcds[cluster].kube.nodes;
-            let goes = |m: &Member| nodes.values().any(|n| n.member == Some(m.id) && n.deleting.is_some());
-            let stay = voters.iter().filter(|m| m.id != member.id && !goes(m));
-            let (stay, well) = stay.fold((0, true), |(all, well), m| (all + 1, well && lately(m)));
-            if left == 0 {
-                broken = Some(format!("{name}, the last voter, is removed"));
-            } else if 2 * living <= left {
-                broken = Some(format!("{name} is removed, and {living} of the {left} others live"));
-            }
-            let wanted = self.settings[usize::from(by) - 1].servers;
-            if kind == Removal::Surplus && voters.len() <= wanted {
-                broken = Some(format!("{name} is demoted, and {} of {wanted} vote", voters.len()));
-            }
-            let quiet = matches!(kind, Removal::Dead | Removal::Newcomer | Removal::Nodeless);
-            let its_own = machine.disk.data == Data::Server { cluster, member: member.id };
-            let serves = machine.healer.serves_since.filter(|_| its_own);
-            if quiet && serves.is_some_and(|since| now.saturating_sub(since) > NOTICE_GRACE) {
-                broken = Some(format!("{name} is removed as dead, and it serves"));
-            }
-            let intact = !machine.gone
-                && machine.at == member.at
-                && machine.disk.data == Data::Server { cluster, member: member.id };
-            // Kubernetes needs 40 s to mark a kubelet as silent, and the grace begins only then.
-            let grace = self.settings[usize::from(by) - 1].healing.grace + Duration::from_secs(35);
-            let served = machine.healer.served.unwrap_or_default();
-            if kind == Removal::Dead && intact && now.saturating_sub(served) < grace {
-                let since = now.saturating_sub(served).as_secs();
-                broken =
-                    Some(format!("{name} is removed {since} s after it served, before its grace was over"));
-            }
-            if self.recovers.is_some() {
-                // Losses are counted for one cluster, and there may be two.
-            } else if quiet && let Some(heals) = &mut self.heals {
-                // Deleting the Node and then its member counts as one removal.
-                heals.dead_removed += usize::from(heals.counted.insert(member.id));
-                let before = voters.len() + heals.dead_removed + heals.by_hand - 1;
-                let most = (heals.voters_then.min(before).max(1) - 1) / 2;
-                if heals.dead_removed > most {
-                    let removed = heals.dead_removed;
-                    broken = Some(format!(
-                        "{removed} dead of {} are removed, and no voter came",
-                        heals.voters_then
-                    ));
-                } else if well {
-                    // All remaining voters are alive, so a later death starts a new count.
-                    heals.count_anew(stay);
-                }
-            } else if let Some(heals) = &mut self.heals {
-                // A live voter leaves, so the removal budget of the remaining voters is reset. If it dies
-                // before it is out, that is the same removal.
-                heals.counted.insert(member.id);
-                heals.count_anew(voters.len() - 1);
-            }
+        let has_data = self.keeps(cluster, member);
+        if has_data && machine.healer.serves_since.is_some() && !self.is_recent(machine.healer.serves_since) {
+            return Some("is removed as dead, and it serves".to_owned());
         }
-        if let Some(broken) = broken {
-            self.broken(|| broken);
+
+        let silence = self.now.saturating_sub(machine.healer.served.unwrap_or_default());
+        let is_intact = has_data && machine.at == member.at;
+        if kind == Removal::Dead && is_intact && silence < settings.healing.grace + GRACE_DELAY {
+            return Some(format!(
+                "is removed {} s after it served, before its grace was over",
+                silence.as_secs()
+            ));
         }
+
+        let has_replacement = self.has_replacement() || self.is_recent(self.heals.as_ref()?.replacement_seen);
+        (!is_surplus && !has_replacement).then(|| "is removed, and no machine can take its place".to_owned())
     }
 }

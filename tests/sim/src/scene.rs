@@ -1,6 +1,5 @@
 //! Named scenes: the events that happen to a serving cluster, one after another.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::config::Settings;
@@ -25,27 +24,14 @@ pub struct Heals {
     pub vacant_since: Option<Duration>,
     /// The time from such a loss until the replacement, in milliseconds.
     pub filled_ms: Vec<u64>,
-    /// Dead voters removed since a voter was added.
-    pub dead_removed: usize,
-    /// Dead voters that a person removed since then.
-    pub by_hand: usize,
-    /// Members whose removal is counted.
-    pub counted: BTreeSet<u64>,
-    /// Voters at that time.
-    pub voters_then: usize,
+    /// When a machine that could replace a server last ran.
+    pub replacement_seen: Option<Duration>,
     /// When something was last changed by hand.
     pub struck: Duration,
     /// Whether a cloud reports the machines that it has terminated.
     pub cloud: bool,
     /// The machine that is destroyed when the next member is removed.
     pub doomed: Option<u8>,
-}
-
-impl Heals {
-    /// Restarts the count of removed dead voters, from this number of voters.
-    pub fn count_anew(&mut self, voters: usize) {
-        (self.voters_then, self.dead_removed, self.by_hand) = (voters, 0, 0);
-    }
 }
 
 /// An event in a serving cluster.
@@ -491,9 +477,6 @@ impl World {
                 self.coverage.fault("member-removed-by-a-person");
                 self.say(0, || "a person removes a member that has no Node".to_owned());
                 self.etcds[cluster].members.retain(|m| m.id != orphan);
-                if let Some(heals) = &mut self.heals {
-                    heals.by_hand += 1;
-                }
             }
         }
     }

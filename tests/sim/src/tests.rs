@@ -37,6 +37,20 @@ fn every_agent_that_is_broken_on_purpose_is_caught() {
 }
 
 #[test]
+fn each_invariant_of_a_removal_catches_its_control() {
+    for (control, words) in [
+        (Control::NoQuorumCheck, "others live"),
+        (Control::NoReplacement, "no machine can take its place"),
+        (Control::NoGrace, "before its grace was over"),
+        (Control::LearnerPending, "is a learner"),
+    ] {
+        let script = |seed| Script { control, kind: Kind::Healing, ..Script::of(seed) };
+        let mut violations = (0..400).filter_map(|seed| run(script(seed)).violation);
+        assert!(violations.any(|text| text.contains(words)), "{control:?}");
+    }
+}
+
+#[test]
 fn some_histories_keep_the_promises_and_most_form_a_cluster() {
     let totals = run_all(200, 2, &|place| Script::of(1_000_000 + place as u64));
     assert!(totals.is_clean(), "{:?} {:?}", totals.violations, totals.stuck);
@@ -100,6 +114,8 @@ fn histories_that_went_wrong_once_end_well() {
         760_032_755_635,
         379_601_628_791,
         973_332_638_011,
+        251_014_005_160,
+        251_014_021_584,
     ]
     .map(|seed| Script { kind: Kind::Healing, ..Script::of(seed) });
     let recovery = [400_219_371_165].map(|seed| Script { kind: Kind::Recovery, ..Script::of(seed) });
