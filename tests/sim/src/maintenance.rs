@@ -12,6 +12,7 @@ use muster_features::reboots::Reboots;
 use muster_features::secrets_key::{KeysRequest, KeysSeen, SecretsKey};
 
 use crate::control::Control;
+use crate::kube::Node;
 use crate::machine::{Crash, Data};
 use crate::world::World;
 
@@ -143,11 +144,13 @@ impl World {
     }
 
     pub fn reboot(&mut self, number: u8) {
-        let other = self.etcds[self.current()]
-            .kube
-            .nodes
-            .values()
-            .find(|node| node.number != number && node.order == Some(Order::Reboot));
+        // A destroyed machine never gives its turn back, so the turn ends when the cluster gives that machine up.
+        let is_given_up = |node: &Node| {
+            self.machines[usize::from(node.number) - 1].gone && (node.deleting.is_some() || node.freed)
+        };
+        let mut nodes = self.etcds[self.current()].kube.nodes.values();
+        let other = nodes
+            .find(|node| node.number != number && node.order == Some(Order::Reboot) && !is_given_up(node));
         if let Some(other) = other.map(|node| node.number) {
             self.broken(|| format!("node{number} reboots in the turn of node{other}"));
         }

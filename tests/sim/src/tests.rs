@@ -133,6 +133,7 @@ fn histories_that_went_wrong_once_end_well() {
         243_466_061_406,
         243_466_063_215,
         243_466_063_529,
+        301_166_881_270,
         301_166_885_396,
     ]
     .map(|seed| Script { kind: Kind::Overlapping, ..Script::of(seed) });
@@ -214,11 +215,19 @@ fn a_new_agent_is_not_newer_than_a_silent_server() {
 }
 
 #[test]
-fn hasty_reboots_keys_and_removals_are_caught() {
-    for control in [Control::RebootsTogether, Control::KeysNotLoaded, Control::VolumesOverlooked] {
+fn hasty_keys_and_removals_are_caught() {
+    for control in [Control::KeysNotLoaded, Control::VolumesOverlooked] {
         let script = |seed| Script { kind: control.kind(), control, ..Script::of(seed) };
         assert!((0..400).any(|seed| run(script(seed)).violation.is_some()), "{control:?}");
     }
+}
+
+#[test]
+fn a_reboot_in_the_turn_of_a_machine_that_returns_is_caught() {
+    let script =
+        |seed| Script { kind: Kind::Upgrading, control: Control::RebootsTogether, ..Script::of(seed) };
+    let mut violations = (0..400).filter_map(|seed| run(script(seed)).violation);
+    assert!(violations.any(|text| text.contains("reboots in the turn of")));
 }
 
 #[test]
