@@ -97,6 +97,8 @@ pub enum Control {
     NoAdmission,
     /// Overlaps: machines do not answer their orders.
     NoReceipts,
+    /// Overlaps: a machine says that it has left as soon as it begins to leave.
+    EarlyReceipt,
 }
 
 impl Control {
@@ -166,7 +168,10 @@ impl Control {
             Kind::Restoring
         } else if matches!(self, Control::EarlyRelease | Control::RebootsTogether | Control::KeysNotLoaded) {
             Kind::Upgrading
-        } else if matches!(self, Control::HastyRestart | Control::NoAdmission | Control::NoReceipts) {
+        } else if matches!(
+            self,
+            Control::HastyRestart | Control::NoAdmission | Control::NoReceipts | Control::EarlyReceipt
+        ) {
             Kind::Overlapping
         } else {
             Kind::Founding

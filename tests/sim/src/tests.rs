@@ -134,6 +134,7 @@ fn histories_that_went_wrong_once_end_well() {
         243_466_063_215,
         243_466_063_529,
         301_166_881_270,
+        301_166_884_596,
         301_166_885_396,
     ]
     .map(|seed| Script { kind: Kind::Overlapping, ..Script::of(seed) });

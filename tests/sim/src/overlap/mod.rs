@@ -67,7 +67,7 @@ pub fn describe(seed: u64) -> String {
 pub fn catch(script: Script) -> Option<History> {
     let second = match script.control {
         Control::NoAdmission => Procedure::Reset,
-        Control::NoReceipts => Procedure::Leave,
+        Control::NoReceipts | Control::EarlyReceipt => Procedure::Leave,
         _ => Procedure::Keys,
     };
     let is_pair = |seed: &u64| choose(*seed).0.map(|(one, _)| one) == [Procedure::Replace, second];
@@ -176,8 +176,8 @@ impl World {
         if self.find_open_order().is_some() {
             until(self, RECEIPT_TIMEOUT, World::come_back, |world| world.find_open_order().is_none());
         }
-        if let Some(open) = self.find_open_order() {
-            self.broken(|| open);
+        if let Some(fault) = self.find_open_order().or_else(|| self.find_left_member()) {
+            self.broken(|| fault);
         }
         Some(took)
     }
@@ -274,5 +274,12 @@ mod tests {
         let count = PAIRS * (Fact::ALL.len() + 1);
         let played: BTreeSet<String> = (7..).take(count).map(describe).collect();
         assert_eq!(played.len(), count);
+    }
+
+    #[test]
+    fn a_leave_that_is_done_too_early_is_caught() {
+        let caught = catch(Script { control: Control::EarlyReceipt, ..Script::of(1) });
+        let violation = caught.and_then(|history| history.violation).unwrap();
+        assert!(violation.contains("is still in the cluster"), "{violation}");
     }
 }

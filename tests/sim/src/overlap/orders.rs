@@ -12,7 +12,7 @@ use muster_core::ledger::Data as Kept;
 use muster_core::order::leave::LeaveOrder;
 use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
-use muster_core::order::{Cause, Receipt, State, recover};
+use muster_core::order::{Cause, OrderKind, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
 use muster_core::types::{KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
@@ -22,7 +22,7 @@ use muster_features::token::Token;
 use super::procedure::Procedure;
 use crate::control::Control;
 use crate::features::view_of;
-use crate::machine::Data;
+use crate::machine::{Data, Machine};
 use crate::maintenance::key_state;
 use crate::repair_orders::DELIVERY_LIMIT;
 use crate::world::World;
@@ -36,6 +36,8 @@ pub struct Orders {
     open: Vec<Followed>,
     /// Each machine's receipts of its last tick.
     issued: BTreeMap<u8, Vec<Receipt>>,
+    /// The members that etcd still listed when their machines' orders to leave were done.
+    left_members: Vec<u64>,
 }
 
 #[derive(Debug)]
@@ -144,6 +146,13 @@ impl World {
         let mut receipts = issue_receipts(seen, &self.settings[usize::from(number) - 1], report, &[]);
         if self.control == Control::NoReceipts {
             receipts.clear();
+        }
+        if self.control == Control::EarlyReceipt {
+            for receipt in &mut receipts {
+                if receipt.id.kind == OrderKind::Leave && receipt.state == State::Running {
+                    receipt.state = State::Done;
+                }
+            }
         }
         overlap.orders.issued.insert(number, receipts);
         overlap.orders.follow_requests(number, seen);
@@ -282,7 +291,9 @@ impl World {
 
         match &followed.order {
             Order::Leave(_) | Order::Remove(_) => {
-                machine.k3s.is_none() && etcd.members.iter().all(|member| member.number != number)
+                let is_listed = etcd.members.iter().any(|member| member.number == number);
+                let has_stopped = machine.k3s.is_none() && machine.disk.data == Data::Empty;
+                has_stopped && (!is_listed || self.is_reset_under_way(machine))
             }
             Order::Recover { after } => {
                 is_server && machine.record.recovery.as_ref().is_some_and(|recovery| recovery.number > *after)
@@ -302,12 +313,38 @@ impl World {
         }
     }
 
+    /// Whether a recovery that this machine has followed is resetting the list of members.
+    fn is_reset_under_way(&self, follower: &Machine) -> bool {
+        self.machines.iter().any(|one| {
+            matches!(one.record.data, Kept::Recovering { .. })
+                && one.record.recovery == follower.record.recovery
+        })
+    }
+
+    /// Remembers the member of a machine that has left, if a recovery has yet to drop it. A recovery can be voided.
+    fn note_left_member(&mut self, number: u8) {
+        let member = self.etcds[self.current()].members.iter().find(|member| member.number == number);
+        if let Some(overlap) = &mut self.overlap {
+            overlap.orders.left_members.extend(member.map(|member| member.id));
+        }
+    }
+
+    /// Once the cluster has settled, no machine that has left may be a member.
+    pub(super) fn find_left_member(&self) -> Option<String> {
+        let left = &self.overlap.as_ref()?.orders.left_members;
+        let member = self.etcds[self.current()].members.iter().find(|member| left.contains(&member.id))?;
+        Some(format!("node{} has left, and the settled cluster still lists its member", member.number))
+    }
+
     /// Returns whether the order is still open.
     fn judge_receipt(&mut self, followed: &mut Followed, receipt: Receipt) -> bool {
         if receipt.state == State::Done
             && let Some(lack) = self.find_missing_effect(followed)
         {
             self.broken(|| format!("an order is done, and {lack}: {:?}", followed.order));
+        }
+        if receipt.state == State::Done && matches!(followed.order, Order::Leave(_) | Order::Remove(_)) {
+            self.note_left_member(followed.target);
         }
         let goes_on = matches!(followed.order, Order::Recover { .. })
             && matches!(self.machine(followed.target).record.data, Kept::Recovering { .. });
