@@ -88,6 +88,7 @@ impl World {
         Some(AddressSeen {
             works: takes_part || floating.held > self.now,
             card: takes_part.then(|| card(number)),
+            holder: floating.election.as_ref().and_then(|election| election.holder()?.card()),
         })
     }
 

@@ -36,8 +36,10 @@ pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
 const SKEW_TIME: Duration = Duration::from_millis(700);
 /// A machine that has released the address takes it back if its successor does not report within this time.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a rival that answers only ARP keeps the address. By then, its answers may come from a cache.
-const MAX_DEFERRAL: Duration = Duration::from_secs(600);
+/// How long a rival that answers only ARP keeps the address. It may have died, and its answers may come from a cache.
+const MEMBER_DEFERRAL: Duration = Duration::from_secs(30);
+/// A stranger gets more time, because it may not defend its address, and would lose its clients at each attempt.
+const STRANGER_DEFERRAL: Duration = Duration::from_secs(600);
 
 /// The facts that a machine has from outside the election.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -49,6 +51,8 @@ pub struct Conditions {
     pub has_peers: bool,
     /// Whether a server's Muster is silent. That server may come back with the address.
     pub misses_server: bool,
+    /// Whether the card that has the address may belong to a machine of this cluster.
+    pub holder_may_be_member: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +103,7 @@ enum State {
     },
     /// It has given way to a machine outside the election. `partners` is the fewest that it has had since.
     Deferring {
-        until: Duration,
+        since: Duration,
         partners: usize,
     },
 }

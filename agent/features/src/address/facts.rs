@@ -28,6 +28,8 @@ pub struct AddressSeen {
     pub works: bool,
     /// The network card on which it does.
     pub card: Option<Hardware>,
+    /// The card of another machine that has the address.
+    pub holder: Option<Hardware>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use election::{Conditions, Fitness};
+use election::{Conditions, Fitness, Hardware};
 pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
@@ -122,14 +122,28 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
 
 /// The election's task adds whether the card has a carrier.
 pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditions {
-    let is_silent = |node: IpAddr| !seen.live().any(|claim| claim.address == node);
+    let holder = seen.own.floating.and_then(|address| address.holder);
 
     Conditions {
         fitness: Some(judge_fitness(seen, settings)),
         lacks_carrier: false,
         has_peers: list_other_voters(seen).next().is_some() || seen.heard().any(may_hold),
-        misses_server: list_other_voters(seen).any(is_silent),
+        misses_server: list_silent_voters(seen).next().is_some(),
+        holder_may_be_member: holder.is_some_and(|card| may_be_member(seen, card)),
     }
+}
+
+/// After a restart, Muster does not know the cards of the servers that it cannot reach.
+fn may_be_member(seen: View<'_, Address>, card: Hardware) -> bool {
+    let has_known_card =
+        |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.card.is_some());
+
+    seen.heard().any(|claim| claim.traffic.card == Some(card))
+        || !list_silent_voters(seen).all(has_known_card)
+}
+
+fn list_silent_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
+    list_other_voters(seen).filter(move |node| !seen.live().any(|claim| claim.address == *node))
 }
 
 /// The gossip addresses of the machines that get this one's adverts, by their nodes' addresses.

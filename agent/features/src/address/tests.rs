@@ -4,7 +4,7 @@ use muster_core::decide::Observed;
 use muster_core::decide::heal::{Hold, LeaveRequest};
 
 use super::*;
-use crate::testing::{certified, facts_of, heal_of, record, settings, view_of};
+use crate::testing::{certified, facts_of, heal_of, hears, record, server, settings, view_of};
 
 type Change = fn(&mut Observed);
 
@@ -51,7 +51,7 @@ fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
         let mut seen = serving(&ours);
         changes.iter().for_each(|change| change(&mut seen));
         for (works, may) in [false, true].into_iter().zip(*expected) {
-            facts_of::<Address>(&mut seen).floating = Some(AddressSeen { works, card: None });
+            facts_of::<Address>(&mut seen).floating = Some(AddressSeen { works, ..AddressSeen::default() });
             let act = (may != works).then_some(AddressStep::Hold { may });
             assert_eq!(next_step(view_of(&seen), &ours), act, "{what}, works: {works}");
         }
@@ -101,4 +101,18 @@ fn the_answers_for_a_balancer_go_after_an_hour_without_a_check() {
         facts_of::<Address>(&mut seen).unchecked_for = Duration::from_secs(minutes * 60);
         assert_eq!(choose_fallback_step(view_of(&seen), &ours, Duty::AnswerChecks), step);
     }
+}
+
+#[test]
+fn a_card_is_a_strangers_only_if_no_server_may_have_it() {
+    let ours = settings(&[]);
+    let mut other = server(3, &certified(&ours).1, &ours);
+    other.traffic.card = Some([2; 6]);
+    let mut seen = serving(&ours);
+    record(&mut seen).voters.insert(other.name.clone(), other.address);
+    assert!(may_be_member(view_of(&seen), [9; 6]), "the silent server's card is unknown");
+
+    hears(&mut seen, other, &ours);
+    assert!(may_be_member(view_of(&seen), [2; 6]));
+    assert!(!may_be_member(view_of(&seen), [9; 6]));
 }

@@ -118,7 +118,8 @@ impl Floating {
     }
 
     pub(super) fn seen(&self) -> AddressSeen {
-        AddressSeen { works: self.works(), card: self.read().card }
+        let Reading { card, holder, .. } = self.read();
+        AddressSeen { works: self.works(), card, holder: holder.and_then(|(holder, _)| holder.card()) }
     }
 
     /// The holder and since when it is known, as far as this machine knows.

@@ -19,6 +19,8 @@ const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
 /// How long a holder tolerates a rival. If both count, the one with the better right has to count longer.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
+/// Behind a cache, a live rival needs one probe to notice a trial, and this machine another to notice the defence.
+const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs() + 1);
 
 /// A machine outside the election that has the address, too.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +36,8 @@ pub(super) struct Neighbours {
     rival: Option<Rival>,
     /// The last sign of a rival that is gone.
     rival_left_at: Duration,
+    /// The end of the trial, if this machine has taken the address from a rival that may still live.
+    trial_until: Option<Duration>,
     next_probe: Option<Duration>,
     probed_at: Duration,
     next_announcement: Duration,
@@ -78,6 +82,9 @@ impl Neighbours {
             self.rival_left_at = gone.heard_at;
             self.announce_from(now);
         }
+        if self.trial_until.take_if(|end| now >= *end).is_some() {
+            self.announce_from(now);
+        }
     }
 
     pub(super) fn rival(&self) -> Option<Hardware> {
@@ -92,14 +99,22 @@ impl Neighbours {
         let Some(rival) = self.rival else { return false };
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.card);
 
-        rival.heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
+        self.trial_until.is_some()
+            || rival.heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
     }
 
+    /// Next to a rival this is a trial: one announcement corrects a stale cache, and a live rival's defence brings its
+    /// clients back at once.
     pub(super) fn begin_holding(&mut self, now: Duration) {
-        self.rival = None;
+        self.trial_until = self.rival.take().map(|_| now + TRIAL_TIME);
         self.next_announcement = now;
-        self.announcements_left =
-            if self.partners == 0 { LONE_ANNOUNCEMENT_COUNT } else { ANNOUNCEMENT_COUNT };
+        self.announcements_left = if self.trial_until.is_some() {
+            1
+        } else if self.partners == 0 {
+            LONE_ANNOUNCEMENT_COUNT
+        } else {
+            ANNOUNCEMENT_COUNT
+        };
     }
 
     /// A machine on the other side of a split may draw the clients to itself.

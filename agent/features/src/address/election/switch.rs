@@ -44,6 +44,7 @@ pub struct Machine {
     pub port: Port,
     pub hangs: bool,
     pub is_held: bool,
+    pub is_stranger: bool,
     conditions: Conditions,
     last_round: Duration,
     inbox: Vec<Heard>,
@@ -71,8 +72,8 @@ pub struct Switch {
     pub announced: Option<usize>,
     /// Every advert with a multiple of this number is lost.
     pub loses_every: usize,
+    pub arp: Arp,
     adverts: usize,
-    arp: Arp,
     now: Duration,
     watched: Watched,
 }
@@ -143,7 +144,11 @@ impl Switch {
 
     fn run_round(&mut self, index: usize) {
         let now = self.now;
-        let misses_server = self.machines.iter().any(|one| one.election.is_none());
+        let is_hidden = |one: &Machine| matches!(one.port, Port::Split | Port::OnlyArp);
+        let misses_server = self.machines.iter().any(|one| one.election.is_none() || is_hidden(one));
+        let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.card());
+        let holder_may_be_member =
+            holder.is_some_and(|card| !self.machines[usize::from(card[5])].is_stranger);
         let machine = &mut self.machines[index];
         if machine.hangs {
             machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;
@@ -155,8 +160,13 @@ impl Switch {
             .inbox
             .extend(machine.answer.take_if(|(at, _)| now >= *at).map(|(_, answer)| Heard::Checked(answer)));
         let lacks_carrier = machine.port == Port::NoCarrier;
-        let conditions =
-            Conditions { fitness: Some(machine.fitness), lacks_carrier, has_peers: true, misses_server };
+        let conditions = Conditions {
+            fitness: Some(machine.fitness),
+            lacks_carrier,
+            has_peers: true,
+            misses_server,
+            holder_may_be_member,
+        };
         let has_changed = std::mem::replace(&mut machine.conditions, conditions) != conditions;
         if !has_changed && machine.inbox.is_empty() && now < election.next_round() {
             return;

@@ -170,7 +170,16 @@ fn clients_end_up_with_the_larger_side_of_a_split() {
                 switch.machines[lone].port = port;
                 switch.run(30);
                 assert_eq!(switch.announced, Some(keeps), "{port:?}");
-                assert_eq!(switch.run(60).outage, Duration::ZERO, "{port:?}");
+
+                // The lone machine tries the address twice a minute. Clients notice that only if a firewall keeps
+                // them from it, and behind a cache until the holder's next probe.
+                let most_ms = match (port, switch.arp) {
+                    (Port::Split, _) => 0,
+                    (_, Arp::Suppresses) => 2 * 5_100,
+                    (_, Arp::Floods | Arp::Proxies) => 2 * 20,
+                };
+                let watched = switch.run(60);
+                assert!(watched.outage.as_millis() <= most_ms, "{port:?}: {watched:?}");
 
                 switch.machines[lone].port = Port::Works;
                 expect(switch, &[keeps], 0);
@@ -190,6 +199,21 @@ fn a_holder_that_dies_as_a_split_ends_is_replaced_although_the_switch_still_name
         switch.cut_power(0);
         switch.machines[1].port = Port::Works;
         expect(switch, &[2], 2_000);
+    }
+}
+
+#[test]
+fn a_lone_machine_replaces_a_hidden_holder_that_has_died_although_the_switch_still_names_it() {
+    for seconds in (5..60).step_by(3) {
+        let switch = &mut Switch::new(Arp::Suppresses, 3);
+        switch.machines[1].port = Port::Split;
+        switch.run(seconds);
+        switch.cut_power(0);
+        switch.cut_power(2);
+
+        let watched = switch.run(120);
+        assert!(watched.outage.as_secs() < 45 && watched.peak_rate <= 10, "after {seconds} s: {watched:?}");
+        assert_eq!((switch.holders(), switch.announced), (vec![1], Some(1)), "after {seconds} s");
     }
 }
 
@@ -308,6 +332,7 @@ fn a_holder_gives_way_to_a_machine_that_keeps_the_address_even_behind_a_firewall
         let switch = &mut Switch::new(Arp::Floods, 3);
         switch.cut_power(2);
         switch.machines[2].is_held = true;
+        switch.machines[2].is_stranger = true;
         switch.machines[2].port = port;
         switch.run(18);
 

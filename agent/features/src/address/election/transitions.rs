@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{
-    ADVERT_INTERVAL, Advert, CHECK_TIMEOUT, DOWN_INTERVAL, Election, HANDOVER_TIMEOUT, MAX_DEFERRAL,
-    SKEW_TIME, State,
+    ADVERT_INTERVAL, Advert, CHECK_TIMEOUT, DOWN_INTERVAL, Election, HANDOVER_TIMEOUT, MEMBER_DEFERRAL,
+    SKEW_TIME, STRANGER_DEFERRAL, State,
 };
 
 impl Election {
@@ -27,10 +27,10 @@ impl Election {
             State::Isolated => State::Isolated,
             State::Initialize { until } if now < until => self.state,
             // When a split ends, the rival may be a holder that has died, and that only a switch's cache still names.
-            State::Deferring { until, partners: fewest }
-                if now < until && partners <= fewest && self.has_silent_rival() =>
+            State::Deferring { since, partners: fewest }
+                if now < since + self.deferral() && partners <= fewest && self.has_silent_rival() =>
             {
-                State::Deferring { until, partners }
+                State::Deferring { since, partners }
             }
 
             _ if !self.competes() || !self.is_vacant() => State::Backup,
@@ -60,6 +60,10 @@ impl Election {
 
     fn is_vacant(&self) -> bool {
         self.lookout.holder(self.now).is_none() && !self.peers.see_holder()
+    }
+
+    fn deferral(&self) -> Duration {
+        if self.conditions.holder_may_be_member { MEMBER_DEFERRAL } else { STRANGER_DEFERRAL }
     }
 
     /// Whether a rival answers ARP, but no connection.
@@ -102,7 +106,7 @@ impl Election {
         }
         if self.neighbours.is_outlasted(self.own.card, own.was_alone) {
             let partners = self.peers.partners().count();
-            return State::Deferring { until: self.now + MAX_DEFERRAL, partners };
+            return State::Deferring { since: self.now, partners };
         }
 
         let needs_release = |peer: &&Advert| self.own.is_delegated || !peer.from.is_delegated;
