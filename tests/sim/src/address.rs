@@ -17,8 +17,6 @@ use crate::world::World;
 
 /// Two holders settle with the first adverts after a lost one.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
-/// How long a machine that receives may see the address without any holder.
-const MAX_VACANCY: Duration = Duration::from_secs(3);
 const ROUTER: Hardware = [4; 6];
 
 /// What the switch does with ARP for the address.
@@ -26,7 +24,7 @@ const ROUTER: Hardware = [4; 6];
 pub enum Switch {
     Floods,
     /// It answers from its cache, which names the last machine that announced.
-    Suppresses(Option<u8>),
+    Suppresses,
     Proxies,
     /// It forbids the address on this machine's port.
     Filters(u8),
@@ -36,7 +34,7 @@ pub enum Switch {
 
 impl Switch {
     pub fn of(seed: u64) -> Self {
-        let all = [Self::Floods, Self::Suppresses(None), Self::Proxies, Self::Filters(1), Self::DropsCarrier];
+        let all = [Self::Floods, Self::Suppresses, Self::Proxies, Self::Filters(1), Self::DropsCarrier];
         all[(seed % 5) as usize]
     }
 }
@@ -55,11 +53,8 @@ pub struct Floating {
     held: Duration,
     /// When the last frame for this machine was lost, or when it began to listen.
     missed: Duration,
-    last_round: Duration,
     /// When a round last had a frame.
     received: Duration,
-    /// Since when this machine's rounds have found no holder anywhere.
-    vacant_since: Option<Duration>,
 }
 
 impl Floating {
@@ -71,6 +66,12 @@ impl Floating {
 
 fn card(number: u8) -> Hardware {
     [2, 0, 0, 0, 0, number]
+}
+
+impl Machine {
+    pub fn is_in_election(&self) -> bool {
+        self.agent && self.paused.is_none() && self.healer.floating.election.is_some()
+    }
 }
 
 impl World {
@@ -101,7 +102,8 @@ impl World {
     pub fn steer_address(&mut self, number: u8, seen: &Observed) {
         let seen = view_of::<Address>(seen);
         let Some(address) = seen.own.floating else { return };
-        let conditions = address::judge_conditions(seen, &self.settings[usize::from(number) - 1]);
+        let mut conditions = address::judge_conditions(seen, &self.settings[usize::from(number) - 1]);
+        conditions.holder_may_be_member &= self.control != Control::MemberIsStranger;
         self.floating(number).is_alone = address::is_alone(seen);
 
         if address.works {
@@ -171,7 +173,6 @@ impl World {
             self.coverage.remedy("address-taken");
             self.say(number, || "has the floating address".to_owned());
         }
-        self.check_vacancy(number);
     }
 
     fn list_other_ports(&self, number: u8) -> impl Iterator<Item = u8> + use<> {
@@ -179,8 +180,13 @@ impl World {
     }
 
     /// A machine that receives from no other one does not receive from the router either.
-    fn is_deaf(&self, number: u8) -> bool {
+    pub fn is_deaf(&self, number: u8) -> bool {
         self.machines.len() > 1 && self.list_other_ports(number).all(|other| self.is_cut(other, number))
+    }
+
+    /// A machine that reaches no other one does not reach the router either.
+    pub fn is_mute(&self, number: u8) -> bool {
+        self.machines.len() > 1 && self.list_other_ports(number).all(|other| self.is_cut(number, other))
     }
 
     /// A holder whose kernel answers this machine.
@@ -204,9 +210,12 @@ impl World {
         }
 
         let mut answers = Vec::new();
-        if output.probes && !self.is_deaf(from) {
-            let named =
-                if let Switch::Suppresses(cached) = self.switch { cached } else { self.find_answering(from) };
+        if output.probes && !self.is_deaf(from) && !self.is_mute(from) {
+            let named = if self.switch == Switch::Suppresses {
+                self.clients.target
+            } else {
+                self.find_answering(from)
+            };
             answers.push(Heard::Router(ROUTER));
             answers.extend((self.switch == Switch::Proxies).then_some(Heard::InUse(ROUTER)));
             answers.extend(named.filter(|holder| *holder != from).map(card).map(Heard::InUse));
@@ -222,16 +231,20 @@ impl World {
     }
 
     fn announce_address(&mut self, from: u8) {
-        if let Switch::Suppresses(cached) = &mut self.switch {
-            *cached = Some(from);
-        } else if self.switch != Switch::Filters(from) {
+        if self.switch == Switch::Filters(from) || self.is_mute(from) {
+            return;
+        }
+        if self.control != Control::MoveUnannounced || self.clients.target.is_none() {
+            self.clients.target = Some(from);
+        }
+        if self.switch != Switch::Suppresses {
             for to in self.list_other_ports(from) {
                 self.deliver_frame(from, to, Heard::InUse(card(from)), true);
             }
         }
     }
 
-    fn is_cut(&self, from: u8, to: u8) -> bool {
+    pub fn is_cut(&self, from: u8, to: u8) -> bool {
         self.cut[usize::from(from) - 1] & (1 << to) != 0
     }
 
@@ -239,9 +252,8 @@ impl World {
     fn deliver_frame(&mut self, from: u8, to: u8, frame: Heard, is_news: bool) {
         let (now, is_cut) = (self.now, self.is_cut(from, to));
         let machine = self.machine(to);
-        let listens = machine.agent && machine.paused.is_none() && machine.healer.floating.election.is_some();
 
-        if listens && !is_cut {
+        if machine.is_in_election() && !is_cut {
             machine.healer.floating.inbox.push(frame);
             if is_news {
                 self.wake_election(to);
@@ -251,27 +263,13 @@ impl World {
         }
     }
 
-    fn has_address(&self, machine: &Machine) -> bool {
+    pub fn has_address(&self, machine: &Machine) -> bool {
         machine.up && machine.paused.is_none() && machine.healer.floating.held > self.now
     }
 
     /// Whether a machine holds the floating address, if one is configured.
     pub fn is_address_held(&self) -> bool {
         self.settings[0].floating_address.is_none() || self.machines.iter().any(|one| self.has_address(one))
-    }
-
-    /// The address must have a holder while any machine takes part, with or without an API.
-    fn check_vacancy(&mut self, number: u8) {
-        let (now, is_held) = (self.now, self.is_address_held());
-        let is_deaf = self.is_deaf(number);
-        let floating = self.floating(number);
-        let has_slept = now - std::mem::replace(&mut floating.last_round, now) > SETTLING_TIME;
-
-        if is_held || has_slept || is_deaf {
-            floating.vacant_since = None;
-        } else if now - *floating.vacant_since.get_or_insert(now) > MAX_VACANCY {
-            self.broken(|| format!("node{number} leaves the floating address without a holder"));
-        }
     }
 
     /// Reports two holders that have lost no frame lately and whose agents run. They may be of different clusters.

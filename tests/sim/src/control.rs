@@ -51,6 +51,10 @@ pub enum Control {
     VolumesOverlooked,
     /// Healing: the holder of the floating address does not listen to the others.
     AddressKept,
+    /// Healing: the floating address moves, and the switch is not told.
+    MoveUnannounced,
+    /// Healing: a machine leaves the floating address to a silent member for as long as to a stranger.
+    MemberIsStranger,
     /// Healing: a damaged server takes every other one for healthy.
     DamageAlike,
     /// Upgrades: the next release takes its place at once, and whatever starts k3s starts it.
@@ -132,6 +136,8 @@ impl Control {
         Control::FreesSilent,
         Control::VolumesOverlooked,
         Control::AddressKept,
+        Control::MoveUnannounced,
+        Control::MemberIsStranger,
         Control::DamageAlike,
     ];
 

@@ -81,7 +81,11 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
     settings.healing.grace = Duration::from_secs(30);
     settings.healing.patience = Duration::from_secs(60);
     settings.healing.drain = Duration::from_secs(10);
-    let floats = script.seed % 4 == 3 || script.control == Control::AddressKept;
+    let floats = script.seed % 4 == 3
+        || matches!(
+            script.control,
+            Control::AddressKept | Control::MoveUnannounced | Control::MemberIsStranger
+        );
     settings.floating_address = floats.then(|| [10, 0, 0, 100].into());
     settings
 }
@@ -175,6 +179,9 @@ fn trouble(world: &mut World, script: Script, dice: &mut Dice) {
             world.step(event);
         }
         return;
+    }
+    if script.control == Control::MemberIsStranger {
+        return world.play(Scene::HiddenHolderDies, false);
     }
     if script.control == Control::DamageAlike {
         return world.damage_servers(2);

@@ -10,6 +10,7 @@ mod advice;
 mod bucket;
 mod checks;
 mod checksum;
+mod clients;
 mod cloud;
 mod clusters;
 mod control;

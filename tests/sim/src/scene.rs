@@ -97,6 +97,8 @@ pub enum Scene {
     StoppedByHand,
     /// A server reboots, and its data disk is mounted late.
     DiskLate,
+    /// The holder of the floating address dies out of sight of the last server. This is too rare at random.
+    HiddenHolderDies,
 }
 
 impl Scene {
@@ -182,6 +184,7 @@ impl Scene {
             Scene::HealerCrashes => "healer-crash-planned",
             Scene::StoppedByHand => "k3s-stopped-by-hand",
             Scene::DiskLate => "disk-mounts-late",
+            Scene::HiddenHolderDies => "hidden-holder-dies",
         }
     }
 }
@@ -337,6 +340,7 @@ impl World {
             }
             Scene::StoppedByHand => self.stop_by_hand(number),
             Scene::DiskLate => self.reboot_with_late_disk(number),
+            Scene::HiddenHolderDies => self.hide_and_destroy_holder(),
             Scene::ScaledIn => self.end_servers(2),
             Scene::Refreshed => self.end_servers(usize::MAX),
             Scene::Resized => self.resize(),

@@ -42,6 +42,7 @@ pub struct World {
     /// By sender: a bit for every machine that does not receive its packets.
     pub cut: Vec<u32>,
     pub switch: crate::address::Switch,
+    pub clients: crate::clients::Clients,
     /// The loss, delay and duplication of gossip.
     pub weather: Weather,
     /// Datagrams in flight.
@@ -108,6 +109,7 @@ impl World {
             identities: Vec::new(),
             cut: Vec::new(),
             switch: crate::address::Switch::of(seed),
+            clients: crate::clients::Clients::default(),
             weather: Weather::default(),
             packets: Vec::new(),
             next_packet: Duration::MAX,
@@ -281,6 +283,7 @@ impl World {
     pub fn step(&mut self, to: Duration) {
         self.now = self.now.max(to);
         let now = self.now;
+        self.check_clients();
         self.deliver();
         self.lie();
         if now >= self.next_etcd {
