@@ -35,6 +35,7 @@ pub mod obstacle;
 mod parked;
 pub mod pause;
 pub(crate) mod plan;
+pub mod precedence;
 mod progress;
 mod readings;
 mod ready;
@@ -131,6 +132,7 @@ pub fn decide(seen: &Observed, settings: &Settings) -> Plan {
     };
     remember(seen, &mut plan);
     pause::save(seen, &mut plan);
+    precedence::save(seen, settings, &mut plan);
     plan
 }
 
@@ -162,6 +164,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
         plan = waits(Phase::Degraded, why, WAITING_TICK);
     }
     loss::explain(seen, settings, &mut plan);
+    plan.why.extend(precedence::warn(seen, settings));
     firewall::explain(seen, &mut plan);
     let stalled = progress::stalled(seen, &plan);
     plan.why.splice(0..0, stalled);

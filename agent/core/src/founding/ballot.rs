@@ -141,7 +141,7 @@ pub struct Annulment {
 pub enum RestoreKind {
     /// A person has ordered one machine to restore the cluster.
     Alone,
-    /// Neither a person nor a cloud has confirmed the loss, so the original may return.
+    /// Neither a person nor a cloud has confirmed the loss, or a person rehearses. The original may return.
     OnSilence,
     #[serde(other)]
     Unknown,

@@ -157,6 +157,9 @@ pub struct Record {
     pub certificate: Option<Arc<Certificate>>,
     /// The annulment that opened this era.
     pub annulment: Option<Annulment>,
+    /// The cluster that counts, after this machine's has met another one that a restore has left.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub prevailing: Option<ClusterId>,
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -336,7 +339,12 @@ impl Record {
 
     /// Opens the era after an annulled one. No vote carries over.
     pub fn open_next_era(&mut self, annulment: Annulment) {
-        self.era = annulment.era.saturating_add(1);
+        self.enter_era(annulment.era.saturating_add(1), Some(annulment));
+    }
+
+    /// Forgets all that belongs to the present era. The first era has no annulment.
+    pub fn enter_era(&mut self, era: u64, opened_by: Option<Annulment>) {
+        self.era = era;
         self.register = Register::default();
         self.proposal = None;
         self.restored = None;
@@ -350,6 +358,7 @@ impl Record {
         self.restores = None;
         self.deliberate_restore = None;
         self.lone_restore = None;
-        self.annulment = Some(annulment);
+        self.prevailing = None;
+        self.annulment = opened_by;
     }
 }

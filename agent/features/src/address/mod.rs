@@ -14,7 +14,7 @@ pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
 use muster_core::decide::heal::Off;
-use muster_core::decide::loss::yields_to_original;
+use muster_core::decide::precedence::is_outranked;
 use muster_core::feature::{ClaimPart, Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
@@ -97,9 +97,7 @@ fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program)
 
 /// Whether a balancer must carry no more traffic.
 fn has_resigned(seen: View<'_, Address>) -> bool {
-    seen.requests.leave.is_some()
-        || seen.discovery.ending.is_some()
-        || yields_to_original(seen.record, seen.peers)
+    seen.requests.leave.is_some() || seen.discovery.ending.is_some() || is_outranked(seen.record, seen.peers)
 }
 
 fn is_balancer(seen: View<'_, Address>, settings: &Settings) -> bool {
@@ -110,7 +108,7 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     if is_balancer(seen, settings) {
         return !has_resigned(seen) && seen.record.certificate.is_some();
     }
-    if yields_to_original(seen.record, seen.peers) {
+    if is_outranked(seen.record, seen.peers) {
         return false;
     }
 

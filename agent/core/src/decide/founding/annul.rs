@@ -15,6 +15,7 @@ use crate::config::Settings;
 use crate::decide::facts::NodeFacts;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
+use crate::decide::precedence::{Precedence, find_server};
 use crate::decide::view::{claims_data, claims_it_began};
 use crate::founding::{Annulment, Certificate, Register, RestoreKind};
 use crate::gossip::{Claim, Role};
@@ -267,27 +268,25 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
     }
     let detail = format!("{by} annulled era {}, and this machine does not follow: {against}", annulment.era);
-    let is_on_silence = annulment.restore == Some(RestoreKind::OnSilence);
-    // The copy was given up, and only its last claims are left.
-    if is_on_silence && !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
+    // What came after this era was given up, and only its last claims are left.
+    if !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
-    let next = if let Some(later) = successor(seen)
-        && is_on_silence
-    {
+    let next = if let Some(later) = find_server(record, &seen.peers, Precedence::Ours) {
         format!(
             "{0} serves a copy that was restored while this cluster was silent, and that lacks its last writes. \
              Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
              Only to keep the copy: muster fold --into {0} --yes",
             later.name
         )
-    } else if let Some(later) = successor(seen) {
+    } else if let Some(later) = find_server(record, &seen.peers, Precedence::Theirs) {
         format!(
-            "nothing is changed here. {0} serves the cluster that came after it. To give up this machine's \
-             data and join that cluster: muster fold --into {0} --yes",
+            "nothing is changed here. {0} serves the cluster that was restored from this one's backup, and that \
+             keeps the floating address. Keep one of the two: docs/backups.md#if-the-original-returns. To give up \
+             this machine's data and join that cluster: muster fold --into {0} --yes",
             later.name
         )
-    } else if let Some(later) = later_server(seen, |_| true).filter(|_| is_orphaned_agent(seen)) {
+    } else if let Some(later) = later_server(seen).filter(|_| is_orphaned_agent(seen)) {
         format!(
             "nothing is changed here. No server of this agent's cluster answers, and {0} serves a new one. \
              To join that, which ends the pods here: muster fold --into {0} --yes",
@@ -307,30 +306,30 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     Some(Err(Refused { why: Why::new(Rule::AnnulmentRefused, detail, next), asked: false }))
 }
 
-/// An agent whose servers are all gone moves to a restored cluster with the same CA. Its pods keep running,
-/// and it has no cluster data to lose.
+/// An agent whose servers are all gone moves to another cluster with the same CA: a restored one, or the original
+/// after a drill. Its pods keep running, and it has no cluster data to lose.
 pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let own = record.certificate.as_ref().filter(|_| is_orphaned_agent(seen))?;
-    let later = successor(seen)?;
-    let theirs = later.certificate.as_ref()?;
-    let detail = format!(
-        "every server of this machine's cluster is gone, and {} serves the one that came after it",
-        later.name
-    );
-    if seen.checks.get(&later.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
-        let why = Why::new(Rule::ClusterRestored, detail, "it must show the certificate's CA");
-        return Some(acts(Phase::Degraded, why, vec![Act::Check { address: later.address }], FAST_TICK));
+    // The servers of the cluster that counts may only be rebooting.
+    if record.prevailing.as_ref() == Some(&own.cluster_id) {
+        return None;
     }
+
+    let server = find_server(record, &seen.peers, Precedence::Theirs)
+        .or_else(|| find_server(record, &seen.peers, Precedence::Ours))?;
+    let theirs = server.certificate.as_ref()?;
+    let detail = format!(
+        "every server of this machine's cluster is gone, and {} serves one with the same CA",
+        server.name
+    );
+    if seen.checks.get(&server.address) != Some(&Known::Yes(theirs.ca_hash.clone())) {
+        let why = Why::new(Rule::ClusterRestored, detail, "it must show the certificate's CA");
+        return Some(acts(Phase::Degraded, why, vec![Act::Check { address: server.address }], FAST_TICK));
+    }
+
     let mut next = Record::clone(record);
-    next.open_next_era(later.annulment.clone().unwrap_or_else(|| Annulment {
-        era: theirs.era - 1,
-        cluster_id: Some(own.cluster_id.clone()),
-        by: later.owner.clone(),
-        reason: "its cluster was restored".to_owned(),
-        restore: None,
-    }));
-    next.era = theirs.era;
+    next.enter_era(theirs.era, server.annulment.clone());
     next.served = record.served;
     next.data = Data::member(Role::Agent, theirs);
     next.certificate = Some(theirs.clone());
@@ -344,15 +343,9 @@ fn is_orphaned_agent(seen: &Observed) -> bool {
     !seen.live().any(|claim| claim.role == Role::Server && claim.is_of(cluster))
 }
 
-/// A server of this machine's cluster in a later era. A restored cluster keeps its CA.
-fn successor(seen: &Observed) -> Option<&Claim> {
-    let own = seen.record.certificate.as_ref()?;
-    later_server(seen, |theirs| theirs.ca_hash == own.ca_hash)
-}
-
-/// A working server of a later era whose certificate is `wanted`.
-fn later_server(seen: &Observed, wanted: impl Fn(&Certificate) -> bool) -> Option<&Claim> {
-    let is_later = |theirs: &Certificate| theirs.era > seen.record.era && wanted(theirs);
+/// A working server of a later era.
+fn later_server(seen: &Observed) -> Option<&Claim> {
+    let is_later = |theirs: &Certificate| theirs.era > seen.record.era;
     let later = |claim: &&Claim| claim.serves() && claim.certificate.as_deref().is_some_and(is_later);
     seen.live().filter(later).min_by_key(|claim| &claim.name)
 }

@@ -87,7 +87,11 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
             record.certificate.is_none() || seen.is_bare()
         };
         if obeys {
-            let kind = request.is_alone.then_some(RestoreKind::Alone);
+            let kind = if request.is_alone {
+                Some(RestoreKind::Alone)
+            } else {
+                request.is_copy.then_some(RestoreKind::OnSilence)
+            };
             return Some(end(request.era - 1, request.reason.clone(), kind));
         }
     }

@@ -35,7 +35,6 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
             why.next = format!("{}. Note that {ambiguity}", why.next).into();
         }
     }
-    plan.why.extend(super::returned::warn_of_original(seen));
     plan.why.extend(warn_of_unknown_instance(seen, settings));
 }
 

@@ -6,7 +6,6 @@
 mod advice;
 mod newest;
 mod restorer;
-mod returned;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,7 +13,6 @@ use std::time::Duration;
 pub(super) use advice::explain;
 pub(super) use newest::{find_newer_backup, find_newest_backup, list_damaged};
 pub(super) use restorer::{build_marker, find_lost_era, find_replaced_restorer};
-pub use returned::yields_to_original;
 
 use super::heal::GoneProof;
 use super::observed::Observed;

@@ -1,0 +1,188 @@
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::*;
+use crate::decide::tests::{address, alone, claim, decide, heal_of, hears, record, server, settings, view};
+use crate::founding::Certificate;
+use crate::founding::testing::{certificate, id};
+use crate::ledger::Data;
+use crate::types::Known;
+
+struct Cluster {
+    certificate: Arc<Certificate>,
+    annulment: Option<Annulment>,
+}
+
+impl Cluster {
+    fn original() -> Self {
+        Self { certificate: certificate(2), annulment: None }
+    }
+
+    fn restored_on(number: u8, restore: Option<RestoreKind>) -> Self {
+        let ca_hash = certificate(2).ca_hash.clone();
+        Self {
+            certificate: Arc::new(Certificate {
+                era: 2,
+                ca_hash,
+                ..Certificate::clone(&certificate(number))
+            }),
+            annulment: Some(Annulment {
+                era: 1,
+                cluster_id: None,
+                by: id(number),
+                reason: "lost".into(),
+                restore,
+            }),
+        }
+    }
+
+    fn from_file() -> Self {
+        Self::restored_on(4, Some(RestoreKind::Alone))
+    }
+
+    fn server(&self, number: u8) -> Claim {
+        let claim = server(number, &self.certificate, &settings(&[]));
+        Claim { era: self.certificate.era, annulment: self.annulment.clone(), ..claim }
+    }
+
+    fn member(&self, role: Role) -> Observed {
+        let mut seen = alone(&settings(&[]));
+        let own = record(&mut seen);
+        own.era = self.certificate.era;
+        own.annulment.clone_from(&self.annulment);
+        own.certificate = Some(Arc::clone(&self.certificate));
+        own.data = Data::member(role, &self.certificate);
+        own.served = true;
+        seen
+    }
+}
+
+/// Decides until the ledger stays as it is, and returns the last reasons.
+fn settle(seen: &mut Observed) -> Vec<Why> {
+    for _ in 0..10 {
+        let plan = decide(seen, &settings(&[]));
+        let Some(next) = &plan.commit else { return plan.why };
+        *record(seen) = Record::clone(next);
+    }
+    panic!("the ledger is rewritten on every tick");
+}
+
+fn silence(seen: &mut Observed, number: u8, time: Duration) {
+    view(seen).peers.get_mut(&id(number)).unwrap().live = false;
+    let since = seen.now;
+    heal_of(seen).since.silent.insert(id(number), since);
+    seen.now += time;
+}
+
+fn has_alarm(said: &[Why]) -> bool {
+    said.iter().any(|why| why.is_any(&[Rule::TwoClusters, Rule::AnnulmentRefused]))
+}
+
+#[test]
+fn both_sides_agree_on_the_cluster_that_counts_and_raise_the_alarm() {
+    let ours = settings(&[]);
+    let (first, second) = (Cluster::from_file(), Cluster::restored_on(5, Some(RestoreKind::Alone)));
+    let (lower, higher) = if first.certificate.cluster_id < second.certificate.cluster_id {
+        (first, second)
+    } else {
+        (second, first)
+    };
+    let rows = [
+        ("a file", Cluster::from_file(), Cluster::original()),
+        ("a store, by a person or with a cloud's proof", Cluster::restored_on(4, None), Cluster::original()),
+        ("an unconfirmed loss", Cluster::original(), Cluster::restored_on(4, Some(RestoreKind::OnSilence))),
+        ("two restores", lower, higher),
+    ];
+
+    for (what, winner, loser) in &rows {
+        for (own, other, is_loser) in [(winner, loser, false), (loser, winner, true)] {
+            let mut seen = own.member(Role::Server);
+            hears(&mut seen, other.server(6), &ours);
+            assert_eq!(is_outranked(&seen.record, &seen.peers), is_loser, "{what}");
+            assert!(has_alarm(&settle(&mut seen)), "{what}");
+            assert_eq!(seen.record.certificate.as_ref(), Some(&own.certificate), "{what}");
+            assert_eq!(seen.record.prevailing.is_some(), is_loser, "{what}");
+
+            silence(&mut seen, 6, ours.healing.grace);
+            let said = settle(&mut seen);
+            assert!(!has_alarm(&said) && !is_outranked(&seen.record, &seen.peers), "{what}: {said:?}");
+        }
+    }
+}
+
+#[test]
+fn an_empty_cluster_outranks_nobody() {
+    let mut empty = Cluster::from_file();
+    Arc::make_mut(&mut empty.certificate).ca_hash = certificate(4).ca_hash.clone();
+
+    assert_eq!(
+        Precedence::of(&Cluster::original().member(Role::Server).record, &empty.server(4)),
+        Precedence::Unrelated
+    );
+}
+
+#[test]
+fn the_original_stays_outranked_through_a_reboot_on_either_side_but_not_through_a_reset() {
+    let ours = settings(&[]);
+    let mut seen = Cluster::original().member(Role::Server);
+    hears(&mut seen, Cluster::from_file().server(4), &ours);
+    settle(&mut seen);
+    silence(&mut seen, 4, ours.healing.grace / 2);
+    settle(&mut seen);
+    assert!(is_outranked(&seen.record, &seen.peers));
+    let floating = Settings { floating_address: Some(address(100)), ..ours.clone() };
+    assert!(warn(&seen, &floating).is_some_and(|why| why.next.contains("takes the address once")));
+
+    let mut rebooted = seen.clone();
+    view(&mut rebooted).peers.clear();
+    rebooted.watch.started = rebooted.now;
+    settle(&mut rebooted);
+    assert!(is_outranked(&rebooted.record, &rebooted.peers));
+
+    hears(&mut seen, Claim { address: address(4), ..claim(7, &ours) }, &ours);
+    settle(&mut seen);
+    assert!(!is_outranked(&seen.record, &seen.peers));
+}
+
+#[test]
+fn a_copy_that_the_original_has_never_met_leaves_no_trace() {
+    let mut seen = Cluster::original().member(Role::Server);
+    hears(&mut seen, Cluster::from_file().server(4), &settings(&[]));
+    silence(&mut seen, 4, Duration::ZERO);
+
+    assert!(!has_alarm(&settle(&mut seen)) && !is_outranked(&seen.record, &seen.peers));
+}
+
+#[test]
+fn an_agent_returns_to_the_original_at_once_after_a_drill_and_after_the_grace_if_both_clusters_have_run() {
+    let ours = settings(&[]);
+    let (original, copy) = (Cluster::original(), Cluster::from_file());
+    for (have_met, silent_for, returns) in [
+        (false, Duration::ZERO, true),
+        (true, ours.healing.grace / 2, false),
+        (true, ours.healing.grace, true),
+    ] {
+        let mut seen = copy.member(Role::Agent);
+        seen.checks.insert(address(2), Known::Yes(original.certificate.ca_hash.clone()));
+        hears(&mut seen, copy.server(4), &ours);
+        if have_met {
+            hears(&mut seen, original.server(2), &ours);
+        }
+        settle(&mut seen);
+        silence(&mut seen, 4, silent_for);
+        hears(&mut seen, original.server(2), &ours);
+        let said = settle(&mut seen);
+
+        let expected = if returns { &original } else { &copy };
+        assert_eq!(
+            seen.record.data,
+            Data::member(Role::Agent, &expected.certificate),
+            "{have_met} {silent_for:?}"
+        );
+        assert_eq!(
+            (seen.record.era, &seen.record.annulment),
+            (expected.certificate.era, &expected.annulment)
+        );
+        assert_eq!(has_alarm(&said), !returns, "{said:?}");
+    }
+}
