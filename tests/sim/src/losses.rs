@@ -474,3 +474,21 @@ impl World {
             && nodes.all(|node| !self.machines[usize::from(node.number) - 1].gone || is_unproven(node))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::history::Kind;
+
+    #[test]
+    fn one_cluster_counts_after_a_restore_from_a_file() {
+        for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile] {
+            // Every fourth seed has a floating address.
+            let scripts = (3..).step_by(4).map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
+            for script in scripts.filter(|script| Loss::of(*script) == Loss::AtSite(loss)).take(4) {
+                let history = run(script);
+                assert!(history.violation.is_none() && !history.stuck, "{loss:?}: {}", history.verdict());
+            }
+        }
+    }
+}

@@ -53,6 +53,7 @@ mod revisions;
 mod routine;
 mod run;
 mod scene;
+mod second_cluster;
 mod self_upgrade;
 mod settings;
 mod share;

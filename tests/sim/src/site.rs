@@ -28,11 +28,22 @@ pub enum SiteLoss {
     OriginalReturns,
     /// A person rewinds etcd without Muster. After its next backup, the cluster is destroyed.
     Rewound,
+    /// A person tries a file on a borrowed machine while the servers are off, and the agents stay on.
+    Drill,
+    /// The servers return after a person has restored a file, and the restored server reboots.
+    ReturnsAfterFile,
 }
 
 impl SiteLoss {
-    pub const ALL: &[Self] =
-        &[Self::WithoutStore, Self::PowerCut, Self::PausedAndOff, Self::OriginalReturns, Self::Rewound];
+    pub const ALL: &[Self] = &[
+        Self::WithoutStore,
+        Self::PowerCut,
+        Self::PausedAndOff,
+        Self::OriginalReturns,
+        Self::Rewound,
+        Self::Drill,
+        Self::ReturnsAfterFile,
+    ];
 
     pub fn allows_restore(self) -> bool {
         !matches!(self, Self::PowerCut | Self::PausedAndOff)
@@ -60,6 +71,8 @@ impl World {
                 self.pass(10 * MINUTE);
             }
             SiteLoss::OriginalReturns => self.return_next_to_copy(),
+            SiteLoss::Drill => self.drill_with_file(),
+            SiteLoss::ReturnsAfterFile => self.return_after_file(),
             SiteLoss::Rewound => {
                 self.pass(MINUTE);
                 self.back_up(Duration::ZERO);
@@ -95,17 +108,7 @@ impl World {
         let may_crash = self.heals.as_ref().is_some_and(|heals| heals.crash_at.is_some());
         for _ in 0..if may_crash { 1 } else { 2 } {
             let number = machines[dice.below(machines.len() as u64) as usize];
-            self.say(number, || format!("a person says: muster recover --from {backup}"));
-            let request = OpenRequest {
-                era: 2,
-                until_ms: u64::MAX,
-                reason: "back to a backup".to_owned(),
-                restores: Some(backup.clone()),
-                replaces: None,
-                is_copy: is_alone,
-                is_alone,
-            };
-            self.bucket().orders.insert(number, request);
+            self.order_file_restore(number, &backup, is_alone);
         }
         let serves =
             |world: &World, one: &Machine| one.record.is_member_server() && world.api(one.number).is_some();
@@ -115,7 +118,21 @@ impl World {
         self.launch_without_store(3 - early);
     }
 
-    fn launch_without_store(&mut self, machines: usize) {
+    pub fn order_file_restore(&mut self, number: u8, backup: &str, is_alone: bool) {
+        self.say(number, || format!("a person says: muster recover --from {backup}"));
+        let request = OpenRequest {
+            era: 2,
+            until_ms: u64::MAX,
+            reason: "back to a backup".to_owned(),
+            restores: Some(backup.to_owned()),
+            replaces: None,
+            is_copy: is_alone,
+            is_alone,
+        };
+        self.bucket().orders.insert(number, request);
+    }
+
+    pub fn launch_without_store(&mut self, machines: usize) {
         self.launch(machines);
         for settings in self.settings.iter_mut().map(Arc::make_mut) {
             settings.backups.store = None;
