@@ -1,4 +1,5 @@
-//! The part of a backup's settings that is in force while k3s restores it: k3s's flags and files.
+//! The part of a backup's settings that is in force while k3s restores it: k3s's flags and files, and the API's
+//! addresses, which k3s's certificate must name.
 //!
 //! Muster's own settings follow once the cluster is chosen. They may name another store or other peers than those
 //! with which this machine restores.
@@ -10,6 +11,7 @@ use muster_config::files::file_kinds::path_of;
 use muster_config::sources::revision::check_key;
 use muster_core::config::K3sSettings;
 use muster_core::config::revisions::{Revision, Revisions};
+use muster_core::types::url_host;
 use muster_k3s::config::cluster_files;
 use muster_sys::edge::fs;
 
@@ -36,13 +38,18 @@ pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> any
 /// k3s's settings after [`apply`]; `None` if this machine's own ones count.
 pub(crate) fn read_k3s_settings(checker: &Checker<'_>) -> anyhow::Result<Option<K3sSettings>> {
     let Some(revisions) = REQUEST.read(&checker.paths.state_dir).into_result()? else { return Ok(None) };
-    Ok(load_for_k3s(checker, revisions.in_force()).ok().map(|loaded| loaded.settings.k3s))
+    let Ok(Loaded { settings, .. }) = load_for_k3s(checker, revisions.in_force()) else { return Ok(None) };
+
+    // In the order in which Muster writes them later, so that no restart is due then.
+    let api_names = settings.api_addresses.iter().map(|url| url_host(url).to_owned());
+    let tls_san = api_names.chain(settings.k3s.tls_san.iter().cloned()).collect();
+    Ok(Some(K3sSettings { tls_san, ..settings.k3s }))
 }
 
 fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loaded> {
     let paths = checker.paths;
     let mut part = whole.clone();
-    part.values.retain(|name, _| name.starts_with("k3s."));
+    part.values.retain(|name, _| name.starts_with("k3s.") || name.starts_with("api."));
     part.files.retain(|name, text| cluster_files::check(paths, name, text).is_ok());
     let loaded = checker.load_with(&part)?;
 
@@ -106,6 +113,16 @@ mod tests {
         apply(&server.checker(), None).unwrap();
         assert!(read_k3s_settings(&server.checker()).unwrap().is_none());
         assert_eq!(read(&server, "etc/kubernetes/keys.yaml"), None);
+    }
+
+    #[test]
+    fn the_certificate_names_the_floating_address_from_the_first_start() {
+        let server = Server::with_settings("");
+        let values = "api.floating-address = \"10.0.0.100\"\nk3s.tls-san = [\"k8s.example.org\"]\n";
+
+        apply(&server.checker(), Some(&backed_up(values, &[]))).unwrap();
+        let names = read_k3s_settings(&server.checker()).unwrap().unwrap().tls_san;
+        assert_eq!(names, ["10.0.0.100", "k8s.example.org"]);
     }
 
     #[test]
