@@ -7,7 +7,6 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use muster_core::identity::BackupKey;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::OrderKind;
 use muster_core::status::Status;
-use muster_core::types::{CaHash, Phase, server_url};
+use muster_core::types::{CaHash, Phase, url_host};
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::verify::verify_database;
 use muster_k3s::backup::{About, BackupDir, snapshot};
@@ -122,9 +121,11 @@ fn check(
 
     let mut machines = snapshot::list_node_addresses(&room.path().join(SNAPSHOT))?;
     machines.retain(|address| netif::lacks(*address));
-    if let Some(address) = runtime()?.block_on(find_server(&machines, &about.ca)) {
+    let backup = Unpacked { about: &about, manifest: &manifest, root: &room.path().join("files"), machines };
+    if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &about.ca)) {
         bail!(
-            "a server of this cluster still runs at {address}. To go back to the backup, run this command there"
+            "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",
+            url_host(&url)
         );
     }
 
@@ -147,7 +148,6 @@ fn check(
         }
     }
 
-    let backup = Unpacked { about: &about, manifest: &manifest, root: &room.path().join("files"), machines };
     let setup = Setup::plan(here, &backup, token)?;
     let is_set_up = is_own && record.as_ref().is_some_and(Record::is_member);
     Ok(Preparation { replaces_cluster: other.is_some(), setup: (!is_set_up).then_some(setup), about })
@@ -165,15 +165,15 @@ fn make_room(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
 }
 
 /// Finds a server even if its Muster does not run.
-async fn find_server(machines: &BTreeSet<IpAddr>, ca: &CaHash) -> Option<IpAddr> {
+async fn find_server(urls: BTreeSet<String>, ca: &CaHash) -> Option<String> {
     let http = Arc::new(Http::new());
     let mut probes = tokio::task::JoinSet::new();
-    for &address in machines {
+    for url in urls {
         let http = Arc::clone(&http);
         let ca = ca.clone();
         probes.spawn(async move {
-            let shown = SupervisorApi::new(&http).cacerts(&server_url(address)).await;
-            shown.yes().is_some_and(|bundle| *bundle.hash() == ca).then_some(address)
+            let shown = SupervisorApi::new(&http).cacerts(&url).await;
+            shown.yes().is_some_and(|bundle| *bundle.hash() == ca).then_some(url)
         });
     }
     probes.join_all().await.into_iter().flatten().min()

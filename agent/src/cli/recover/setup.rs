@@ -16,7 +16,7 @@ use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::k3s_flags::{describes_one_machine, is_kept_for_life};
 use muster_core::gossip::WantedRole;
 use muster_core::identity::token;
-use muster_core::types::Secret;
+use muster_core::types::{Secret, server_url};
 use muster_k3s::Paths;
 use muster_k3s::backup::{About, Manifest};
 use muster_k3s::config::config_file::deciding;
@@ -35,6 +35,7 @@ const DROP_IN: &str = "/etc/muster/conf.d/40-restored.toml";
 const NOT_COPIED: [&str; 5] = ["founders", "machines", "founding-until", "cluster", "seeds"];
 /// Machines that are not among the seeds hear of the restore from those that are.
 const MAX_SEEDS: usize = 32;
+const SCANNED_NETWORKS: &str = "discovery.sweep.networks";
 
 pub(super) struct Unpacked<'a> {
     pub(super) about: &'a About,
@@ -43,6 +44,41 @@ pub(super) struct Unpacked<'a> {
     pub(super) root: &'a Path,
     /// The cluster's other machines.
     pub(super) machines: BTreeSet<IpAddr>,
+}
+
+impl Unpacked<'_> {
+    /// Where the cluster may answer: at its machines, and at the common addresses, which an earlier restore has taken.
+    pub(super) fn list_api_urls(&self) -> anyhow::Result<BTreeSet<String>> {
+        let mut values =
+            Vec::from_iter(self.read_settings().into_iter().map(|one| (one.key.to_owned(), one.value)));
+        if let Some(revisions) = revision::FILE.read(self.root).into_result()? {
+            values.extend(revisions.in_force().values.clone());
+        }
+
+        let mut urls = BTreeSet::from_iter(self.machines.iter().copied().map(server_url));
+        for (key, value) in values {
+            match (key.as_str(), value) {
+                ("api.floating-address", Json::String(address)) => {
+                    urls.extend(address.parse().map(server_url))
+                }
+                ("api.addresses", Json::Array(all)) => {
+                    urls.extend(all.iter().filter_map(Json::as_str).map(str::to_owned))
+                }
+                _ => {}
+            }
+        }
+        Ok(urls)
+    }
+
+    fn read_settings(&self) -> Vec<ExplicitSetting> {
+        explicit_settings(self.root, &Env::default().without_cluster(), &Flags::default())
+    }
+
+    /// Whether the machine that made it looked for others by a scan.
+    fn has_scanned(&self) -> bool {
+        let settings = load_without_token(self.root, &Env::default().without_cluster(), &Flags::default());
+        settings.is_ok_and(|settings| settings.discovery.sweep.is_some())
+    }
 }
 
 pub(super) struct Setup {
@@ -83,7 +119,7 @@ impl Setup {
         );
 
         let own = explicit_settings(Path::new("/"), &env, &ctx.flags);
-        let theirs = explicit_settings(backup.root, &Env::default().without_cluster(), &Flags::default());
+        let theirs = backup.read_settings();
         let flags = Flags {
             cluster: Some(cluster.clone()),
             // Without it, Muster would create an empty cluster before it has the order.
@@ -100,6 +136,11 @@ impl Setup {
             if !setting.is_of_one_machine() && !NOT_COPIED.contains(&setting.key) && !is_set(setting.key) {
                 setup.add_setting(setting)?;
             }
+        }
+
+        // Seeds switch the default scan off, but only the scan finds a cluster that was restored at a new address.
+        if backup.has_scanned() && present.discovery.sweep.is_some() && !is_set(SCANNED_NETWORKS) {
+            setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
         // k3s's own file has the networks, wherever they were set.
