@@ -2,6 +2,7 @@
 
 mod hardened_restore;
 mod latest_backup;
+mod second_cluster;
 pub(super) mod snapshots;
 mod stores;
 mod switched_off;
@@ -16,4 +17,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     latest_backup::SCENARIOS,
     without_store::SCENARIOS,
     switched_off::SCENARIOS,
+    second_cluster::SCENARIOS,
 ];

@@ -45,16 +45,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// The releases that make backups.
 const RELEASES: [&str; 7] = ["659c1a1", "3784cd8", "372f1c9", "ed035f2", "b2f0af2", "19546a3", "ff47d47"];
-const RESTORE: &str = "cd /root; muster recover --from cluster.backup --token-file token --yes --wait";
+pub(super) const RESTORE: &str =
+    "cd /root; muster recover --from cluster.backup --token-file token --yes --wait";
 
 /// What the owner keeps outside the cluster.
-struct Saved {
+pub(super) struct Saved {
     backup: Vec<u8>,
     token: String,
 }
 
 impl Saved {
-    fn from(server: &Host) -> Result<Self> {
+    pub(super) fn from(server: &Host) -> Result<Self> {
         // As from cron: the second file replaces the first.
         for word in ["early", "saved"] {
             label(server, word)?;
@@ -66,7 +67,7 @@ impl Saved {
         })
     }
 
-    fn put_on(&self, host: &Host) -> Result<()> {
+    pub(super) fn put_on(&self, host: &Host) -> Result<()> {
         host.write("/root/cluster.backup", &self.backup)?;
         host.write("/root/token", &self.token)
     }
@@ -83,7 +84,7 @@ pub(crate) fn boot_bare(ctx: &Context, host: &Host) -> Result<()> {
     host.booted(ctx.limit(60)).map(drop)
 }
 
-fn expect_refusal(host: &Host, words: &str) -> Result<()> {
+pub(super) fn expect_refusal(host: &Host, words: &str) -> Result<()> {
     let said = run(host, &format!("{RESTORE} 2>&1; echo exit $?"))?;
     let said = Vec::from_iter(said.split_whitespace()).join(" ");
     ensure!(said.contains(words) && said.ends_with("Nothing was changed exit 1"), "{words}: {said}");

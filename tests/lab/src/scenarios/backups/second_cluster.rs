@@ -1,0 +1,128 @@
+//! A restore from a file that is rehearsed, repeated, or met by the original.
+
+use anyhow::{Result, bail, ensure};
+
+use super::latest_backup::{await_label, await_note, label};
+use super::without_store::{RESTORE, Saved, boot_bare, expect_refusal};
+use crate::conf;
+use crate::host::Host;
+use crate::scenarios::Scenario;
+use crate::scenarios::commands::invite::{join, run};
+use crate::scenarios::context::Context;
+use crate::scenarios::settings::revisions::wait_for;
+
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "restore-fire-drill",
+        "a file is tried while the server is off: k3s starts once, and afterwards the agent returns and no alarm remains",
+        fire_drill,
+    )
+    .long(),
+    Scenario::new(
+        "restore-original-returns",
+        "the old server returns after a restore from a file, and leaves the floating address to the restored one",
+        original_returns,
+    )
+    .long(),
+    Scenario::new("restore-twice", "a second restore finds the first one by the scan", restore_twice).long(),
+];
+
+const ADDRESS: &str = "10.77.0.100";
+const HOLDS_ADDRESS: &str = "ip -o address | grep 10.77.0.100/";
+const HAS_NO_ALARM: &str = "muster health --all";
+
+/// The README's way: the address is one of the cluster's settings, and in no file of the machine.
+fn create_with_address(ctx: &Context, server: &Host) -> Result<()> {
+    run(server, "muster up --servers 1")?;
+    run(server, &format!("muster config set api.floating-address {ADDRESS} --yes"))?;
+    wait_for(ctx, server, HOLDS_ADDRESS, 120)
+}
+
+fn restore(ctx: &Context, saved: &Saved, host: &Host) -> Result<()> {
+    saved.put_on(host)?;
+    run(host, RESTORE)?;
+    await_label(ctx, host, "saved")
+}
+
+fn fire_drill(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [original, agent, borrowed] = &lab.hosts[..] else { bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    create_with_address(ctx, original)?;
+    join(ctx, original, "", agent)?;
+    let saved = Saved::from(original)?;
+    label(original, "later")?;
+
+    original.power_cut()?;
+    restore(ctx, &saved, borrowed)?;
+    wait_for(ctx, borrowed, HOLDS_ADDRESS, 120)?;
+    ctx.formed(&lab, &lab.hosts[1..], 1, 240)?;
+    let said = run(borrowed, "muster why")?;
+    ensure!(!said.contains("k3s-settings-changed"), "{said}");
+    let starts = run(borrowed, "journalctl -u k3s | grep -c 'systemd.1.: Started'")?;
+    ensure!(starts.trim() == "1", "the restored k3s has started {} times", starts.trim());
+
+    borrowed.power_cut()?;
+    original.start()?;
+    await_label(ctx, original, "later")?;
+    wait_for(ctx, original, HOLDS_ADDRESS, 30)?;
+    ctx.formed(&lab, &lab.hosts[..2], 1, 120)?;
+    for host in [original, agent] {
+        wait_for(ctx, host, HAS_NO_ALARM, 30)?;
+    }
+    run(agent, "muster discarded | grep 'No data'").map(drop)
+}
+
+fn original_returns(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [original, restored, third] = &lab.hosts[..] else { bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    create_with_address(ctx, original)?;
+    let saved = Saved::from(original)?;
+    original.power_cut()?;
+    restore(ctx, &saved, restored)?;
+    wait_for(ctx, restored, HOLDS_ADDRESS, 120)?;
+    label(restored, "restored")?;
+
+    saved.put_on(third)?;
+    expect_refusal(third, &format!("still runs at {ADDRESS}"))?;
+    third.power_cut()?;
+
+    original.start()?;
+    await_label(ctx, original, "saved")?;
+    await_note(ctx, original, "annulment-refused")?;
+    await_note(ctx, restored, "two-clusters")?;
+
+    restored.power_cut()?;
+    ctx.throughout(12, || run(original, &format!("! {HOLDS_ADDRESS}")).map(drop))?;
+    restored.start()?;
+    await_label(ctx, restored, "restored")?;
+    wait_for(ctx, restored, HOLDS_ADDRESS, 60)?;
+
+    // The manual's step.
+    wait_for(ctx, original, "muster why | grep 'fold --into'", 60)?;
+    run(original, &format!("muster fold --into {} --yes", restored.name))?;
+    ctx.formed(&lab, &lab.hosts[..2], 1, 180)?;
+    for host in [original, restored] {
+        wait_for(ctx, host, HAS_NO_ALARM, 30)?;
+    }
+    await_label(ctx, restored, "restored")
+}
+
+fn restore_twice(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [original, first, second] = &lab.hosts[..] else { bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    original.write(conf::CONFIG_FILE, "servers = 3\nfounders = 1\n")?;
+    run(original, "muster up")?;
+    let saved = Saved::from(original)?;
+    original.power_cut()?;
+
+    restore(ctx, &saved, first)?;
+    saved.put_on(second)?;
+    let said = run(second, &format!("{RESTORE} 2>&1; echo exit $?"))?;
+    ensure!(said.contains("still answers") && said.trim().ends_with("exit 1"), "{said}");
+    wait_for(ctx, second, "muster health --ready", 120)?;
+    wait_for(ctx, first, &format!("kubectl get node {}", second.name), 30)?;
+    run(first, HAS_NO_ALARM).map(drop)
+}
