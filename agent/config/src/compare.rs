@@ -15,7 +15,7 @@ use super::keys::Key;
 use super::sources::revision::masked;
 use super::{Loaded, SetBy, ShownSetting, argument_name, items};
 
-/// Muster 0.3.0 lacks these keys, so their defaults are no difference.
+/// The digests of every release leave out these keys while they have their defaults.
 const NEWER_KEYS: [&str; 4] =
     ["healing.fast-failover", "healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
 /// Rows that describe one machine, or that are compared in another way.

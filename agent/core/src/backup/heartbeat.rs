@@ -1,6 +1,6 @@
 //! The heartbeat that servers write to the store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -29,9 +29,6 @@ pub struct Roster {
     pub recovery: u64,
     /// The name of each server, including those that are joining. Empty if the cluster has no cloud.
     pub servers: BTreeMap<Instance, String>,
-    /// The silent servers. Only Muster 0.4.0 reads this, and does not recover by itself on them.
-    #[serde(default)]
-    pub behind: BTreeSet<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
     /// Where the cluster keeps its backups, if it has left this folder.
@@ -59,15 +56,14 @@ impl Roster {
             era: certificate.era,
             recovery: 0,
             servers: BTreeMap::new(),
-            behind: BTreeSet::new(),
             rewind: None,
             moved_to: None,
             is_paused: false,
         }
     }
 
-    /// For a folder that the cluster has left. Its one server is never proven gone, so that Muster 0.5.0 restores
-    /// nothing from there either.
+    /// For a folder that the cluster has left. Its one server is never proven gone, so nothing is restored from
+    /// there automatically.
     pub fn moved(certificate: &Certificate, to: &str) -> Self {
         let name = format!("a server that stores its backups in {to}");
         let servers = [(Instance::unidentified(&name), name)].into();

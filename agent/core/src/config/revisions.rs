@@ -283,7 +283,7 @@ impl Progress {
     }
 }
 
-/// The part of a claim about revisions. An older Muster has none.
+/// The part of a claim about revisions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RevisionClaim {
@@ -305,7 +305,7 @@ pub struct RevisionClaim {
     #[serde(skip_serializing_if = "String::is_empty")]
     pub digests: String,
     /// Four hexadecimal digits for the name of each file that k3s reads there, and that no revision has placed.
-    /// `None` from Muster 0.3.0, which knows fewer kinds of files.
+    /// `None` until it has looked.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
     /// The keys whose value in a server's files is newer than the revision that overrides it.

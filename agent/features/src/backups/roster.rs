@@ -30,9 +30,6 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
         servers.extend(instances.into_iter().map(|instance| (Some(instance), name)));
     }
 
-    let is_silent = |name: &&str| *name != seen.node.name && !seen.could_vote(name);
-    let behind = servers.iter().map(|(_, name)| *name).filter(is_silent).map(str::to_owned).collect();
-
     let is_in_cloud = seen.has_cloud(settings) || servers.iter().any(|(instance, _)| instance.is_some());
     let identify = |(instance, name): (Option<&Instance>, &str)| {
         (instance.cloned().unwrap_or_else(|| Instance::unidentified(name)), name.to_owned())
@@ -41,7 +38,6 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let since = DataVersion { era: certificate.era, recovery, revision: 0 };
     let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
-        behind,
         is_paused: seen.kernel.is_paused(),
         recovery,
         rewind: restored.map(|backup| Rewind { backup, since }),
@@ -76,7 +72,6 @@ mod tests {
         let roster = build_roster(seen.view(), &ours).unwrap();
         assert_eq!(roster.servers[&own], "node1");
         assert_eq!(roster.servers[&Instance::unidentified("node4")], "node4");
-        assert_eq!(Vec::from_iter(&roster.behind), ["node4"]);
 
         heal_of(&mut seen).instances.own = None;
         assert_eq!(build_roster(seen.view(), &ours).unwrap().servers, BTreeMap::new(), "there is no cloud");

@@ -234,10 +234,7 @@ fn waits_for_others(
     }
     let text = seen.other_servers().find_map(|claim| match stage(claim, release) {
         Some(MusterStage::Fetching) => Some(format!("waits until {} has fetched it", claim.name)),
-        None => Some(format!(
-            "waits until {} knows it. If that server has Muster 0.1.0, upgrade it by hand",
-            claim.name
-        )),
+        None => Some(format!("waits until {} knows it", claim.name)),
         Some(_) => None,
     });
     text.map(Cow::Owned)

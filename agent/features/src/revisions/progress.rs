@@ -120,15 +120,6 @@ pub fn warning(seen: View<'_>) -> Option<Why> {
         let next = "continues by itself. To see how far: muster config diff. To stop it: muster config undo";
         return Some(Why::new(Rule::SettingsChanging, detail, next));
     }
-    let others = || members(seen).filter(|_| seen.record.is_member_server());
-    let has_begun = stamp.is_some_and(|stamp| stamp.number > 1 || stamp.stage != Stage::Proposed);
-    if let Some(older) = others().find(|claim| has_begun && of(claim).is_none()) {
-        let detail = format!(
-            "{} runs an older Muster, which lacks the cluster's settings. It is not promoted",
-            older.name
-        );
-        return Some(Why::new(Rule::SettingsDiffer, detail, "muster upgrade muster"));
-    }
     ignored::report(seen).or_else(|| report_difference(seen, stamp))
 }
 

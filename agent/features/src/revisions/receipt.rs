@@ -34,7 +34,7 @@ pub struct Overview {
 pub struct Machine {
     pub name: String,
     pub role: Role,
-    /// `None` with an older Muster.
+    /// `None` until it has reported its settings.
     pub revision: Option<RevisionClaim>,
     /// The settings in which it differs from this server.
     pub differs: Vec<String>,
@@ -53,7 +53,7 @@ pub struct Snapshot<'a> {
 
 /// What keeps a machine from having the settings of a copy. The text follows the machine's name.
 pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
-    let Some(claim) = &machine.revision else { return Some("runs an older Muster".to_owned()) };
+    let Some(claim) = &machine.revision else { return Some("has not reported its settings".to_owned()) };
     let has_copy = claim
         .stamp
         .as_ref()

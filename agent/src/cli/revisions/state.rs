@@ -15,10 +15,7 @@ pub(super) fn read_stored(ctx: &Invocation) -> anyhow::Result<Option<Revisions>>
 }
 
 pub(super) fn read_overview(ctx: &Invocation) -> anyhow::Result<Overview> {
-    required(
-        OVERVIEW.read(&ctx.run_dir()),
-        "this machine is not a server, or its service runs an older Muster",
-    )
+    required(OVERVIEW.read(&ctx.run_dir()), "this machine is not a server, or Muster has just started here")
 }
 
 /// The highest number that any machine has begun. It fails if a change from here would drop another server's.

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
 use anyhow::{Context, bail};
+use muster_core::types::version::too_old;
 
 use super::protocol::await_greeting;
 
@@ -66,7 +67,8 @@ impl Connection {
                 bail!("Muster is not installed on {machine}. If the machine is new, read its console")
             }
             UNKNOWN_COMMAND => {
-                bail!("--ssh needs a Muster newer than 0.4.0 on {machine}. Log in there to upgrade it")
+                let why = too_old(&format!("the Muster on {machine}"));
+                bail!("{}. Next: {}", why.detail, why.next)
             }
             code => bail!(
                 "the login to {machine} has ended with code {code} before Muster started. Nothing was changed{said}"

@@ -80,7 +80,7 @@ fn advise(error: &StatusError) -> &'static str {
             "Use a machine's own address, not the floating address or a balancer, and open that TCP port for this \
              computer. The machine's console has its reason, too"
         }
-        StatusError::NotOffered(_) => "Muster has just started there, or is version 0.4.0 or older",
+        StatusError::NotOffered(_) => "Muster has just started there",
         StatusError::OtherToken => "It belongs to another cluster, or the token was rotated",
         StatusError::Unverified => "Check the address, and that no proxy is in between",
         StatusError::Unreadable => "Use the Muster version that runs there. If you do, its /run may be full",

@@ -115,7 +115,7 @@ fn text(found: &[Finding]) -> String {
     text
 }
 
-/// Probes every live server. Those without a clear answer are left out: version 0.1.0 has no readiness page.
+/// Probes every live server. Those without a clear answer are left out.
 async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
     let is_asked = |one: &StatusPeer| one.live && one.role == Role::Server && !one.address.is_unspecified();
     let http = Arc::new(Http::new());

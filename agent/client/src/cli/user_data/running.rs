@@ -20,9 +20,9 @@ pub(super) struct RunningCluster {
 impl RunningCluster {
     pub(super) fn read(remote: &Remote) -> anyhow::Result<Self> {
         let status = remote.read_status_for_order()?;
-        let report = remote.read_report(ReportKind::Settings).context(
-            "cannot read the cluster's settings. Servers with a Muster newer than 0.4.0 publish them",
-        )?;
+        let report = remote
+            .read_report(ReportKind::Settings)
+            .context("cannot read the cluster's settings, because no server has published them")?;
         let settings =
             serde_json::from_slice(&report.content).context("cannot read the cluster's settings")?;
 

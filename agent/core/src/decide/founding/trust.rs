@@ -3,9 +3,6 @@
 //! Anyone with the cluster token can claim either under a new identity. The invariant: a machine that has
 //! promised stores only a chosen certificate, whatever one machine outside the founding reports. Any other
 //! machine knows no peers: it listens briefly and accepts an uncontradicted claim.
-//!
-//! Claims of version 0.1.0 are enough for this: they are signed, and hold their owner's vote or the
-//! certificate that it knows to be chosen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

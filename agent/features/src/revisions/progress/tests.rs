@@ -212,15 +212,8 @@ fn the_status_names_a_setting_that_must_be_the_same_and_an_older_muster() {
     let peer = view(&mut seen).peers.values_mut().next().unwrap();
     let mut claim = Claim::clone(&peer.claim);
     (claim.parameters, peer.parameters) = (theirs.parameters().hash(), Some(theirs.parameters()));
-    peer.claim = claim.clone().into();
+    peer.claim = claim.into();
     assert!(warning(seen.view()).unwrap().detail.ends_with("differ in k3s.disable"));
-
-    claim.restart.revision = None;
-    view(&mut seen).peers.values_mut().next().unwrap().claim = claim.into();
-    assert_eq!(warning(seen.view()), None, "the cluster has no settings that it could lack");
-    let stamp = Some(rolling().at(Stage::Done));
-    seen.condition.revision.claim = Some(RevisionClaim { stamp, ..RevisionClaim::default() });
-    assert!(warning(seen.view()).unwrap().detail.contains("older Muster"));
 }
 
 impl RevisionStore for Option<Revisions> {
