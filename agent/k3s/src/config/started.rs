@@ -115,14 +115,24 @@ impl Started {
 
     /// Records that k3s starts now. If the write fails, the outdated record is deleted.
     pub fn note(paths: &Paths) {
-        let path = FILE.path(&paths.state_dir);
-        let written = Self::now(paths).is_some_and(|now| {
-            let in_place = || fs::overwrite_volatile(&path, &serde_json::to_vec(&now).ok()?).ok();
-            FILE.replace(&paths.state_dir, &now).is_ok() || in_place() == Some(true)
-        });
-        if !written && let Err(error) = fs::remove(&path) {
+        if Self::now(paths).is_some_and(|now| now.save(paths)) {
+            return;
+        }
+        if let Err(error) = fs::remove(&FILE.path(&paths.state_dir)) {
             tracing::debug!(error = %chain(&error), "the record of k3s's start settings could not be deleted");
         }
+    }
+
+    /// Whether the record was written.
+    fn save(&self, paths: &Paths) -> bool {
+        if FILE.replace(&paths.state_dir, self).is_ok() {
+            return true;
+        }
+
+        // A full disk has no room for a second file, but the old one can still be overwritten.
+        tracing::debug!("the record of k3s's start settings could not be replaced, so it is overwritten");
+        let Ok(content) = serde_json::to_vec(self) else { return false };
+        fs::overwrite_volatile(&FILE.path(&paths.state_dir), &content).unwrap_or(false)
     }
 
     /// Remembers the installed binary's release. Once the binary is replaced, only a responding k3s could

@@ -34,96 +34,145 @@ pub fn blocks_founding(
     if record.is_some_and(begun) {
         return None;
     }
-    let unread = |cause| Some(Obstacle::K3sFileUnreadable(cause));
-    let mut found = Vec::new();
-    let mut look = |path: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
-        let all = unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours));
-        found.extend(all.filter(|one| counts(&one.key)).map(|one| (path.to_owned(), one)));
+    match find_conflicts(settings, paths, is_ours) {
+        Ok(conflicts) => describe(conflicts, paths),
+        Err(cause) => Some(Obstacle::K3sFileUnreadable(cause)),
+    }
+}
+
+/// Keys in one of k3s's files that block a founding.
+struct Conflict {
+    file: PathBuf,
+    keys: Vec<String>,
+    fix: Fix,
+}
+
+/// What the operator must do.
+enum Fix {
+    /// Muster has no such setting, for this reason.
+    TakeOut(&'static str),
+    /// The keys work only in `config.yaml`, for this reason.
+    MoveToConfig(&'static str),
+    /// Muster sets these keys itself.
+    Remove,
+    /// Muster's own configuration needs this line.
+    AddSetting(String),
+}
+
+fn find_conflicts(
+    settings: &K3sSettings,
+    paths: &Paths,
+    is_ours: &dyn Fn(&str) -> bool,
+) -> Result<Vec<Conflict>, String> {
+    let check = |file: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
+        let mut conflicts = Vec::new();
+        for one in unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours)) {
+            if counts(&one.key) {
+                let fix = one.line.map_or_else(Fix::TakeOut, Fix::AddSetting);
+                conflicts.push(Conflict { file: file.to_owned(), keys: vec![one.key], fix });
+            }
+        }
+        conflicts
     };
     // Muster's own datastore wins over `config.yaml` and the variables. It cannot override a drop-in.
     let not_overruled: fn(&str) -> bool =
         if settings.datastore.is_some() { names_server } else { is_elsewhere };
-    let mut users = BTreeMap::new();
-    match users_file(paths) {
-        Known::Yes((path, text)) => match read_mapping(&text) {
-            Ok(keys) => {
-                look(&path, &keys, not_overruled);
-                users = keys;
-            }
-            Err(error) => return unread(format!("cannot read {}: {error}", path.display())),
-        },
-        Known::Absent => {}
-        Known::Unknown(cause) => return unread(cause.to_string()),
+
+    let mut conflicts = Vec::new();
+    let mut users_keys = BTreeMap::new();
+    if let Some((path, text)) = users_file(paths).into_result().map_err(|unread| unread.to_string())? {
+        users_keys =
+            read_mapping(&text).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        conflicts.extend(check(&path, &users_keys, not_overruled));
     }
-    let mut elsewhere: Vec<(PathBuf, Vec<String>, &str)> = Vec::new();
-    let mut removed: Vec<(PathBuf, Vec<String>)> = Vec::new();
+
     // The gate reports unreadable files.
     for (kind, path) in extra_config_files(paths).yes().into_iter().flatten() {
         let Known::Yes(text) = text_for_k3s(path) else { continue };
         match kind {
             ForeignKind::ConfigDropIn => {
-                look(path, &read_mapping(&text).unwrap_or_default(), |key| key == "datastore-endpoint");
-                let mut refused = critical_keys_of(&text);
-                refused.retain(|key| !key.starts_with('('));
-                let (moved, others) =
-                    refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
-                elsewhere.push((path.clone(), moved, "k3s is not started with that there"));
-                removed.push((path.clone(), others));
+                let keys = read_mapping(&text).unwrap_or_default();
+                conflicts.extend(check(path, &keys, |key| key == "datastore-endpoint"));
+                conflicts.extend(list_refused_in_drop_in(path, &text));
             }
-            ForeignKind::Environment => look(path, &variables(&text), not_overruled),
+            ForeignKind::Environment => conflicts.extend(check(path, &variables(&text), not_overruled)),
             ForeignKind::UnitDropIn => {}
         }
     }
-    let unit = format!("etc/systemd/system/{}.service", K3sRole::Server.service());
-    let unit = paths.root.join(unit);
+
+    let unit = paths.root.join(format!("etc/systemd/system/{}.service", K3sRole::Server.service()));
     if let Known::Yes(text) = text_for_k3s(&unit)
         && !is_musters_service(&text)
     {
         let flags = flags(&text);
-        look(&unit, &flags, |_| true);
+        conflicts.extend(check(&unit, &flags, |_| true));
+
         let is_configured = |key: &&String| {
             let in_settings = settings.server_config.keys().any(|has| plain_key(has) == key.as_str());
-            users.contains_key(*key) || in_settings
+            users_keys.contains_key(*key) || in_settings
         };
         let lost = obeyed(&flags).filter(|key| !is_configured(key)).cloned().collect();
-        elsewhere.push((unit, lost, "Muster rewrites that file"));
+        conflicts.push(Conflict {
+            file: unit,
+            keys: lost,
+            fix: Fix::MoveToConfig("Muster rewrites that file"),
+        });
     }
-    elsewhere.retain(|(_, keys, _)| !keys.is_empty());
-    removed.retain(|(_, keys)| !keys.is_empty());
-    let mut by_file: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
-    for (path, one) in &found {
-        by_file.entry(path.clone()).or_default().insert(one.key.clone());
-    }
-    let moved = elsewhere.iter().map(|(path, keys, _)| (path, keys));
-    for (path, keys) in moved.chain(removed.iter().map(|(path, keys)| (path, keys))) {
-        by_file.entry(path.clone()).or_default().extend(keys.iter().cloned());
-    }
-    if by_file.is_empty() {
+
+    conflicts.retain(|conflict| !conflict.keys.is_empty());
+    Ok(conflicts)
+}
+
+/// The keys of a drop-in with which the gate would not start k3s.
+fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
+    let mut refused = critical_keys_of(text);
+    refused.retain(|key| !key.starts_with('('));
+    let (movable, others) = refused.into_iter().partition(|key| WORK_IN_CONFIG.contains(&key.as_str()));
+
+    let move_to_config = Fix::MoveToConfig("k3s is not started with that there");
+    [
+        Conflict { file: file.to_owned(), keys: movable, fix: move_to_config },
+        Conflict { file: file.to_owned(), keys: others, fix: Fix::Remove },
+    ]
+}
+
+fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Obstacle> {
+    if conflicts.is_empty() {
         return None;
     }
-    let lines: Vec<&str> = found.iter().filter_map(|(_, one)| one.line.as_deref().ok()).collect();
-    let cannot = found.iter().filter_map(|(path, one)| Some((path, &one.key, one.line.as_ref().err()?)));
-    let mut steps: Vec<String> =
-        cannot.map(|(path, key, reason)| format!("take {key} out of {}: {reason}", path.display())).collect();
-    steps.extend(elsewhere.iter().map(|(path, keys, why)| {
-        format!("move {} from {} into {}: {why}", keys.join(", "), path.display(), paths.config().display())
-    }));
-    steps.extend(
-        removed.iter().map(|(path, keys)| {
-            format!("remove {} from {}: Muster sets that", keys.join(", "), path.display())
-        }),
-    );
+
+    let mut by_file: BTreeMap<PathBuf, BTreeSet<String>> = BTreeMap::new();
+    let mut fixes = Vec::new();
+    let mut lines = Vec::new();
+    let mut are_permanent = false;
+    for Conflict { file, keys, fix } in conflicts {
+        if matches!(fix, Fix::TakeOut(_) | Fix::AddSetting(_)) {
+            are_permanent |= keys.iter().any(|key| is_permanent(key));
+        }
+
+        let names = keys.join(", ");
+        let place = file.display();
+        match fix {
+            Fix::TakeOut(reason) => fixes.push(format!("take {names} out of {place}: {reason}")),
+            Fix::MoveToConfig(reason) => {
+                fixes.push(format!("move {names} from {place} into {}: {reason}", paths.config().display()));
+            }
+            Fix::Remove => fixes.push(format!("remove {names} from {place}: Muster sets that")),
+            Fix::AddSetting(line) => lines.push(line),
+        }
+        by_file.entry(file).or_default().extend(keys);
+    }
+
     if !lines.is_empty() {
-        steps.push(format!(
+        fixes.push(format!(
             "write this line into /etc/muster/conf.d/k3s.toml on every machine: k3s = {{ {} }}",
             lines.join(", ")
         ));
     }
     if lines.iter().any(|line| line.starts_with("datastore")) {
-        steps.push("put the database's password into the file that it names, with mode 0600".to_owned());
+        fixes.push("put the database's password into the file that it names, with mode 0600".to_owned());
     }
-    let are_permanent = found.iter().any(|(_, one)| is_permanent(&one.key));
-    Some(Obstacle::K3sKeys { by_file, fixes: steps, are_permanent })
+    Some(Obstacle::K3sKeys { by_file, fixes, are_permanent })
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.

@@ -82,6 +82,13 @@ type IsWhole = fn(&[u8]) -> bool;
 type Finding = (PathBuf, &'static str);
 type Checked = Result<Option<Finding>, Unread>;
 
+/// What etcd's files show.
+struct EtcdCheck {
+    damage: Option<Finding>,
+    /// Whether the write-ahead log has every entry that etcd has applied, as far as it was checked.
+    is_wal_verified: bool,
+}
+
 /// Fills in what the files show. The record of repairs has the rest.
 pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let data = &paths.data_dir;
@@ -98,8 +105,8 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         // The repair of other files relies on etcd.
         let large = scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_))));
         let checked = etcd(data, Scope { large, ..scope });
-        seen.is_log_in_doubt = !matches!(checked, Ok((_, true)));
-        checks.insert(0, checked.map(|(found, _)| found));
+        seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
+        checks.insert(0, checked.map(|check| check.damage));
     }
     for found in checks.into_iter().filter_map(Result::transpose) {
         match found {
@@ -326,11 +333,11 @@ fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
 
 /// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the
 /// files are read to their ends only if their beginnings are wrong: with an empty one, k3s hangs and never crashes.
-fn etcd(data: &Path, scope: Scope) -> Result<(Option<Finding>, bool), Unread> {
+fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
     // Other rules handle a server without data.
     if fs::known_there(&log).into_result()?.is_none() {
-        return Ok((None, true));
+        return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
     // The snapshots come first, then the database, then the log: each is at least as new as the one before.
     let files = entries(fs::directory_of(&database))?;
@@ -344,17 +351,18 @@ fn etcd(data: &Path, scope: Scope) -> Result<(Option<Finding>, bool), Unread> {
         && broken_snapshot.is_none()
         && wal::own_id(&log).map_err(unread(&log))?.is_some();
     if begins_well && !scope.large {
-        return Ok((None, true));
+        return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
     let least = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
     let end = wal::last_entry(&log).map_err(unread(&log))?.map(|end| end.index);
     // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again.
     let is_behind = end < Some(least);
     if end < Some(needed) || is_behind && scope.crashed {
-        return Ok((Some((log, "lacks entries that etcd has applied")), false));
+        let damage = Some((log, "lacks entries that etcd has applied"));
+        return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
     let applied = applied?;
-    let found = if is_broken_database(&database)? {
+    let damage = if is_broken_database(&database)? {
         Some((database, "fails its check"))
     } else if applied.unwrap_or_default() < needed {
         Some((database, "lacks data that etcd's log no longer has"))
@@ -365,7 +373,8 @@ fn etcd(data: &Path, scope: Scope) -> Result<(Option<Finding>, bool), Unread> {
     } else {
         None
     };
-    Ok((found, !is_behind && applied.is_some_and(|applied| applied >= needed)))
+    let is_wal_verified = !is_behind && applied.is_some_and(|applied| applied >= needed);
+    Ok(EtcdCheck { damage, is_wal_verified })
 }
 
 /// The index of the newest whole `.snap` file, and a broken one that is newer. etcd renames those that it meets.

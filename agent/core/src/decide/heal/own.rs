@@ -107,7 +107,7 @@ pub(in crate::decide) fn frees(seen: &Observed, settings: &Settings) -> Option<(
     let heals = settings.healing.mode != HealingMode::Off && !seen.is_paused();
     let deletion = if heals { gone::delete_node(seen, settings.healing.forget_agents) } else { None };
     let marking = if heals { gone::mark_silent(seen) } else { None };
-    let (why, remedy) = deletion.or_else(|| volumes::frees(seen, heals)).or(marking)?;
+    let (why, remedy) = deletion.or_else(|| volumes::plan_volume_release(seen, heals)).or(marking)?;
     Some((why.clone(), Act::Heal { remedy, why }))
 }
 

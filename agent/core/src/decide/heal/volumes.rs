@@ -35,7 +35,7 @@ pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
 
 /// Frees the resources that Kubernetes keeps for a machine that is permanently gone, and undoes that if the
 /// machine returns.
-pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
+pub(in crate::decide) fn plan_volume_release(seen: &Observed, heals: bool) -> Option<(Why, Remedy)> {
     let heal = &seen.heal;
     let nodes = || heal.listed_nodes().filter(|node| !node.deleting);
     if let Some(node) = nodes().find(|node| node.held.destroyed && node.is_ready()) {
@@ -45,18 +45,35 @@ pub(in crate::decide) fn frees(seen: &Observed, heals: bool) -> Option<(Why, Rem
     }
 
     let unlisted = heal.silent_nodes().filter(|node| heal.node(&node.name).is_none());
-    let (node, by) = nodes()
-        .chain(unlisted)
-        .filter(|node| !node.held.freed && node.is_left_behind() && (heals || node.held.destroyed))
-        .filter(|node| !seen.hears_machine_of(node))
-        .find_map(|node| Some((node, GoneProof::of_node(heal, node)?)))?;
+    for node in nodes().chain(unlisted) {
+        // Kubernetes holds nothing more for this machine, or still hears its kubelet.
+        if node.held.freed || !node.is_left_behind() {
+            continue;
+        }
+        // With healing off, only an operator's word releases anything.
+        if !heals && !node.held.destroyed {
+            continue;
+        }
+        // Its Muster still answers, so the machine may still write.
+        if seen.hears_machine_of(node) {
+            continue;
+        }
+        if let Some(proof) = GoneProof::of_node(heal, node) {
+            return Some(release_volumes(seen, node, proof));
+        }
+    }
+    None
+}
+
+fn release_volumes(seen: &Observed, node: &NodeSeen, by: GoneProof) -> (Why, Remedy) {
+    let heal = &seen.heal;
     // If another machine has the address now, an answer from it proves nothing.
     let free = |address: &&IpAddr| seen.live().all(|claim| claim.address != **address);
     let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
     let address = if is_proven { None } else { node.addresses.iter().find(free).copied() };
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
     let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its programs start elsewhere");
-    Some((why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by }))
+    (why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by })
 }
 
 /// Servers that were replaced because they were silent, and whose Nodes still hold volumes.
@@ -88,7 +105,7 @@ mod tests {
         let heal = heal_of(&mut seen);
         heal.nodes = Known::Yes(vec![node]);
         change(heal);
-        frees(&seen, true).map(|(_, remedy)| remedy.subject().1.to_owned())
+        plan_volume_release(&seen, true).map(|(_, remedy)| remedy.subject().1.to_owned())
     }
 
     /// Silence alone frees nothing: the machine may only be cut off, and still be writing.
