@@ -246,9 +246,9 @@ fn roll_back(ctx: &mut Context) -> Result<()> {
 
     run_to_end(ctx, server, "muster upgrade muster /root/new --wait")?;
     for host in &lab.hosts {
-        // Only the new unit sets this limit.
-        let limits = "/proc/$(systemctl show -P MainPID muster)/limits";
-        wait_for(ctx, host, &format!("grep -E 'open files +65536 +65536' {limits}"), 60)?;
+        // The first unit forbids CAP_NET_RAW, which is bit 13.
+        let allowed = "$(grep CapBnd /proc/$(systemctl show -P MainPID muster)/status | cut -f2)";
+        wait_for(ctx, host, &format!("test $((0x{allowed} >> 13 & 1)) = 1"), 60)?;
         ensure!(new.runs_on(host)?, "{} was not upgraded", host.name);
         ensure!(host.read(UNIT_FILE).as_ref() == Some(&new.unit), "{} has its old unit", host.name);
     }
