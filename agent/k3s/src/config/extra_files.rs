@@ -53,19 +53,11 @@ pub fn text_for_k3s(path: &Path) -> Known<String> {
     fs::known_bytes(path).map(|bytes| as_k3s_reads(&bytes))
 }
 
-/// Decodes a text as k3s's YAML library does: also UTF-16, with or without a BOM, and with any line endings.
-/// Invalid bytes hide no key.
+/// Decodes a text as k3s's YAML library does: also UTF-16 with a BOM, and with any line endings. Invalid bytes hide
+/// no key.
 fn as_k3s_reads(bytes: &[u8]) -> String {
-    let units = |from: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| from([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
-    };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [_, 0, ..] => units(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, _, ..] => units(u16::from_be_bytes),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+    let (text, _, _) = encoding_rs::UTF_8.decode(bytes);
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// The variables of an environment file, as k3s's keys.

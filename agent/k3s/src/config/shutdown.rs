@@ -70,23 +70,8 @@ fn render(owners: &KubeletConfig, default: Duration) -> String {
 
 /// Reads a text such as `1m30s` or `1.5m`, and rounds it up to seconds.
 fn parse_go_duration(text: &str) -> Option<Duration> {
-    let numbers = text.split(char::is_alphabetic).filter(|part| !part.is_empty());
-    let units = text.split(|letter: char| !letter.is_alphabetic()).filter(|part| !part.is_empty());
-
-    let mut seconds = 0.0;
-    for (number, unit) in numbers.zip(units) {
-        let factor = match unit {
-            "h" => 3_600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        seconds += number.parse::<f64>().ok()? * factor;
-    }
-    Duration::try_from_secs_f64(f64::ceil(seconds)).ok()
+    let exact = humantime::parse_duration(text).ok()?;
+    Duration::try_from_secs_f64(exact.as_secs_f64().ceil()).ok()
 }
 
 #[cfg(test)]

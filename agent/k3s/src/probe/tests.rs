@@ -502,7 +502,7 @@ fn no_encoding_hides_a_key_from_the_gate() {
         text.replace('\n', "\r").into_bytes(),
         text.replace('\n', "\r\n").into_bytes(),
         marked,
-        utf16(u16::to_be_bytes),
+        [vec![0xfe, 0xff], utf16(u16::to_be_bytes)].concat(),
         latin1,
     ] {
         let root = tempfile::tempdir().unwrap();

@@ -277,39 +277,19 @@ fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
         return Ok(key.contents.clone());
     }
     ensure!(key.label.ends_with("PRIVATE KEY"), "the client CA's key is not a private key");
-    // SEQUENCE { algorithm SEQUENCE { ... }, BIT STRING }: the algorithm is copied unchanged.
-    let (start, _) = content(public)?;
-    let (head, length) = content(&public[start..])?;
-    let algorithm = public.get(start..start + head + length).context("the public key is cut short")?;
-    let inner = [&[0x02, 0x01, 0x00], algorithm, &wrapped(0x04, &key.contents)].concat();
-    Ok(wrapped(0x30, &inner))
-}
+    let (algorithm, _) = yasna::parse_der(public, |reader| {
+        reader.read_sequence(|fields| Ok((fields.next().read_der()?, fields.next().read_der()?)))
+    })
+    .ok()
+    .context("the client CA's public key is damaged")?;
 
-/// Where the content of a DER value starts, and how long it is.
-fn content(der: &[u8]) -> anyhow::Result<(usize, usize)> {
-    let first = usize::from(*der.get(1).context("a DER value is cut short")?);
-    if first < 0x80 {
-        return Ok((2, first));
-    }
-    let count = first - 0x80;
-    let bytes = der.get(2..2 + count).filter(|bytes| (1..=3).contains(&bytes.len()));
-    let bytes = bytes.context("a DER value has no length")?;
-    Ok((2 + count, bytes.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte))))
-}
-
-fn wrapped(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = content.len().to_be_bytes();
-    let length = &length[length.iter().take_while(|byte| **byte == 0).count()..];
-    let mut der = vec![tag];
-    match content.len() {
-        0..0x80 => der.push(content.len() as u8),
-        _ => {
-            der.push(0x80 | length.len() as u8);
-            der.extend(length);
-        }
-    }
-    der.extend(content);
-    der
+    Ok(yasna::construct_der(|writer| {
+        writer.write_sequence(|fields| {
+            fields.next().write_u8(0);
+            fields.next().write_der(&algorithm);
+            fields.next().write_bytes(&key.contents);
+        });
+    }))
 }
 
 /// Renders the file with JSON strings, which YAML reads literally. The user's entry names the cluster, so that the
@@ -419,16 +399,6 @@ mod tests {
         assert_eq!(read["users"][1]["name"], "a: b #\"c");
         assert_eq!(read["users"][1]["user"], read["users"][0]["user"]);
         assert_eq!(text.matches("client-key-data").count(), 1, "scripts take the key with grep");
-    }
-
-    #[test]
-    fn der_lengths_of_every_size() {
-        for length in [0, 1, 0x7f, 0x80, 0xff, 0x100, 0x1_0000] {
-            let der = wrapped(0x04, &vec![7; length]);
-            let (start, found) = content(&der).unwrap();
-            assert_eq!((start + found, found), (der.len(), length));
-        }
-        assert!(content(&[0x30]).is_err() && content(&[0x30, 0x85, 1, 1, 1, 1, 1]).is_err());
     }
 
     #[test]

@@ -336,10 +336,8 @@ fn start(text: &str, now: i64) -> anyhow::Result<i64> {
 }
 
 pub fn milliseconds(text: &str) -> anyhow::Result<i64> {
-    let read =
-        |(unit, factor): (char, i64)| Some(i64::from(text.strip_suffix(unit)?.parse::<u32>().ok()?) * factor);
-    let units = [('s', 1_000), ('m', 60_000), ('h', 3_600_000), ('d', 86_400_000)];
-    units.into_iter().find_map(read).context("give a number and its unit: 90s, 30m, 2h, 7d")
+    let duration = humantime::parse_duration(text).context("give a number and its unit: 90s, 30m, 2h, 7d")?;
+    i64::try_from(duration.as_millis()).context("that is too long")
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ use std::fs::{Metadata, OpenOptions};
 use std::io::{Error, ErrorKind, Read, Result};
 use std::path::Path;
 
+use zeroize::Zeroizing;
+
 use crate::edge::os::{self, OpenOptionsExt};
 
 /// The longest file that a person writes, in bytes. A longer one is a mistake.
@@ -23,10 +25,7 @@ pub enum NotText {
         /// Character in that line, counted from 1.
         column: usize,
     },
-    /// UTF-16 that ends in the middle of a character.
-    #[error("it is damaged UTF-16. Save the file as UTF-8")]
-    Utf16,
-    /// Zero bytes: the file is a program or an archive, or the disk lost a block.
+    /// Zero bytes: a program, an archive, UTF-16 without a byte order mark, or a block that the disk lost.
     #[error("it is not a text file")]
     Binary,
 }
@@ -37,57 +36,28 @@ impl From<NotText> for Error {
     }
 }
 
-/// Decodes UTF-8, or UTF-16 with or without its byte order mark. The mark is dropped, and every line ends in
-/// `\n`.
+/// Decodes UTF-8, or UTF-16 with its byte order mark. The mark is dropped, and every line ends in `\n`.
 pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
-    let text = match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest)?,
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        _ => match zeroes(bytes) {
-            (0, 0) => utf8(bytes)?,
-            // In UTF-16, every second byte of an ASCII letter is zero.
-            (0, odd) if odd * 4 > bytes.len() => utf16(bytes, u16::from_le_bytes)?,
-            (even, 0) if even * 4 > bytes.len() => utf16(bytes, u16::from_be_bytes)?,
-            _ => return Err(NotText::Binary),
-        },
-    };
-    if text.contains('\0') { Err(NotText::Binary) } else { Ok(text) }
-}
-
-/// Counts the zero bytes at even and at odd positions.
-fn zeroes(bytes: &[u8]) -> (usize, usize) {
-    let at = |parity: usize| bytes.iter().skip(parity).step_by(2).filter(|byte| **byte == 0).count();
-    (at(0), at(1))
-}
-
-fn utf8(bytes: &[u8]) -> std::result::Result<String, NotText> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => Ok(with_plain_ends(text.chars(), text.len())),
-        Err(error) => {
-            let before = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-            let before = with_plain_ends(before.chars(), before.len());
-            let line = before.matches('\n').count() + 1;
-            let column = before.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
-            Err(NotText::Encoding { line, column })
-        }
+    let (decoded, _, has_errors) = encoding_rs::UTF_8.decode(bytes);
+    let text = with_plain_ends(&Zeroizing::new(decoded.into_owned()));
+    if text.contains('\0') {
+        return Err(NotText::Binary);
     }
-}
+    if !has_errors {
+        return Ok(text);
+    }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> std::result::Result<String, NotText> {
-    let (pairs, []) = bytes.as_chunks::<2>() else { return Err(NotText::Utf16) };
-    let mut broken = false;
-    let characters = char::decode_utf16(pairs.iter().map(|pair| unit(*pair)));
-    let text =
-        with_plain_ends(characters.map_while(|c| c.inspect_err(|_| broken = true).ok()), bytes.len() * 2);
-    if broken { Err(NotText::Utf16) } else { Ok(text) }
+    let valid = text.split(char::REPLACEMENT_CHARACTER).next().unwrap_or_default();
+    let line = valid.matches('\n').count() + 1;
+    let column = valid.rsplit('\n').next().unwrap_or_default().chars().count() + 1;
+    Err(NotText::Encoding { line, column })
 }
 
 /// The string has its full size from the beginning, so that a secret leaves no copies in memory.
-fn with_plain_ends(characters: impl Iterator<Item = char>, most: usize) -> String {
-    let mut text = String::with_capacity(most);
+fn with_plain_ends(original: &str) -> String {
+    let mut text = String::with_capacity(original.len());
     let mut after_return = false;
-    for c in characters {
+    for c in original.chars() {
         match c {
             '\r' => text.push('\n'),
             '\n' if after_return => {}
@@ -170,8 +140,6 @@ mod tests {
             ("old line ends", plain.replace('\n', "\r").into_bytes()),
             ("UTF-16", utf16_of(&format!("\u{feff}{windows}"), u16::to_le_bytes)),
             ("UTF-16, the other way round", utf16_of(&format!("\u{feff}{plain}"), u16::to_be_bytes)),
-            ("UTF-16 without a mark", utf16_of(plain, u16::to_le_bytes)),
-            ("the other way round without a mark", utf16_of(plain, u16::to_be_bytes)),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(plain), "{how}");
         }
@@ -182,8 +150,9 @@ mod tests {
         for (bytes, wanted) in [
             (b"a = 1\r\nzone = \"K\xf6ln\"".as_slice(), NotText::Encoding { line: 2, column: 10 }),
             (b"\xe4", NotText::Encoding { line: 1, column: 1 }),
-            (b"\xff\xfea\0b", NotText::Utf16),
-            (b"\xff\xfe\0\xd8a\0", NotText::Utf16),
+            (b"\xff\xfea\0b", NotText::Encoding { line: 1, column: 2 }),
+            (b"\xff\xfe\0\xd8a\0", NotText::Encoding { line: 1, column: 1 }),
+            (b"a\0b\0", NotText::Binary),
             (b"\x7fELF\x02\x01\x01\0\0\0\0\0", NotText::Binary),
             (b"abcdefgh\0\0\0\0", NotText::Binary),
             (b"\xff\xfea\0\0\0", NotText::Binary),
@@ -206,8 +175,8 @@ mod tests {
         );
         assert_eq!(read_beginning(&path, 14).unwrap(), Some(("one\ntwo\nthree\n".into(), false)));
         assert_eq!(read_beginning(&path, 13).unwrap(), Some(("one\ntwo\n".into(), true)));
-        put(&utf16_of("one\ntwo\nthree\n", u16::to_le_bytes));
-        assert_eq!(read_beginning(&path, 17).unwrap(), Some(("one\ntwo\n".into(), true)));
+        put(&utf16_of("\u{feff}one\ntwo\nthree\n", u16::to_le_bytes));
+        assert_eq!(read_beginning(&path, 19).unwrap(), Some(("one\ntwo\n".into(), true)));
         assert_eq!(read(directory.path(), 9).unwrap_err().kind(), ErrorKind::IsADirectory);
         assert_eq!(read(Path::new("/dev/null"), 9).unwrap().as_deref(), Some(""));
         assert!(read(Path::new("/dev/zero"), 9).is_err());
