@@ -1,8 +1,10 @@
-//! Converts what earlier releases have left on a machine. Every step runs at each start, and changes nothing if it
-//! was done before. None runs during a trial, because the previous release may come back.
+//! Converts what earlier releases have left on a machine. A step changes nothing if it was done before. [`run`]
+//! is skipped during a trial, because the previous release may come back.
 //!
 //! Data that an old backup or a bucket can bring back at any time is converted where it is read. The list is in
 //! `docs/development/formats.md`.
+
+pub(crate) mod shared_directories;
 
 use std::path::Path;
 

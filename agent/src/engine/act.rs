@@ -201,7 +201,7 @@ impl Real {
             Ok(period) => self.host.follow_shutdown_period(period),
             Err(error) => tracing::debug!("the kubelet's graceful shutdown was not configured: {error:#}"),
         }
-        if let Err(error) = muster_k3s::config::shared_directories::reopen(&self.k3s.paths) {
+        if let Err(error) = crate::migration::shared_directories::reopen(&self.k3s.paths) {
             tracing::warn!("a shared directory stays private: {error:#}");
         }
         if let Err(error) = self.reserve_memory(wanted, spec.role) {

@@ -12,7 +12,6 @@ pub mod own;
 pub mod permanent;
 pub mod place;
 pub mod render;
-pub mod shared_directories;
 pub mod shutdown;
 pub mod spec;
 pub mod started;

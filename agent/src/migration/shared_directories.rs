@@ -6,12 +6,12 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use muster_core::profile::{LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE};
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::musters_keys;
 use muster_sys::edge::fs;
 
-use super::config_file::musters_keys;
-use crate::Paths;
-
-pub fn reopen(paths: &Paths) -> anyhow::Result<()> {
+/// Runs whenever k3s's configuration is written, because a setting may come long after the upgrade.
+pub(crate) fn reopen(paths: &Paths) -> anyhow::Result<()> {
     for file in [LOGIND_FILE, MODULES_FILE, NETWORK_MANAGER_FILE, SYSCTL_FILE] {
         let file = paths.root.join(file.trim_start_matches('/'));
         let directory = fs::directory_of(&file);
@@ -43,9 +43,9 @@ fn shares_kubeconfig(paths: &Paths) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use muster_k3s::config::config_file::MARK;
+
     use super::*;
-    use crate::config::config_file::MARK;
-    use crate::config::kubelet::tests::machine;
 
     #[test]
     fn a_directory_with_the_owners_files_opens_only_for_the_kubeconfigs_group() {
@@ -57,8 +57,13 @@ mod tests {
                 (SYSCTL_FILE, ""),
                 ("/etc/sysctl.d/own.conf", ""),
             ];
-            let (root, paths) = machine(&[], &files);
-            reopen(&paths).unwrap();
+            let root = tempfile::tempdir().unwrap();
+            for (name, text) in files {
+                let path = root.path().join(name.trim_start_matches('/'));
+                fs::create_directory(fs::directory_of(&path), 0o700).unwrap();
+                fs::write_atomic(&path, text.as_bytes(), 0o600).unwrap();
+            }
+            reopen(&Paths::under(root.path())).unwrap();
 
             let names = ["etc/rancher", "etc/rancher/k3s", "etc/systemd/logind.conf.d", "etc/sysctl.d"];
             let private = names.map(|name| is_private(&root.path().join(name)).unwrap());
