@@ -19,10 +19,9 @@ use serde_json::{Value, json};
 
 pub use self::traefik::OLD_TRAEFIK_VALUES;
 use self::traefik::TraefikValues;
-use super::objects::deployment::{Autoscaler, Budget, Deployment, Template, TemplateSpec, Toleration};
-use super::objects::node::{Node, Taint};
+use super::objects::deployment::{Autoscaler, Budget, Deployment, Template};
+use super::objects::node::Node;
 use super::objects::pod::Pod;
-use super::objects::selector::has_labels;
 use super::objects::{List, Managed, Object};
 use super::{KubeApi, KubeError, KubeReader};
 
@@ -61,24 +60,6 @@ fn name_budget(add_on: AddOn) -> String {
 
 fn selects_pods(budget: &Budget, template: &Template) -> bool {
     budget.spec.selector.as_ref().is_some_and(|selector| selector.selects(&template.metadata.labels))
-}
-
-fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
-    toleration.key.as_ref().is_none_or(|key| *key == taint.key)
-        && toleration.effect.as_ref().is_none_or(|effect| *effect == taint.effect)
-        && (toleration.operator.as_deref() == Some("Exists") || toleration.value == taint.value)
-}
-
-fn takes_pod(node: &Node, pod_spec: &TemplateSpec) -> bool {
-    let is_harmless = |taint: &Taint| {
-        taint.effect == "PreferNoSchedule"
-            || pod_spec.tolerations.iter().any(|toleration| tolerates(toleration, taint))
-    };
-
-    node.status.conditions.is_ready()
-        && !node.spec.unschedulable
-        && has_labels(&node.metadata.labels, &pod_spec.node_selector)
-        && node.spec.taints.iter().all(is_harmless)
 }
 
 fn read_pod(pod: &Pod) -> Option<AddOnPod> {
@@ -200,7 +181,7 @@ impl AddOnObjects {
             AddOn::Traefik => self.traefik_values()?.find_author(),
         };
         let mut users_budgets = self.budgets.iter().filter(|one| one.metadata.name != name_budget(add_on));
-        let machines = nodes.items.iter().filter(|node| takes_pod(node, &template.spec));
+        let machines = nodes.items.iter().filter(|node| template.spec.scheduling.allows(node));
 
         Ok(AddOnSeen {
             add_on,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use muster_core::types::labels::{CORDONED, POD_TEST};
+use muster_core::types::labels::CORDONED;
 use muster_core::types::{brief, chain, url_encoded};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
@@ -11,12 +11,14 @@ use tokio::time::{Instant, sleep};
 
 use super::objects::node::Node;
 use super::objects::{List, Refusal, pod};
-use super::{KubeApi, KubeError, message, says_not_found};
+use super::{KubeApi, KubeError, KubeReader, message, says_not_found};
 
 /// Most bytes of a list of one machine's pods.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Each round asks about every pod of the machine.
+const REHEARSAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
 const TEARDOWN_SECONDS: i64 = 30;
 
@@ -75,21 +77,26 @@ trait Evictions {
     /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs
     /// from files, and not those that have ended.
     async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError>;
-    /// Returns the cause unless the pod is now terminating or gone.
-    async fn evict(&self, pod: &Pod) -> Result<(), String>;
+    /// Returns the cause unless the pod is now terminating or gone, or would be after a dry run.
+    async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String>;
+}
+
+impl KubeReader<'_> {
+    pub(crate) async fn list_pods_on(&self, node: &str) -> Result<Vec<pod::Pod>, KubeError> {
+        let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
+        let pods: List<_> = self.read(&path, LIST_BYTES, &format!("the pods of node {node}")).await?;
+        Ok(pods.items)
+    }
 }
 
 impl Evictions for KubeApi<'_> {
     async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
-        let what = format!("the pods of node {node}");
-        let select = url_encoded(&format!("spec.nodeName={node}"));
-        let pods: List<_> =
-            self.read(&format!("/api/v1/pods?fieldSelector={select}"), LIST_BYTES, &what).await?;
-        Ok(movable(&pods.items))
+        Ok(movable(&self.list_pods_on(node).await?))
     }
 
-    async fn evict(&self, pod: &Pod) -> Result<(), String> {
-        let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", pod.namespace, pod.name);
+    async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String> {
+        let query = if is_dry_run { "?dryRun=All" } else { "" };
+        let path = format!("/api/v1/namespaces/{}/pods/{}/eviction{query}", pod.namespace, pod.name);
         let body = json!({
             "apiVersion": "policy/v1", "kind": "Eviction",
             "metadata": { "name": pod.name, "namespace": pod.namespace },
@@ -106,15 +113,15 @@ impl Evictions for KubeApi<'_> {
 }
 
 impl KubeApi<'_> {
-    /// As [`Self::drain`], but if the machine has a pod without a controller, nothing is cordoned or evicted.
+    /// As [`Self::drain`], but nothing is cordoned or evicted while a pod would hold the reboot.
     pub async fn drain_unless_lost(
         &self,
         node: &str,
         uid: &str,
         at_most: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        let pods = self.movable_pods(node).await?;
-        if pods.iter().any(|pod| !pod.controlled && !pod.terminating) {
+        let pods = rehearse(self, node, at_most).await?;
+        if holds_reboot(&pods).is_some() {
             return Ok(pods);
         }
         self.drain(node, uid, false, &[], at_most).await
@@ -136,6 +143,25 @@ impl KubeApi<'_> {
     }
 }
 
+/// Waits until Kubernetes would grant every eviction, and returns the pods with its last answers. Otherwise each
+/// attempt at a reboot that a budget holds would stop the machine's other pods, even those with local volumes.
+async fn rehearse(api: &impl Evictions, node: &str, at_most: Duration) -> Result<Vec<Pod>, KubeError> {
+    let end = Instant::now() + at_most;
+    loop {
+        let mut pods = api.movable_pods(node).await?;
+        if holds_reboot(&pods).is_some() {
+            return Ok(pods);
+        }
+        for pod in pods.iter_mut().filter(|pod| !pod.terminating) {
+            pod.refusal = api.evict(pod, true).await.err();
+        }
+        if holds_reboot(&pods).is_none() || Instant::now() >= end {
+            return Ok(pods);
+        }
+        sleep(REHEARSAL_INTERVAL).await;
+    }
+}
+
 /// Evicts the pods of the first list only. A cordon does not stop a pod that names its node or tolerates every
 /// taint, so its replacements would be evicted without end.
 async fn evict_all(
@@ -153,7 +179,7 @@ async fn evict_all(
             pod.refusal = if pod.claims.iter().any(|claim| kept.contains(claim)) {
                 Some("its volume is on this machine's own disk".to_owned())
             } else {
-                api.evict(pod).await.err()
+                api.evict(pod, false).await.err()
             };
             pod.terminating = pod.refusal.is_none();
         }
@@ -184,13 +210,9 @@ fn cordoned(node: &Node) -> Value {
 
 fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
     let moves = |pod: &&pod::Pod| {
-        let meta = &pod.metadata;
-        let daemon = meta.find_owner("DaemonSet").is_some();
-        let mirror = meta.annotations.contains_key("kubernetes.io/config.mirror");
         // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
-        let is_torn_down = meta.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
-        let is_test = meta.labels.contains_key(POD_TEST);
-        !(daemon || mirror || is_test || pod.has_ended() && !is_torn_down)
+        let is_torn_down = pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
+        !pod.belongs_to_node() && (!pod.has_ended() || is_torn_down)
     };
     pods.iter()
         .filter(moves)
@@ -287,9 +309,12 @@ mod tests {
             Ok(self.pods.borrow().clone())
         }
 
-        async fn evict(&self, pod: &Pod) -> Result<(), String> {
+        async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String> {
             if pod.name.starts_with("db") {
                 return Err("the budget db needs 2 pods".to_owned());
+            }
+            if is_dry_run {
+                return Ok(());
             }
             self.evicted.borrow_mut().push(pod.uid.clone());
             self.pods.borrow_mut().retain_mut(|one| match &*one.name {
@@ -333,6 +358,21 @@ mod tests {
         );
         let (held, evicted) = drained(&[pod("bare", false)]).await;
         assert_eq!((&*held.unwrap(), evicted.len()), ("no controller would start the pod n/bare again", 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reboot_that_one_pod_would_hold_is_known_before_any_eviction() {
+        for (other, is_held) in
+            [(pod("db-0", true), true), (pod("bare", false), true), (pod("web", true), false)]
+        {
+            let machine =
+                Machine { pods: RefCell::new(vec![pod("wiki", true), other]), ..Machine::default() };
+
+            let pods = rehearse(&machine, "node4", Duration::from_secs(60)).await.unwrap();
+
+            assert_eq!(holds_reboot(&pods).is_some(), is_held, "{pods:?}");
+            assert!(machine.evicted.into_inner().is_empty());
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,13 +1,13 @@
 //! The Node of a server that was switched off, and has come back as an agent because a successor has its place. It
 //! keeps the labels, taints and cordon that people have given it.
 
-use muster_core::config::K3sSettings;
 use muster_core::types::NodeId;
 use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED, WantedLabels};
 use serde_json::{Value, json};
 
 use super::objects::node::Node;
-use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX, taints};
+use super::taints::TaintChange;
+use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX};
 
 /// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node. A spare gets it with
 /// the order to become a server.
@@ -20,8 +20,8 @@ pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
 }
 
 /// The patch that removes everything that marks a Node as a server's.
-pub fn for_an_agent(node: &Node, machine: &NodeId, k3s: &K3sSettings, labels: &WantedLabels) -> Value {
-    let mut patch = taints::for_an_agent(node, k3s);
+pub fn for_an_agent(node: &Node, machine: &NodeId, taints: &TaintChange, labels: &WantedLabels) -> Value {
+    let mut patch = taints.build_patch(node);
 
     let roles = ["etcd", "control-plane", "master"].map(|role| format!("{ROLE_PREFIX}{role}"));
     for label in roles.iter().chain(labels.server.keys()) {

@@ -34,7 +34,7 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 pub use self::client::{DataDirectory, KubeApi, KubeReader};
-use self::objects::node::Node;
+use self::objects::node::{Node, Taint};
 use self::objects::{List, Object, Refusal};
 
 /// The annotation with which a server names its keys for Secrets.
@@ -106,8 +106,7 @@ pub struct NodeInfo {
     pub labels: BTreeMap<String, String>,
     /// Muster's own annotations, k3s's about its etcd member, keys and flags, and flannel's addresses.
     pub annotations: BTreeMap<String, String>,
-    /// Keys of its taints.
-    pub taints: Vec<String>,
+    pub taints: Vec<Taint>,
     /// Whether volumes are attached to it.
     pub volumes: bool,
     /// Whether orders were left out of its labels and annotations, because an agent could have written them.
@@ -122,7 +121,7 @@ impl NodeInfo {
 
     /// Whether Kubernetes was told to free its pods and volumes.
     pub fn is_out_of_service(&self) -> bool {
-        self.taints.iter().any(|key| key == muster_core::types::labels::OUT_OF_SERVICE)
+        self.taints.iter().any(|taint| taint.key == muster_core::types::labels::OUT_OF_SERVICE)
     }
 }
 
@@ -166,7 +165,7 @@ impl From<Node> for NodeInfo {
             reported,
             not_ready,
             pods: node.spec.pod_networks,
-            taints: node.spec.taints.into_iter().map(|taint| taint.key).collect(),
+            taints: node.spec.taints,
             volumes: !node.status.volumes_attached.is_empty(),
             annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
             labels,

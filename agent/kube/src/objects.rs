@@ -6,6 +6,7 @@
 pub mod deployment;
 pub mod node;
 pub mod pod;
+pub mod scheduling;
 pub mod selector;
 #[cfg(test)]
 pub(crate) mod testing;

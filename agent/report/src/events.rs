@@ -30,7 +30,7 @@ fn reason(remedy: &Remedy) -> Option<&'static str> {
         Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } | Remedy::DrainSelf { .. } => {
             "Leaving"
         }
-        Remedy::Promote { .. } | Remedy::Appoint { .. } => "Promoting",
+        Remedy::Promote { .. } => "Promoting",
         Remedy::Reboot { .. } => "Rebooting",
         Remedy::Withdraw { .. } => "OrderWithdrawn",
         Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",

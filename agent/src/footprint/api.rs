@@ -103,7 +103,7 @@ const WRITES: &[Write] = &[
             whole(&[Create], "pods/eviction", "*/*"),
         ],
         purpose: Purpose {
-            why: "A machine is drained before it changes its role, reboots or leaves",
+            why: "A machine is drained before it reboots or leaves. The labels also carry the order to become a server",
             stopped_by: "`healing.mode = \"off\"` and `healing.notices = \"ignore\"`, apart from your commands",
             undone: "Muster removes its cordon afterwards, and leaves yours",
         },

@@ -168,6 +168,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::FilesDamaged, FILES),
     (Rule::DataDamaged, Runs),
     (Rule::K3sHangs, Looks),
+    (Rule::ServerUseless, Looks),
+    (Rule::TaintWeakened, Outside("there are no taints in the simulator")),
     (Rule::DiskFailing, HOST),
     (Rule::K3sPasswordsChanging, Restores),
     (Rule::K3sServiceForeign, FILES),

@@ -203,9 +203,7 @@ impl One<'_> {
             (Outcome::Refused(_), _) => self.world.coverage.remedy("refused"),
             (Outcome::Done, Remedy::Withdraw { .. }) => self.world.coverage.remedy("withdraw"),
             (Outcome::Done, Remedy::Settle { .. }) => self.world.coverage.remedy("settle"),
-            (Outcome::Done, Remedy::Promote { .. } | Remedy::Appoint { .. }) => {
-                self.world.coverage.remedy("promote")
-            }
+            (Outcome::Done, Remedy::Promote { .. }) => self.world.coverage.remedy("promote"),
             _ => {}
         }
         outcome

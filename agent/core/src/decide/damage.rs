@@ -1,8 +1,8 @@
 //! Repairs a machine that runs and whose k3s does not work, by the smallest step that helps: new files, a
 //! restart, and a new member of etcd. If none helps, the healer replaces the server.
 //!
-//! **etcd's data moves only while a majority of the voters serves without this server, and while no other
-//! server is in trouble.** Nothing is deleted but image layers.
+//! **etcd's data moves only on evidence of damage, while a majority of the voters serves without this server, and
+//! while no other server is in trouble.** Nothing is deleted but image layers.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -173,9 +173,9 @@ pub fn is_excused(seen: &Observed) -> bool {
     seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
 }
 
-/// Rejoins empty if etcd runs and has not voted for the grace, although others serve. Its log may have entries
-/// that the cluster never had, as after a rollback of all disks.
-pub(super) fn rejoins_without_vote(case: &Case<'_>) -> Option<RuleResult> {
+/// Reports a server that has not served for the grace, although others do. It keeps its data and its member: a
+/// timeout shows no damage, empty data cures neither a firewall nor a slow disk, and the quorum may need its vote.
+pub(super) fn reports_useless(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
     if !is_useless(seen, settings)
         || seen.datastore() != Datastore::Etcd
@@ -183,19 +183,12 @@ pub(super) fn rejoins_without_vote(case: &Case<'_>) -> Option<RuleResult> {
     {
         return None;
     }
-    let cause = seen.k3s.reasons().next().map_or("k3s does not come up".into(), |why| why.detail);
+    let cause = seen.k3s.reasons().next().map_or("etcd does not reach its quorum".into(), |why| why.detail);
     let seconds = seen.age(seen.watch.useless_since).as_secs();
     let detail = format!("this server has not served for {seconds} s: {cause}");
-    if let Err(next) = may_rejoin(case) {
-        return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
-    }
-    if let Some(next) = holds_back(seen) {
-        let next = format!("{next}. To rejoin empty: muster reset");
-        return RuleResult::note(Why::new(Rule::ServerUseless, detail, next));
-    }
-    let then = "its data is moved aside, not deleted, and it joins again under the same name";
-    let plan = discards(&seen.record, Rule::ServerUseless, detail, then);
-    RuleResult::plan(repaired(case, RepairCause::NotWorking, plan))
+    let next = "it keeps its data and its etcd membership until a spare can replace it. Check the disk, and TCP 2379 \
+                and 2380 between the servers. Only if those work, rejoin with empty data: muster reset";
+    RuleResult::note(Why::new(Rule::ServerUseless, detail, next))
 }
 
 /// Adds the step that stops k3s and records the repair.

@@ -231,7 +231,10 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             if !is_agent {
                 spares_own_node(name, *address, by, facts)?;
             }
-            removes(name, *address, by, *seen_dead, facts)
+            // A demoted server keeps its Node, so it need not wait until that is not Ready and its pods have left
+            // their Services.
+            let is_demoted = *is_agent && facts.node.yes().is_some_and(|node| node.belongs_to(by));
+            removes(name, *address, by, *seen_dead || is_demoted, facts)
         }
     }
 }

@@ -44,7 +44,7 @@ const MEMBER: &[Step] = &[
     // A release or a setting that fails is no damage, so these come last.
     damage::rejoins,
     damage::restarts_hung,
-    damage::rejoins_without_vote,
+    damage::reports_useless,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {

@@ -9,8 +9,8 @@ use crate::ledger::{Data, Lineage, Record, Redundant};
 use crate::types::Rule;
 
 /// These rules give data up only if the other servers keep their quorum, or if this one never served.
-const OTHERS_HOLD_IT: [Rule; 5] =
-    [Rule::DataDamaged, Rule::ServerUseless, Rule::ServerStartFailed, Rule::ServersFull, Rule::Leaving];
+const OTHERS_HOLD_IT: [Rule; 4] =
+    [Rule::DataDamaged, Rule::ServerStartFailed, Rule::ServersFull, Rule::Leaving];
 
 /// Adds the fact to the write that gives the data up.
 pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {

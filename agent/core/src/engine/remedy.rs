@@ -35,8 +35,8 @@ pub enum NodeChange<'a> {
 /// Why a machine is drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainFor {
-    /// It leaves, or gets another role. Only a leave stops at a disruption budget.
-    Change,
+    /// It leaves the cluster.
+    Leave,
     /// It reboots. A pod that cannot move blocks the reboot unless it is forced.
     Reboot { forced: bool },
 }
@@ -109,21 +109,16 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
             Outcome::Refused(format!("node {name} has volumes, or its kubelet reports again"))
         }
         Remedy::Remove { .. } | Remedy::Forget { .. } => ops.delete_node(&node).await,
-        Remedy::Demote { .. } if drained => remove_member(ops, name, None, Some(&node)).await,
+        Remedy::Demote { .. } => remove_member(ops, name, None, Some(&node)).await,
         Remedy::Leave { .. } if drained => ops.delete_node(&node).await,
-        Remedy::Promote { machine, .. } if drained => {
-            ops.change_node(&node, NodeChange::OrderServer(machine)).await
-        }
-        Remedy::Appoint { machine, .. } => ops.change_node(&node, NodeChange::OrderServer(machine)).await,
+        Remedy::Promote { machine, .. } => ops.change_node(&node, NodeChange::OrderServer(machine)).await,
         Remedy::Resign { .. } => remove_member(ops, name, None, Some(&node)).await,
         // Without its cordon, the machine may have new pods.
         Remedy::Reboot { .. } if drained && node.cordoned => {
             ops.change_node(&node, NodeChange::OrderReboot).await
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
-        Remedy::Demote { .. } | Remedy::Leave { .. } | Remedy::Promote { .. } | Remedy::DrainSelf { .. } => {
-            ops.drain(&node, DrainFor::Change).await
-        }
+        Remedy::Leave { .. } | Remedy::DrainSelf { .. } => ops.drain(&node, DrainFor::Leave).await,
         Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
         Remedy::MarkSilent { .. } if node.is_left_behind() => Outcome::AlreadySo,
@@ -316,8 +311,7 @@ mod tests {
             (removal(3, Some("u0"), true), node(true, false), false, &[]),
             (member_of(4), Known::Absent, false, &[]),
             (member_of(3), unread(), false, &[]),
-            (demote("u1"), node(true, false), false, &["drain"]),
-            (demote("u1"), node(true, false), true, &["remove 33"]),
+            (demote("u1"), node(true, false), false, &["remove 33"]),
             (leave(), node(true, false), false, &["drain"]),
             (leave(), node(true, false), true, &["delete u1"]),
             (leave(), node(true, true), true, &[]),
@@ -327,8 +321,7 @@ mod tests {
             (demote(""), node(true, true), true, &[]),
             (stuck(), node(true, true), true, &["remove 33"]),
             (stuck(), node(true, false), true, &["delete u1"]),
-            (promote.clone(), node(true, false), false, &["drain"]),
-            (promote.clone(), node(true, false), true, &[&order]),
+            (promote.clone(), node(true, false), false, &[&order]),
             (promote, Known::Absent, true, &[]),
             (settle.clone(), node(true, false), true, &["Settle"]),
             (settle, unread(), true, &[]),

@@ -1,4 +1,5 @@
 use super::*;
+use crate::objects::scheduling::Scheduling;
 use crate::objects::testing::stored;
 
 #[test]
@@ -24,7 +25,7 @@ fn only_a_budget_that_selects_the_pods_counts() {
 
 #[test]
 fn a_machine_counts_only_if_the_scheduler_would_use_it() {
-    let pod_spec = serde_json::from_value(json!({
+    let scheduling: Scheduling = serde_json::from_value(json!({
         "nodeSelector": { "kubernetes.io/os": "linux" },
         "tolerations": [{ "key": "CriticalAddonsOnly", "operator": "Exists" }],
     }))
@@ -34,7 +35,7 @@ fn a_machine_counts_only_if_the_scheduler_would_use_it() {
             "metadata": { "labels": { "kubernetes.io/os": os } }, "spec": spec,
             "status": { "conditions": [{ "type": "Ready", "status": ready }] },
         });
-        takes_pod(&stored(node), &pod_spec)
+        scheduling.allows(&stored(node))
     };
     let tainted =
         |key: &str, effect: &str| json!({ "taints": [{ "key": key, "value": "true", "effect": effect }] });

@@ -3,6 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::scheduling::Scheduling;
 use super::selector::LabelSelector;
 use super::{Conditions, Labels, Managed, Object};
 
@@ -50,8 +51,8 @@ pub struct TemplateMetadata {
 #[serde(default, rename_all = "camelCase")]
 pub struct TemplateSpec {
     pub containers: Vec<Container>,
-    pub node_selector: Labels,
-    pub tolerations: Vec<Toleration>,
+    #[serde(flatten)]
+    pub scheduling: Scheduling,
 }
 
 #[derive(Deserialize)]
@@ -69,14 +70,6 @@ pub struct Container {
 pub struct Variable {
     pub name: String,
     pub value: Option<String>,
-}
-
-#[derive(Deserialize)]
-pub struct Toleration {
-    pub key: Option<String>,
-    pub operator: Option<String>,
-    pub value: Option<String>,
-    pub effect: Option<String>,
 }
 
 #[derive(Default, Deserialize)]

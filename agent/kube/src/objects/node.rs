@@ -19,7 +19,7 @@ pub struct NodeSpec {
     pub unschedulable: bool,
 }
 
-#[derive(Deserialize, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Taint {
     pub key: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -37,6 +37,16 @@ impl Taint {
             value: value.map(str::to_owned),
             effect: effect.to_owned(),
             other_fields: Map::new(),
+        }
+    }
+}
+
+/// As `kubectl taint` takes it.
+impl std::fmt::Display for Taint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.value {
+            Some(value) => write!(f, "{}={value}:{}", self.key, self.effect),
+            None => write!(f, "{}:{}", self.key, self.effect),
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use muster_core::types::labels::POD_TEST;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::scheduling::Scheduling;
 use super::{Conditions, Namespaced, Object};
 
 pub type Pod = Object<PodSpec, PodStatus, Namespaced>;
@@ -12,6 +14,13 @@ pub type Pod = Object<PodSpec, PodStatus, Namespaced>;
 impl Pod {
     pub fn has_ended(&self) -> bool {
         matches!(self.status.phase.as_deref(), Some("Succeeded" | "Failed"))
+    }
+
+    /// Whether it exists only for its Node: a pod of a DaemonSet, a static pod, or Muster's test pod.
+    pub fn belongs_to_node(&self) -> bool {
+        self.metadata.find_owner("DaemonSet").is_some()
+            || self.metadata.annotations.contains_key("kubernetes.io/config.mirror")
+            || self.metadata.labels.contains_key(POD_TEST)
     }
 
     /// The names of its claims, without the namespace.
@@ -39,6 +48,8 @@ pub struct PodSpec {
     pub priority_class_name: Option<String>,
     pub termination_grace_period_seconds: Option<i64>,
     pub volumes: Vec<PodVolume>,
+    #[serde(flatten)]
+    pub scheduling: Scheduling,
 }
 
 #[derive(Deserialize)]

@@ -25,19 +25,23 @@ pub fn has_labels(labels: &Labels, wanted: &Labels) -> bool {
     wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
 }
 
+impl Requirement {
+    /// The operators `Gt` and `Lt` of a node affinity are not evaluated, and never hold.
+    pub fn holds(&self, labels: &Labels) -> bool {
+        let label = labels.get(&self.key);
+        let is_listed = label.is_some_and(|label| self.values.contains(label));
+        match self.operator.as_str() {
+            "In" => is_listed,
+            "NotIn" => !is_listed,
+            "Exists" => label.is_some(),
+            "DoesNotExist" => label.is_none(),
+            _ => false,
+        }
+    }
+}
+
 impl LabelSelector {
     pub fn selects(&self, labels: &Labels) -> bool {
-        let holds = |requirement: &Requirement| {
-            let label = labels.get(&requirement.key);
-            let is_listed = label.is_some_and(|label| requirement.values.contains(label));
-            match requirement.operator.as_str() {
-                "In" => is_listed,
-                "NotIn" => !is_listed,
-                "Exists" => label.is_some(),
-                _ => label.is_none(),
-            }
-        };
-
-        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(holds)
+        has_labels(labels, &self.match_labels) && self.match_expressions.iter().all(|one| one.holds(labels))
     }
 }

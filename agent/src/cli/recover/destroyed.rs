@@ -10,7 +10,7 @@ use muster_client::cli::{FAILED, runtime};
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::removal::sign_of_life;
 use muster_core::order::recover::read_destroyed;
-use muster_core::types::labels::{DESTROYED, OUT_OF_SERVICE};
+use muster_core::types::labels::DESTROYED;
 use muster_core::types::{Known, span};
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
@@ -26,7 +26,7 @@ pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<
         return Ok(Some(FAILED));
     }
     let is_free = |name: &str| match runtime.block_on(api.node(name)) {
-        Known::Yes(node) => node.taints.iter().any(|taint| taint == OUT_OF_SERVICE),
+        Known::Yes(node) => node.is_out_of_service(),
         Known::Absent => true,
         Known::Unknown(_) => false,
     };

@@ -211,7 +211,7 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
 
     match effects.servers {
         Some(wanted) if wanted < servers => paragraph!(
-            "Muster drains and demotes {}.{}",
+            "Muster demotes {}.{}",
             counted(servers - wanted, "server"),
             if wanted == 1 { " The cluster then stops when its only server fails." } else { "" }
         ),

@@ -104,6 +104,7 @@ pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
 #[cfg(test)]
 mod tests {
     use muster_core::types::labels::OUT_OF_SERVICE;
+    use muster_kube::objects::node::Taint;
 
     use super::*;
 
@@ -112,7 +113,8 @@ mod tests {
         for (is_attached, is_out_of_service, may_hold) in
             [(false, false, true), (false, true, false), (true, true, true)]
         {
-            let taints = Vec::from_iter(is_out_of_service.then(|| OUT_OF_SERVICE.to_owned()));
+            let taints =
+                Vec::from_iter(is_out_of_service.then(|| Taint::new(OUT_OF_SERVICE, None, "NoExecute")));
             let node = NodeInfo { volumes: is_attached, taints, ..NodeInfo::default() };
             assert_eq!(node_seen(&node).held.volumes, may_hold, "{node:?}");
         }

@@ -14,9 +14,10 @@ use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, ch
 use muster_k3s::config::own;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
+use muster_kube::CONTROL_PLANE;
 use muster_kube::former_server::FORMER_SERVER;
 use muster_kube::objects::node::Node;
-use muster_kube::{CONTROL_PLANE, taints};
+use muster_kube::taints::TaintChange;
 use muster_sys::edge::clock;
 use serde_json::{Value, json};
 
@@ -119,9 +120,9 @@ impl Real {
         }
         let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         // One write for both: the identity shows that the taints are done, too.
-        let fields = |node: &Node| {
+        let fields = |node: &Node, taints: &TaintChange| {
             let has_taints = node.metadata.annotation(IDENTITY) == Some(self.node.id.as_str());
-            let mut patch = if has_taints { json!({}) } else { taints::for_a_server(node, &k3s) };
+            let mut patch = if has_taints { json!({}) } else { taints.build_patch(node) };
             patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
             if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
@@ -135,7 +136,8 @@ impl Real {
         let api = surveyor.kube().required(NO_ADMIN)?;
         let edit = async {
             let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
-            api.edit_node(&node.name, &node.uid, fields).await?;
+            let taints = api.plan_taints(&node, K3sRole::Server, &k3s).await?;
+            api.edit_node(&node.name, &node.uid, |node: &Node| fields(node, &taints)).await?;
             anyhow::Ok(Outcome::Done)
         };
         let outcome = edit.await;
@@ -265,8 +267,7 @@ impl ClusterOps for Real {
     }
 
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome {
-        let leaves = purpose == DrainFor::Change && node.name == self.node.name;
-        let begun = self.survey.drain(self.kube_client(), node, purpose, leaves, self.settings.healing.drain);
+        let begun = self.survey.drain(self.kube_client(), node, purpose, self.settings.healing.drain);
         if begun { Outcome::Begun } else { Outcome::Refused("another machine is being drained".to_owned()) }
     }
 

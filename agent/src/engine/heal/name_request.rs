@@ -2,6 +2,7 @@
 
 use muster_core::config::K3sSettings;
 use muster_core::engine::Outcome;
+use muster_core::k3s::K3sRole;
 use muster_core::types::NodeId;
 use muster_core::types::labels::WantedLabels;
 use muster_kube::{KubeApi, former_server};
@@ -25,14 +26,15 @@ impl NameRequest<'_> {
     ) -> anyhow::Result<Outcome> {
         let Self { name, by, seen_dead, is_agent } = *self;
         if let Some(node) = api.node(name).await.into_result()? {
-            if !seen_dead && !node_seen(&node).is_left_behind() {
+            let keeps_node = is_agent && former_server::belongs_to(&node, by);
+            if !keeps_node && !seen_dead && !node_seen(&node).is_left_behind() {
                 return Ok(Outcome::Refused(format!("the kubelet of node {name} answers")));
             }
-            let keeps_node = is_agent && former_server::belongs_to(&node, by);
             if !keeps_node {
                 return Ok(self.report("node", api.delete_node(name, &node.uid).await?));
             }
-            api.edit_node(name, &node.uid, |node: &_| former_server::for_an_agent(node, by, k3s, labels))
+            let taints = api.plan_taints(&node, K3sRole::Agent, k3s).await?;
+            api.edit_node(name, &node.uid, |node: &_| former_server::for_an_agent(node, by, &taints, labels))
                 .await?;
         }
 
@@ -118,6 +120,15 @@ mod tests {
                 list_deleted(WORKING, Some("Unknown"), NameRequest { is_agent, ..request(&id(by)) }),
                 [deleted]
             );
+        }
+    }
+
+    #[test]
+    fn a_demoted_server_gets_its_name_while_its_node_is_still_ready() {
+        for (by, deleted) in [(2, &[PASSWORD][..]), (9, &[])] {
+            let by = id(by);
+            let request = NameRequest { is_agent: true, seen_dead: false, ..request(&by) };
+            assert_eq!(list_deleted(WORKING, Some("True"), request), deleted);
         }
     }
 

@@ -198,14 +198,12 @@ impl Survey {
         surveyor: Surveyor,
         node: &NodeSeen,
         purpose: DrainFor,
-        leaves: bool,
         at_most: Duration,
     ) -> bool {
         let (wake, one) = (Arc::clone(&surveyor.wake), node.clone());
-        let kept = if leaves { self.kept.clone() } else { Vec::new() };
-        let begun = self
-            .drain
-            .begin(&wake, async move { surveyor.drain(&one, purpose, leaves, &kept, at_most).await });
+        let kept = if purpose == DrainFor::Leave { self.kept.clone() } else { Vec::new() };
+        let begun =
+            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, &kept, at_most).await });
         if begun {
             (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
@@ -340,14 +338,8 @@ impl Surveyor {
     }
 
     /// Evicts a machine's pods.
-    async fn drain(
-        &self,
-        node: &NodeSeen,
-        purpose: DrainFor,
-        leaves: bool,
-        kept: &[String],
-        at_most: Duration,
-    ) -> Drained {
+    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, kept: &[String], at_most: Duration) -> Drained {
+        let leaves = purpose == DrainFor::Leave;
         let gives_way = purpose == DrainFor::Reboot { forced: false };
         let drained = async {
             let api = self.kube().required("there is no admin certificate")?;
@@ -378,11 +370,7 @@ impl Surveyor {
                     tracing::warn!(node = %node.name, pods = ?late, "pods were not moved in time");
                 }
                 if !bare.is_empty() {
-                    let fate = match purpose {
-                        DrainFor::Change => "stay where they are: no other machine would start them again",
-                        DrainFor::Reboot { .. } => "end with the reboot, and nothing starts them again",
-                    };
-                    tracing::warn!(node = %node.name, pods = ?bare, "pods without a controller {fate}");
+                    tracing::warn!(node = %node.name, pods = ?bare, "no controller starts these pods again");
                 }
                 if !leaves {
                     return Drained::Yes;

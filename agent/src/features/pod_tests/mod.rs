@@ -130,7 +130,8 @@ impl PodTestDriver {
             Some((_, own)) => own.borrow().clone(),
             None => node.and_then(|node| serde_json::from_str(node.annotations.get(POD_TEST)?).ok()),
         };
-        let taint = node.and_then(|node| node.taints.iter().find(|key| is_fault_taint(key)));
+        let taint =
+            node.and_then(|node| node.taints.iter().map(|taint| &taint.key).find(|key| is_fault_taint(key)));
         let backend = &context.settings.k3s.flannel_backend;
 
         PodReading {

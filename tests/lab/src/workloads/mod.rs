@@ -3,6 +3,7 @@
 
 pub mod image;
 pub mod manifests;
+pub mod session;
 pub mod writers;
 
 use std::collections::BTreeSet;
@@ -78,6 +79,10 @@ impl Database {
     }
 }
 
+fn has_service_lb(server: &Host) -> bool {
+    server.k3s_config().is_some_and(|config| !config.contains("servicelb"))
+}
+
 fn keep_committing(database: &Weak<Database>) {
     while let Some(database) = database.upgrade() {
         // The database is often down on purpose.
@@ -101,18 +106,26 @@ impl Workloads {
     /// # Errors
     /// kubectl fails.
     pub fn start(server: &Host) -> Result<Self> {
+        Self::start_on(server, server)
+    }
+
+    /// The same with the database on any host.
+    ///
+    /// # Errors
+    /// kubectl fails.
+    pub fn start_on(server: &Host, host: &Host) -> Result<Self> {
         let name = format!("postgres-{:08x}", rand::random::<u32>());
         let directory = format!("/var/lib/rancher/k3s/storage/{name}");
         server.shell(DELETE_DATABASE)?;
-        server.shell(&format!("install -d -o 999 {directory} && sync {directory} {directory}/.."))?;
+        host.shell(&format!("install -d -o 999 {directory} && sync {directory} {directory}/.."))?;
 
-        let mut objects = manifests::build_database(&name, server, &directory)?.to_vec();
+        let mut objects = manifests::build_database(&name, host, &directory)?.to_vec();
         objects.push(manifests::build_slow_pods());
         pods::apply(server, &objects)?;
 
         // Until then, the earlier database may take the client's rows.
-        retry("PostgreSQL has its data", START_TIMEOUT, || server.shell(&format!("test -d {directory}/db")))?;
-        Ok(Self::connect(server))
+        retry("PostgreSQL has its data", START_TIMEOUT, || host.shell(&format!("test -d {directory}/db")))?;
+        Ok(Self { has_service_lb: has_service_lb(server), ..Self::connect(host) })
     }
 
     /// Starts only the client, for a database whose volume is on this server.
@@ -121,8 +134,7 @@ impl Workloads {
         let client = Arc::downgrade(&database);
         std::thread::spawn(move || keep_committing(&client));
 
-        let has_service_lb = server.k3s_config().is_some_and(|config| !config.contains("servicelb"));
-        Self { database, has_service_lb }
+        Self { database, has_service_lb: has_service_lb(server) }
     }
 
     /// Adds a webhook for pods that fails closed.

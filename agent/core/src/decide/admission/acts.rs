@@ -72,10 +72,10 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
         Remedy::DrainSelf { .. } if is_unattended(seen) => Operation::Repair,
         Remedy::DrainSelf { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => leave_operation(seen),
         // etcd admits no successor while a dead member is listed.
-        Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Appoint { .. } => {
+        Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Promote { .. } => {
             replacement_operation(seen)
         }
-        Remedy::Demote { .. } | Remedy::Promote { .. } | Remedy::Reboot { .. } => Operation::Heal,
+        Remedy::Demote { .. } | Remedy::Reboot { .. } => Operation::Heal,
         // These change no member, and stop no machine.
         Remedy::Free { .. }
         | Remedy::Forget { .. }

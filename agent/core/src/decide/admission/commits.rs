@@ -44,7 +44,7 @@ fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) ->
     }
 
     Some(match discarded_by {
-        Some(Rule::DataDamaged | Rule::ServerUseless) => Operation::Rejoin,
+        Some(Rule::DataDamaged) => Operation::Rejoin,
         // A server's leave begins with the removal of its member.
         Some(Rule::Leaving) if !seen.record.is_member_server() => leave_operation(seen),
         _ => Operation::Repair,

@@ -211,22 +211,19 @@ fn a_stop_by_hand_and_a_loading_etcd_excuse_a_server() {
 }
 
 #[test]
-fn a_server_whose_etcd_runs_without_a_vote_rejoins_if_the_others_have_a_quorum() {
+fn a_server_whose_etcd_runs_without_a_vote_keeps_its_data_and_says_what_to_check() {
     let ours = settings(&[]);
     let (mut seen, _) = unwell(3, &ours);
     seen.k3s.voter = Known::Yes(false);
-    seen.watch.useless_since = Some(seen.now - ours.healing.grace.max(SHORTEST_GRACE));
+    seen.watch.useless_since = Some(seen.now);
 
-    let plan = decide(&seen, &ours);
-    assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_none());
-
-    let mut spent = seen.clone();
-    spent.k3s.damage.recent_repairs = MOST_REPAIRS;
-    let plan = decide(&spent, &ours);
-    assert!(!moves_data(&plan) && plan.why.iter().any(|why| why.next.contains("muster reset")));
-
-    view(&mut seen).peers.get_mut(&id(3)).unwrap().live = false;
-    assert!(!moves_data(&decide(&seen, &ours)));
+    for minutes in [6, 24 * 60] {
+        seen.now += Duration::from_secs(minutes * 60);
+        let plan = decide(&seen, &ours);
+        assert!(!moves_data(&plan) && !repairs(&plan), "{plan:?}");
+        let report = plan.why.iter().find(|why| why.rule == Rule::ServerUseless).unwrap();
+        assert!(report.next.contains("2380"), "{report:?}");
+    }
 }
 
 #[test]

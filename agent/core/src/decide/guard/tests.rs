@@ -253,6 +253,7 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
             ..node
         })
     };
+    let ready_node_of = |owner: u8| with_volume(Some(owner)).map(|node| NodeSeen { ready: ready(), ..node });
     let three = || quorum(&[1, 2, 3], &[1, 2]);
     let removes = |name: &str, at: u8, seen_dead: bool| Act::RemoveNode {
         name: name.into(),
@@ -289,6 +290,8 @@ fn a_newcomers_name_is_freed_only_where_its_old_self_is_gone() {
         ("an agent elsewhere", removes("node3", 33, false), three(), node(silent(), 3, false, false), true),
         ("an agent elsewhere with a volume", removes("node3", 33, false), three(), with_volume(None), false),
         ("an agent's own Node with a volume", for_an_agent(33), three(), with_volume(Some(7)), true),
+        ("a demoted server's Ready Node", for_an_agent(3), three(), ready_node_of(7), true),
+        ("another server's Ready Node", for_an_agent(3), three(), ready_node_of(8), false),
         ("a server's own Node", removes("node3", 33, false), three(), with_volume(Some(7)), false),
         ("a Node with a volume at its address", for_an_agent(3), three(), with_volume(None), true),
         ("a promoted agent's Node", removes("node3", 3, true), three(), with_volume(None), false),

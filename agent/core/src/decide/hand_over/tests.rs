@@ -26,7 +26,7 @@ fn a_server_whose_kubelet_shuts_down_still_orders_its_successor() {
     assert_eq!(
         remedies,
         [
-            Remedy::Appoint { name: "node4".into(), machine: id(4) },
+            Remedy::Promote { name: "node4".into(), machine: id(4) },
             Remedy::DrainSelf { name: "node1".into() }
         ]
     );
@@ -137,14 +137,14 @@ fn a_pause_holds_no_successor_of_a_server_that_ends() {
         heal_of(&mut cluster.seen).pause = pause();
         cluster.plan_after(20)
     };
-    let appoint = Remedy::Appoint { name: "node4".into(), machine: id(4) };
+    let promote = Remedy::Promote { name: "node4".into(), machine: id(4) };
 
-    assert_eq!(plan_in_pause(Cluster::powering_off().with_spare()), [appoint.clone(), drain()]);
+    assert_eq!(plan_in_pause(Cluster::powering_off().with_spare()), [promote.clone(), drain()]);
 
     let mut healer = Cluster::powering_off().with_spare();
     heal_of(&mut healer.seen).requests.leave = None;
     healer.peer(2).departure = Some(Departure::Ending);
-    assert_eq!(plan_in_pause(healer), [appoint]);
+    assert_eq!(plan_in_pause(healer), [promote]);
 
     let by_person = plan_in_pause(Cluster::leaving(LeaveRequest::new("workshop")).with_spare());
     assert!(matches!(by_person[..], [Remedy::Leave { .. }]), "{by_person:?}");

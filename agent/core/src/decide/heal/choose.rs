@@ -111,7 +111,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let rule = match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } | Remedy::Free { .. } => Rule::ServerSilent,
         Remedy::Demote { .. } => Rule::ServersSurplus,
-        Remedy::Promote { .. } | Remedy::Appoint { .. } => Rule::ServersMissing,
+        Remedy::Promote { .. } => Rule::ServersMissing,
         Remedy::Reboot { .. } => Rule::RebootDue,
         Remedy::DrainSelf { .. }
         | Remedy::Leave { .. }
@@ -129,15 +129,7 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
 }
 
 fn must_stay_empty(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    is_ending(healer, node) || has_just_left(healer, node) || is_changing_role(healer, node)
-}
-
-/// A demoted server keeps its Node, which must get no pods until the machine runs as an agent.
-fn is_changing_role(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    let is_removed =
-        |claim: &Claim| claim.role == Role::Server && !quorum::lists(healer.members, &claim.name);
-
-    healer.live().any(|claim| claim.name == node.name && (is_removed(claim) || claim.phase == Phase::Joining))
+    is_ending(healer, node) || has_just_left(healer, node)
 }
 
 /// A Node stays Ready for most of a minute after its k3s has stopped, and the scheduler prefers empty Nodes.
@@ -254,7 +246,7 @@ fn orders(healer: &Healer<'_>) -> Option<Advice> {
     if let Some(node) = nodes().find(|node| node.order == Some(Order::Server)) {
         if votes(&node.name) && node.is_ready() {
             let detail = format!("{} is a server now", node.name);
-            let why = Why::new(Rule::OrderDone, detail, "pods may run there again");
+            let why = Why::new(Rule::OrderDone, detail, "its order is removed");
             return Some(Advice::act(why, Remedy::Settle { name: node.name.clone() }));
         }
         if healer.find_departure(&node.name).is_some() {
@@ -326,7 +318,7 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
         // is a replacement or a surplus.
-        let asks = healer.live().any(|claim| claim.asks() == Some(Ask::Name) && claim.name == *name);
+        let asks = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
         // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
         // removed.
         let replaceable = healer.voters() > healer.wanted_servers()
@@ -361,6 +353,12 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
     }
     // Change nothing else while a member is silent.
     (!waiting.is_empty()).then_some(Advice { why: waiting, remedy: None })
+}
+
+/// A member whose node password is refused asks for its name, too. It still has its data, and replaces nobody.
+fn waits_to_rejoin(claim: &Claim) -> bool {
+    let has_data = claim.role == Role::Server && claim.phase == Phase::Degraded;
+    claim.asks() == Some(Ask::Name) && !has_data
 }
 
 /// The remedy that removes a lost server, or why it stays for now. It loses only its member: its Node has the

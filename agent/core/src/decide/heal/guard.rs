@@ -75,7 +75,6 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
             vec![Question::Quorum]
         }
         Remedy::Promote { .. }
-        | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
@@ -148,7 +147,6 @@ pub fn holds(
             }
         }
         Remedy::Promote { .. }
-        | Remedy::Appoint { .. }
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }

@@ -83,7 +83,8 @@ impl Healer<'_> {
         self.seen.live_in(self.certificate)
     }
 
-    /// Agents that may become servers, the fittest first.
+    /// Agents that may become servers, the best first. One with local volumes comes after the others of its zone,
+    /// because its pods cannot make room for etcd, and keep the servers' taints off its Node.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
         let is_ready = |claim: &Claim| {
@@ -93,11 +94,16 @@ impl Healer<'_> {
             self.live().filter(|claim| is_ready(claim) && !ordered(&claim.name)).collect();
         let zones = self.zones();
         spares.sort_by_key(|claim| {
-            let rank = zones.rank(&claim.zone, claim.fitness.class);
+            let (is_fit, zone, class) = zones.rank(&claim.zone, claim.fitness.class);
+            let rank = (is_fit, zone, !self.has_local_volumes(&claim.name), class);
             let is_usable = !claim.checks_settings && claim.unusable.is_none();
             Reverse((is_usable, claim.wants == WantedRole::Server, rank, Reverse(claim.owner.clone())))
         });
         spares
+    }
+
+    fn has_local_volumes(&self, name: &str) -> bool {
+        self.seen.condition.local_claims.as_ref().is_some_and(|by_node| by_node.contains_key(name))
     }
 
     /// The number of live voters in each zone.

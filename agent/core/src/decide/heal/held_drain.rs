@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The first and the longest wait after pods have blocked a drain. Every attempt evicts the machine's other
-/// pods.
+/// The first and the longest wait after pods have blocked a drain. An attempt to leave evicts the machine's
+/// other pods.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
 
 /// An abandoned drain, for a reboot or for leaving.

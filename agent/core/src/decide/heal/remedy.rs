@@ -28,7 +28,7 @@ pub enum Remedy {
         loss: Loss,
         evidence: Vec<String>,
     },
-    /// Drain a surplus server and remove its member. Its Node stays, and the machine joins again as an agent.
+    /// Remove the member of a surplus server. Its pods keep running, and the machine joins again as an agent.
     Demote {
         name: String,
         /// The UID of the judged Node; empty if there is none.
@@ -40,10 +40,8 @@ pub enum Remedy {
         /// Its Node is stuck in deletion, so the member is removed directly in etcd.
         stuck: bool,
     },
-    /// Drain an agent and order it to become a server.
+    /// Order an agent to become a server. Its pods keep running.
     Promote { name: String, machine: NodeId },
-    /// Order an agent to become a server at once, because a server's machine ends. Its pods stay.
-    Appoint { name: String, machine: NodeId },
     /// Remove this server's own member from etcd, and keep its Node.
     Resign { name: String },
     /// Drain a machine and order it to reboot.
@@ -98,7 +96,7 @@ impl Remedy {
             Remedy::Demote { name, .. } | Remedy::Leave { name, .. } | Remedy::Resign { name } => {
                 (name, "demote-server")
             }
-            Remedy::Promote { name, .. } | Remedy::Appoint { name, .. } => (name, "promote-agent"),
+            Remedy::Promote { name, .. } => (name, "promote-agent"),
             Remedy::Reboot { name, .. } => (name, "order-reboot"),
             Remedy::DrainSelf { name } => (name, "drain-agent"),
             Remedy::Withdraw { name } => (name, "withdraw-order"),

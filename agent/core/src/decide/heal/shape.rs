@@ -52,7 +52,8 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
         if let Err(refusal) = healer.allows(&MemberChange::RemoveLiving(&claim.name)) {
             return Advice::wait(Why::new(Rule::RemovalRefused, format!("{detail}; {refusal}"), "waits"));
         }
-        let why = Why::new(Rule::SurplusDemoted, format!("{detail}: {}", claim.name), "it becomes an agent");
+        let next = "it becomes an agent, and its pods keep running";
+        let why = Why::new(Rule::SurplusDemoted, format!("{detail}: {}", claim.name), next);
         return Advice::act(why, Remedy::Demote { name: claim.name.clone(), uid });
     }
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
@@ -89,11 +90,13 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     if lasts < VACANCY_DELAY {
         return Advice::wait(Why::new(Rule::ServersMissing, detail, "a spare is promoted when this lasts"));
     }
-    let why = Why::new(
-        Rule::SparePromoted,
-        format!("{detail}: {} becomes a server", spare.name),
-        "its pods are moved away first",
-    );
+    promote(spare, &detail)
+}
+
+/// No pod is evicted, because nothing proves that it could start elsewhere, and containers outlive a restart of k3s.
+pub(super) fn promote(spare: &Claim, cause: &str) -> Advice {
+    let detail = format!("{cause}: {} becomes a server", spare.name);
+    let why = Why::new(Rule::SparePromoted, detail, "its pods keep running");
     Advice::act(why, Remedy::Promote { name: spare.name.clone(), machine: spare.owner.clone() })
 }
 

@@ -2,11 +2,11 @@
 
 use super::healer::{Healer, is_stuck};
 use super::quorum::{lists, voters};
-use super::remedy::{Advice, Remedy};
+use super::remedy::Advice;
+use super::shape::promote;
 use super::verdict::Verdict;
 use super::{NodeSeen, Order};
 use crate::gossip::{Ask, Departure};
-use crate::types::{Rule, Why};
 
 /// Orders the next successor. It does not wait for the previous one to vote: k3s needs seconds to start, and
 /// then waits for etcd's one place for a learner.
@@ -24,23 +24,15 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
         return None;
     }
 
-    let spare = healer.spares().into_iter().find(|claim| claim.hands_over)?;
-    let (name, machine) = (spare.name.clone(), spare.owner.clone());
-    let detail = format!("{staying} of {} servers stay: {name} becomes a server", healer.wanted_servers());
-
-    if departures.iter().any(|departure| *departure != Departure::Requested) {
-        // A drain would take time, and move pods to the machines that end.
-        let why = Why::new(Rule::SparePromoted, detail, "its pods keep running");
-        return Some(Advice::act(why, Remedy::Appoint { name, machine }));
-    }
-
+    // An operator's request can wait for a reboot or a drain that has begun.
+    let can_wait = departures.iter().all(|departure| *departure == Departure::Requested);
     let has_open_order = healer.seen.heal.listed_nodes().any(|node| node.order.is_some());
-    if has_open_order || healer.seen.heal.draining.is_some() {
+    if can_wait && (has_open_order || healer.seen.heal.draining.is_some()) {
         return None;
     }
 
-    let why = Why::new(Rule::SparePromoted, detail, "its pods are moved away first");
-    Some(Advice::act(why, Remedy::Promote { name, machine }))
+    let spare = healer.spares().into_iter().find(|claim| claim.hands_over)?;
+    Some(promote(spare, &format!("{staying} of {} servers stay", healer.wanted_servers())))
 }
 
 /// etcd admits no member while one is silent, and a join fails if a member is removed during its start.

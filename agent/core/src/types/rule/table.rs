@@ -730,7 +730,7 @@ rules! {
             | "";
         SparePromoted "spare-promoted" Muster(Healing):
             "the cluster has fewer servers than `servers`, and an agent can become one"
-            | "moves the agent's pods away, and makes it a server"
+            | "makes it a server. Its pods keep running"
             | "";
         Promoting "promoting" Muster(Healing):
             "an agent is becoming a server"
@@ -750,7 +750,7 @@ rules! {
             | "";
         OrderDone "order-done" Muster:
             "a promoted machine is now a healthy server"
-            | "lets pods run there again"
+            | "removes the order from its Node"
             | "";
         CordonLeft "cordon-left" Muster:
             "a machine was left unschedulable when a server died"
@@ -834,7 +834,7 @@ rules! {
             | "";
         SurplusDemoted "surplus-demoted" Muster(Healing):
             "the cluster has had more servers than `servers` for 30 s"
-            | "makes the least fit server an agent"
+            | "makes the least fit server an agent. Its pods keep running"
             | "";
         MembersDiffer "members-differ" Muster:
             "a live server is missing in this server's member list"
@@ -884,10 +884,14 @@ rules! {
             "k3s has not answered for two minutes"
             | "restarts it"
             | "if it lasts, read `journalctl -u k3s -u k3s-agent`";
-        ServerUseless "server-useless" Muster:
+        ServerUseless "server-useless" Either:
             "this server has not served for `healing.grace-s`, and its etcd does not vote"
-            | "moves its data aside, and joins again"
-            | "";
+            | "keeps its data and its etcd membership until a spare can replace it"
+            | "check the disk, and TCP 2379 and 2380 between the servers. Only if those work: `muster reset`";
+        TaintWeakened "taint-weakened" Either:
+            "this machine has changed its role, and a taint of `node-taint` would have evicted or stranded its pods"
+            | "gives the taint a [weaker effect](healing.md#pods-on-a-promoted-machine)"
+            | "move the pods away, or let them tolerate the taint. Then set it with `kubectl taint`";
         DiskFailing "disk-failing" Person:
             "this machine was damaged twice in a week, or its disk is read-only"
             | "does not choose it as a server"

@@ -227,7 +227,7 @@ fn remove(removal: Removal, number: u8, has_clients: bool, is_drained: bool) -> 
     let outcome = machine.call_engine(async |real, _| {
         let own = ClusterOps::node(real, "node1").await.yes().cloned().unwrap();
         if is_drained {
-            assert_eq!(real.drain(&own, DrainFor::Change).await, Outcome::Begun);
+            assert_eq!(real.drain(&own, DrainFor::Leave).await, Outcome::Begun);
             tokio::time::sleep(Duration::from_secs(5)).await;
             real.survey.read_drains(clock::since_boot());
         }
@@ -302,8 +302,8 @@ fn a_spare_whose_promotion_fails_keeps_its_node_and_no_other_machine_inherits_it
         machine.with_story(|_, outside| outside.api.put(&path, silent.clone()));
 
         machine.call_engine(async |real, _| {
-            let appoint = Remedy::Appoint { name: "node2".into(), machine: id(2) };
-            assert_eq!(carry_out(real, &appoint).await, Outcome::Done);
+            let promote = Remedy::Promote { name: "node2".into(), machine: id(2) };
+            assert_eq!(carry_out(real, &promote).await, Outcome::Done);
             real.remove_node("node2", &asker, false, true).await.unwrap();
         });
 

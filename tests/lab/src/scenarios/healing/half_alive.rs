@@ -24,6 +24,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         replace,
     )
     .long(),
+    Scenario::new(
+        "heal-stall",
+        "no spare: a server's etcd is cut off for minutes, and then another server dies. The two that run have a quorum",
+        stall,
+    )
+    .long(),
 ];
 
 /// A way for a server to half live, as commands for its shell. A reboot ends each.
@@ -117,4 +123,28 @@ fn replace(ctx: &mut Context) -> Result<()> {
         server.shell("kubectl get pod first -o json")?;
     }
     Ok(())
+}
+
+fn stall(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).up()?;
+    let [stalled, dead] = list_followers(&lab)?;
+    write(ctx, &dead, "first")?;
+
+    stalled.shell(ETCD_CUT_OFF.begin)?;
+    ctx.says(&stalled, "server-useless", 330)?;
+    // A healer removes a member that has given up its data within seconds.
+    ctx.throughout(20, || Ok(()))?;
+
+    dead.power_cut()?;
+    stalled.shell(ETCD_CUT_OFF.end)?;
+    let began = Instant::now();
+    ctx.until("the server that stalled serves with the third one", 120, || {
+        Ok(stalled.shell("timeout 5 kubectl get pod first -o json").ok())
+    })?;
+    write(ctx, &stalled, "second")?;
+    ctx.fact_seconds("quorum_seconds", began);
+    ensure!(!stalled.path("/var/lib/rancher/k3s-discarded-1").exists(), "it has moved intact data aside");
+
+    dead.start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 120).map(drop)
 }

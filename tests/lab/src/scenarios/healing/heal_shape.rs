@@ -23,7 +23,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("heal-member-without-node", "a dead server's Node is gone and its member is not: etcd itself removes it, a spare takes its place", member_without_node).after("volumes-of-a-dead-agent"),
     Scenario::new("heal-returns-as-agent", "a server is reimaged as an agent, and only its Node is deleted: its member is removed, and the agent keeps its new Node", returns_as_agent).long(),
     Scenario::new("heal-certificates", "k3s's certificates are about to end: one server after the other restarts, and each votes before the next", certificates).long(),
-    Scenario::new("heal-surplus", "five servers of which three are wanted from now on: two are drained and become agents, one after the other", surplus).long(),
+    Scenario::new("heal-surplus", "five servers of which three are wanted from now on: two become agents, one after the other", surplus).long(),
 ];
 
 /// Adds a scenario's settings to a host's configuration, next to those common to all healing scenarios.

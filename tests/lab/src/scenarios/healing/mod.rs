@@ -9,6 +9,7 @@ pub(super) mod heal;
 mod heal_long;
 pub(super) mod heal_shape;
 mod recover;
+mod roles;
 pub(super) mod routine;
 
 use super::Scenario;
@@ -17,6 +18,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     heal::SCENARIOS,
     heal_shape::SCENARIOS,
     heal_long::SCENARIOS,
+    roles::SCENARIOS,
     half_alive::SCENARIOS,
     hand_over::SCENARIOS,
     failover::SCENARIOS,

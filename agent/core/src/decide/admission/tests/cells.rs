@@ -157,8 +157,7 @@ fn begins(operation: Operation, hazard: Hazard) -> bool {
             performs(StandIn::act(Some(operation), Guard::Managed))
         }
         Drill => performs(Act::StopForDrill { costs_quorum: false }),
-        Heal => heals(Remedy::Promote { name: "node6".into(), machine: id(6) }),
-        HandOver => heals(Remedy::Appoint { name: "node6".into(), machine: id(6) }),
+        Heal | HandOver => heals(Remedy::Promote { name: "node6".into(), machine: id(6) }),
         Repair => heals(Remedy::Settle { name: "node6".into() }),
         Leave | LeaveAtOnce | LeaveUnattended => heals(Remedy::Leave { name: "node1".into(), stuck: false }),
         ChangeSettings => admit_revision(&seen, false).is_ok(),

@@ -16,6 +16,7 @@ struct World {
     seen: HealSeen,
     target: usize,
     mode: HealingMode,
+    with_local_volumes: Vec<u8>,
 }
 
 fn address(n: u8) -> IpAddr {
@@ -73,6 +74,7 @@ fn world(servers: u8, agents: u8) -> World {
         },
         target: 3,
         mode: HealingMode::Auto,
+        with_local_volumes: Vec::new(),
     };
     for n in 2..=servers {
         world.hears(claim(n, Role::Server), true);
@@ -129,6 +131,8 @@ impl World {
         let mut seen = alone(&settings);
         (seen.now, seen.k3s.voter) = (Duration::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
+        let claims = self.with_local_volumes.iter().map(|n| (name(*n), vec!["default/db".to_owned()]));
+        seen.condition.local_claims = Some(claims.collect());
         view(&mut seen).peers = self.peers.clone();
         record(&mut seen).certificate = Some(certificate(1));
         let (certificate, members) = (&certificate(1), &self.members);
@@ -582,6 +586,22 @@ fn a_vacancy_goes_to_the_fittest_live_spare() {
 }
 
 #[test]
+fn a_spare_with_local_volumes_is_promoted_only_if_its_zone_has_no_other() {
+    let mut world = world(2, 2);
+    world.seen.since.uneven = Some(Duration::ZERO);
+    world.peers.get_mut(&id(3)).unwrap().claim_mut().fitness = Fitness { class: 3 };
+    world.with_local_volumes = vec![3];
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 4));
+
+    world.peers.get_mut(&id(4)).unwrap().claim_mut().zone = "a".into();
+    world.peers.get_mut(&id(3)).unwrap().claim_mut().zone = "b".into();
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 3), "zone b has no server");
+
+    world.peers.remove(&id(4));
+    assert_eq!(world.advice_after(10), acts("spare-promoted", 3));
+}
+
+#[test]
 fn servers_are_spread_over_zones() {
     // The healer is in zone a, like every machine that is not listed here.
     let zoned = |servers: u8, agents: u8, elsewhere: &[(u8, &str)]| {
@@ -761,10 +781,6 @@ fn an_order_is_followed_to_its_end() {
     assert_eq!(world.advice_after(201), acts("cordon-left", 3), "a healer died in between");
     world.seen.drained = Some(name(3));
     assert_eq!(world.advice_after(201), acts("cordon-left", 3), "drained, and not needed any more");
-    // A machine that was just drained and is still needed gets the order next, and is not uncordoned.
-    world.members.pop();
-    world.hears(claim(3, Role::Agent), true);
-    assert_eq!(world.advice_after(201), acts("spare-promoted", 3));
 }
 
 #[test]
@@ -812,20 +828,6 @@ fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     world.node(3).ready = Known::Yes(NodeReady::Ready);
     world.dies(4);
     assert_eq!(world.advice_after(300), acts("server-removed", 4), "the dead one first, without a spare");
-}
-
-#[test]
-fn a_demoted_server_stays_cordoned_until_it_runs_as_an_agent() {
-    let mut world = world(4, 0);
-    world.members.pop();
-    world.node(4).cordoned = true;
-
-    world.hears(Claim { voter: Some(false), ..claim(4, Role::Server) }, true);
-    assert_eq!(world.advice_after(1).1, None);
-    world.hears(Claim { phase: Phase::Joining, ..claim(4, Role::Agent) }, true);
-    assert_eq!(world.advice_after(1).1, None);
-    world.hears(claim(4, Role::Agent), true);
-    assert_eq!(world.advice_after(1), acts("cordon-left", 4));
 }
 
 #[test]
@@ -913,6 +915,9 @@ fn a_server_that_does_not_serve_is_replaced_whatever_its_muster_does() {
 
         world.peers.remove(&id(4));
         assert_eq!(world.advice_after(300), waits("no-spare"));
+        let asks = Claim { phase: Phase::Degraded, asks: Some(Ask::Name), ..claim(3, Role::Server) };
+        world.hears(asks, is_live);
+        assert_eq!(world.advice_after(300), waits("no-spare"), "it is not its own replacement");
     }
 }
 

@@ -1,0 +1,78 @@
+//! The fields of a pod's spec that restrict it to some Nodes.
+
+use serde::Deserialize;
+
+use super::Labels;
+use super::node::{Node, Taint};
+use super::selector::has_labels;
+use super::volume::NodeTerm;
+
+pub const PREFER_NO_SCHEDULE: &str = "PreferNoSchedule";
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Scheduling {
+    node_selector: Labels,
+    affinity: Affinity,
+    tolerations: Vec<Toleration>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Affinity {
+    node_affinity: NodeAffinity,
+}
+
+#[derive(Default, Deserialize)]
+struct NodeAffinity {
+    #[serde(rename = "requiredDuringSchedulingIgnoredDuringExecution")]
+    required: Option<NodeSelector>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct NodeSelector {
+    node_selector_terms: Vec<NodeTerm>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Toleration {
+    key: Option<String>,
+    operator: Option<String>,
+    value: Option<String>,
+    effect: Option<String>,
+    toleration_seconds: Option<i64>,
+}
+
+impl Toleration {
+    fn matches(&self, taint: &Taint) -> bool {
+        self.key.as_ref().is_none_or(|key| *key == taint.key)
+            && self.effect.as_ref().is_none_or(|effect| *effect == taint.effect)
+            && (self.operator.as_deref() == Some("Exists") || self.value == taint.value)
+    }
+}
+
+impl Scheduling {
+    /// A toleration with a time limit only delays the eviction, so it does not count.
+    pub fn tolerates(&self, taint: &Taint) -> bool {
+        taint.effect == PREFER_NO_SCHEDULE
+            || self.tolerations.iter().any(|one| one.matches(taint) && one.toleration_seconds.is_none())
+    }
+
+    /// Whether the scheduler may use this Node. Resources and the affinity to other pods are not checked.
+    pub fn allows(&self, node: &Node) -> bool {
+        let labels = &node.metadata.labels;
+        // A term with fields names its Node.
+        let is_met = |term: &NodeTerm| {
+            term.match_fields.is_empty() && term.match_expressions.iter().all(|one| one.holds(labels))
+        };
+        let required = self.affinity.node_affinity.required.as_ref();
+
+        node.status.conditions.is_ready()
+            && !node.spec.unschedulable
+            && has_labels(labels, &self.node_selector)
+            && required.is_none_or(|selector| selector.node_selector_terms.iter().any(is_met))
+            && node.spec.taints.iter().all(|taint| self.tolerates(taint))
+    }
+}
