@@ -5,6 +5,7 @@
 //! work, and `start` builds it all from the configuration. The features come in through `driver`.
 
 mod act;
+mod address_watch;
 mod adopt;
 pub(crate) mod client;
 pub(crate) mod context;
@@ -72,6 +73,7 @@ pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 pub struct Real {
     settings: Settings,
     node: node::Node,
+    address_watch: address_watch::AddressWatch,
     ledger: SharedLedger,
     memory: Memory,
     wake: Arc<Notify>,
@@ -247,5 +249,6 @@ impl World for Real {
             || self.drivers.is_outdated()
             || self.reporter.is_outdated(&record)
             || self.has_better_address(&record)
+            || self.address_watch.needs_restart()
     }
 }

@@ -36,6 +36,7 @@ impl Real {
         };
         let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
         self.follow_host_name(&record);
+        self.watch_address(now);
         self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca()
             && let Some(server) = peers.live().find(|claim| claim.role == Role::Server)
@@ -48,7 +49,7 @@ impl Real {
         let k3s = self.k3s.seen(now, &record);
         self.reset.give_up_patch_release(&k3s.binary, &self.k3s);
         let host = self.host_seen(now, &peers, &record);
-        let mut faults = Vec::new();
+        let mut faults = Vec::from_iter(self.address_watch.fault());
         let mut discovery = self.peers.discovery.seen();
         discovery.group = self.group.read(now);
         let (annul, permission) = self.read_founding(&record, &mut faults);

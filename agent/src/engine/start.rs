@@ -131,6 +131,7 @@ pub(super) async fn assemble(
     let mut real = Real {
         settings: settings.clone(),
         node: Node { id, name, address, second: chosen.second, peers },
+        address_watch: Default::default(),
         ledger,
         memory: Memory::new(started),
         host,
@@ -208,7 +209,7 @@ pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> 
 
 impl Real {
     /// Whether the agent must restart with another address, as when a private network or a VPN comes up late.
-    /// A machine that is in a cluster, or is creating one, keeps its address.
+    /// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
     pub(super) fn has_better_address(&self, record: &Record) -> bool {
         record.is_new()
             && choose_address(&self.settings, &self.node.peers, false)
@@ -216,7 +217,7 @@ impl Real {
     }
 }
 
-fn choose_address(
+pub(super) fn choose_address(
     settings: &Settings,
     peers: &netif::PeerHints,
     booting: bool,

@@ -36,6 +36,7 @@ pub enum Fault {
     Shared { fact: UniqueFact, with: Vec<String> },
     /// Each is an interface with its address.
     PodsByOtherInterface { used: (String, IpAddr), own: (String, IpAddr) },
+    NodeAddressGone { address: IpAddr, interface: String },
     VariablesIgnored(Foreign),
     TaintWeakened { node: String, wanted: String, present: String },
     VersionOverruled { named: String, cluster_has: String },
@@ -182,6 +183,12 @@ impl Fault {
                             k3s on all: pods on changed and unchanged machines do not reach each other";
                 Why::new(Rule::PodsByOtherInterface, detail, next)
             }
+            Self::NodeAddressGone { address, interface } => Why::new(
+                Rule::NoNodeAddress,
+                format!("this machine has lost its address {address} on {interface}"),
+                "check the cable and the DHCP server, and give it that address back. To use another one, change or \
+                 delete node-ip if it is set, and restart Muster",
+            ),
             Self::VariablesIgnored(file) => Why::new(
                 Rule::K3sVariableIgnored,
                 format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", ")),

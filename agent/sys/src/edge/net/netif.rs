@@ -287,7 +287,8 @@ fn has_public_neighbour(address: &Address, all: &[Address]) -> bool {
     })
 }
 
-fn has_no_network(address: &Address) -> bool {
+/// Whether its prefix covers only the address itself, as with most virtual IPs.
+pub fn has_no_network(address: &Address) -> bool {
     address.prefix == if address.ip.is_ipv4() { 32 } else { 128 }
 }
 

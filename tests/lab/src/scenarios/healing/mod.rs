@@ -8,6 +8,7 @@ mod hand_over;
 pub(super) mod heal;
 mod heal_long;
 pub(super) mod heal_shape;
+mod new_leases;
 mod recover;
 mod roles;
 pub(super) mod routine;
@@ -24,6 +25,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     failover::SCENARIOS,
     gone::SCENARIOS,
     recover::SCENARIOS,
+    new_leases::SCENARIOS,
     drill::SCENARIOS,
     routine::SCENARIOS,
 ];

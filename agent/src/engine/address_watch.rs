@@ -1,0 +1,164 @@
+//! Notices that this machine's address has changed while Muster runs, as with a new DHCP lease. Gossip, the
+//! floating address and k3s's configuration all depend on it, so Muster restarts, and its usual rules take over.
+//!
+//! **A member follows only a successor on the same interface.** A server with another address gives up its etcd
+//! member, and an unplugged cable or a restarted VPN must not cause that.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use muster_core::decide::Fault;
+use muster_sys::edge::net::netif::{self, Address, Choice};
+
+use super::Real;
+use super::start::choose_address;
+
+const INTERVAL: Duration = Duration::from_secs(2);
+/// A network manager that restarts removes the address for some seconds.
+const SETTLE_PERIOD: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct AddressWatch {
+    /// The node's address as it was first seen, with its interface and prefix.
+    first: Option<Address>,
+    checked: Duration,
+    /// The change at the last check, and since when it has been there.
+    change: Option<(Change, Duration)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Change {
+    /// A new start of Muster would find what it needs.
+    Replaced,
+    Gone(IpAddr),
+}
+
+impl AddressWatch {
+    pub(super) fn needs_restart(&self) -> bool {
+        self.settled() == Some(Change::Replaced)
+    }
+
+    pub(super) fn fault(&self) -> Option<Fault> {
+        let Change::Gone(address) = self.settled()? else { return None };
+        Some(Fault::NodeAddressGone { address, interface: self.first.as_ref()?.interface.clone() })
+    }
+
+    fn settled(&self) -> Option<Change> {
+        let (change, since) = self.change?;
+        (self.checked >= since + SETTLE_PERIOD).then_some(change)
+    }
+
+    fn record(&mut self, change: Option<Change>) {
+        if self.change.map(|(last, _)| last) != change {
+            self.change = change.map(|change| (change, self.checked));
+        }
+    }
+}
+
+impl Real {
+    pub(super) fn watch_address(&mut self, now: Duration) {
+        let (node, watch) = (&self.node, &mut self.address_watch);
+        if watch.first.is_some() && now < watch.checked + INTERVAL {
+            return;
+        }
+        let Ok(all) = netif::addresses() else { return };
+        watch.checked = now;
+        let Some(first) = &watch.first else {
+            watch.first = all.into_iter().find(|one| one.ip == node.address);
+            return;
+        };
+
+        let choose = || choose_address(&self.settings, &node.peers, false).ok();
+        let change = find_change(first, node.second, &all, choose);
+        watch.record(change);
+    }
+}
+
+/// `choose` returns what a new start of Muster would choose.
+fn find_change(
+    first: &Address,
+    second: Option<IpAddr>,
+    all: &[Address],
+    choose: impl FnOnce() -> Option<Choice>,
+) -> Option<Change> {
+    let find = |ip: IpAddr| all.iter().find(|one| one.ip == ip);
+    let gone = [Some(first.ip), second].into_iter().flatten().find(|ip| find(*ip).is_none());
+    if gone.is_none() && all.contains(first) {
+        return None;
+    }
+
+    let chosen = choose().and_then(|choice| find(choice.ip));
+    if chosen.is_some_and(|chosen| chosen.ip == first.ip || is_successor(chosen, first)) {
+        return Some(Change::Replaced);
+    }
+    gone.map(Change::Gone)
+}
+
+/// Neither the link-local address that a DHCP client falls back to, nor another program's virtual IP is one.
+fn is_successor(new: &Address, old: &Address) -> bool {
+    let is_link_local = matches!(new.ip, IpAddr::V4(ip) if ip.is_link_local());
+    let is_virtual = netif::has_no_network(new) && !netif::has_no_network(old);
+
+    new.interface == old.interface && new.ip.is_ipv4() == old.ip.is_ipv4() && !is_link_local && !is_virtual
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_sys::edge::net::netif::{AddressFacts, AddressSettings};
+
+    use super::*;
+
+    fn parse(text: &str) -> Address {
+        let (interface, network) = text.split_once(' ').unwrap();
+        let (ip, prefix) = network.split_once('/').unwrap();
+        Address { interface: interface.to_owned(), ip: ip.parse().unwrap(), prefix: prefix.parse().unwrap() }
+    }
+
+    /// The change for a member that began with 10.0.0.1 on eth0. The default route uses the first interface.
+    fn find_change_with(addresses: &[&str], configured: &[IpAddr]) -> Option<Change> {
+        let first = parse("eth0 10.0.0.1/24");
+        let all: Vec<Address> = addresses.iter().map(|text| parse(text)).collect();
+        let route = all.first().map(|one| one.interface.as_str());
+        let facts = AddressFacts { addresses: &all, route, toward_peers: &[] };
+        let kept = [first.ip];
+        let settings = AddressSettings { ips: configured, kept: &kept, ..AddressSettings::default() };
+
+        find_change(&first, None, &all, || netif::choose(facts, settings).ok())
+    }
+
+    #[test]
+    fn a_member_follows_only_a_successor_on_its_interface() {
+        let own = IpAddr::from([10, 0, 0, 1]);
+        let (replaced, gone) = (Some(Change::Replaced), Some(Change::Gone(own)));
+        for (what, addresses, change) in [
+            ("a further address", &["eth0 10.0.0.9/24", "eth0 10.0.0.1/24"][..], None),
+            ("a new lease", &["eth0 10.0.0.11/24"], replaced),
+            ("another subnet", &["eth0 192.168.1.5/24"], replaced),
+            ("moved to a bond", &["bond0 10.0.0.1/24"], replaced),
+            ("a wider prefix", &["eth0 10.0.0.1/16"], replaced),
+            ("no lease", &[], gone),
+            ("only another interface", &["eth1 10.1.0.1/24"], gone),
+            ("only the other family", &["eth0 fd00::1/64"], gone),
+            ("a link-local fallback", &["eth0 169.254.3.4/16"], gone),
+            ("only a virtual IP", &["eth0 10.0.0.100/32"], gone),
+        ] {
+            assert_eq!(find_change_with(addresses, &[]), change, "{what}");
+        }
+        assert_eq!(find_change_with(&["eth0 10.0.0.11/24"], &[own]), gone, "node-ip names the old one");
+    }
+
+    #[test]
+    fn a_change_counts_only_once_it_has_lasted() {
+        let mut watch = AddressWatch::default();
+        let mut restarts_at = |second, change| {
+            watch.checked = Duration::from_secs(second);
+            watch.record(change);
+            watch.needs_restart()
+        };
+
+        assert!(!restarts_at(100, Some(Change::Replaced)));
+        assert!(!restarts_at(104, None));
+        assert!(!restarts_at(110, Some(Change::Replaced)));
+        assert!(restarts_at(120, Some(Change::Replaced)));
+    }
+}
