@@ -12,6 +12,7 @@ pub mod log;
 pub mod metrics;
 pub mod page;
 mod summary;
+mod survival;
 mod table;
 
 pub use summary::summary;

@@ -6,10 +6,11 @@ use std::fmt::Write;
 use muster_core::gossip::Role;
 use muster_core::status::findings::{Finding, FindingContext, FixedBy, findings};
 use muster_core::status::headline::{awaited_founders, headline};
-use muster_core::status::{Status, StatusPeer};
+use muster_core::status::{AgentKind, Status, StatusPeer};
 use muster_core::types::{Phase, Rule, Why, brief, columns, listed, server_url, span};
 use muster_sys::wrap::wrap;
 
+use super::survival::survival_lines;
 use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
 
 /// The most problems that are shown in full.
@@ -51,7 +52,7 @@ fn table(status: &Status, machines: &[StatusPeer]) -> String {
         [
             format!("{}{}", machine.name, if is_own(machine) { " (this)" } else { "" }),
             if machine.address.is_unspecified() { "-".to_owned() } else { machine.address.to_string() },
-            machine.role_word().to_owned(),
+            describe_role(machine).to_owned(),
             machine.state().to_owned(),
             known(machine.k3s_version.as_ref().filter(|_| machine.runs_k3s())),
             known(machine.version.as_ref()),
@@ -63,6 +64,14 @@ fn table(status: &Status, machines: &[StatusPeer]) -> String {
         let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
     }
     text
+}
+
+fn describe_role(machine: &StatusPeer) -> &'static str {
+    match machine.agent {
+        Some(AgentKind::Spare) if machine.live => "spare",
+        Some(AgentKind::Worker) => "worker",
+        Some(AgentKind::Spare) | None => machine.role_word(),
+    }
 }
 
 /// Where the API is, and how well the data is protected.
@@ -80,7 +89,7 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
         3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
         every => format!("last backup: none yet; Muster makes one every {}", span(every)),
     });
-    api.into_iter().chain(datastore_line(status)).chain([backup]).collect()
+    api.into_iter().chain(datastore_line(status)).chain([backup]).chain(survival_lines(status)).collect()
 }
 
 /// The findings, and the reasons of this machine that no finding covers.

@@ -10,6 +10,7 @@ use muster_core::status::{Status, StatusFloating, StatusPeer};
 use muster_core::types::{Phase, Rule, Why, brief, columns, listed, span, yes_or_no};
 
 use super::discarded::words;
+use super::survival::survival_lines;
 
 /// With more machines than this, healthy agents are counted and not listed.
 pub(super) const LISTED: usize = 24;
@@ -79,7 +80,7 @@ pub fn status_table(status: &Status) -> String {
     if let Some(floating) = &status.floating_address {
         let _ = writeln!(text, "address of the API: {}, {}", floating.address, holder(floating));
     }
-    for line in datastore_line(status).into_iter().chain(backup_line(status)) {
+    for line in datastore_line(status).into_iter().chain(backup_line(status)).chain(survival_lines(status)) {
         let _ = writeln!(text, "{line}");
     }
     if !status.discarded.is_empty() {

@@ -34,6 +34,7 @@ impl Status {
             address: self.node.address.unwrap_or([0, 0, 0, 0].into()),
             role: self.node.role,
             balances: self.node.balances,
+            agent: self.node.agent,
             phase: self.phase,
             voter: self.k3s.voter,
             ready: self.k3s.ready,

@@ -253,6 +253,14 @@ impl StatusSummary {
     }
 }
 
+/// Whether an agent can replace a server. One that is meant to, and is unfit or not Ready at the moment, has no kind.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AgentKind {
+    Spare,
+    Worker,
+}
+
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct StatusNode {
     /// Its identity; empty while the ledger cannot be read.
@@ -264,6 +272,8 @@ pub struct StatusNode {
     /// Whether it runs no k3s, and carries connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentKind>,
     pub era: u64,
     pub generation: u64,
     /// Set if another tool installed its k3s.
@@ -313,6 +323,8 @@ pub struct StatusPeer {
     /// Whether it runs no k3s, and carries connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub agent: Option<AgentKind>,
     pub phase: Phase,
     /// Whether its etcd member votes; none when unknown.
     pub voter: Option<bool>,
@@ -417,6 +429,9 @@ pub struct StatusK3s {
     /// Former servers whose Nodes keep volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hold_volumes: Vec<String>,
+    /// The claims whose only copy is on a node's own disk, by that node. None until a server has listed them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_claims: Option<BTreeMap<String, Vec<String>>>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

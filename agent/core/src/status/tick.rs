@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::pause::StatusPause;
 use super::timeline::seconds;
 use super::{
-    Discarded, Status, StatusDecisions, StatusK3s, StatusNode, StatusObjections, StatusPeer, StatusVitals,
-    StatusWanted, Timeline,
+    AgentKind, Discarded, Status, StatusDecisions, StatusK3s, StatusNode, StatusObjections, StatusPeer,
+    StatusVitals, StatusWanted, Timeline,
 };
 use crate::config::{FoundingMode, HealingMode, Settings};
 use crate::decide::admission::refused_requests;
@@ -15,7 +15,7 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen, Waits};
-use crate::gossip::{Claim, GossipCounters, Role};
+use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, Pause, Phase, Why, brief};
 
@@ -36,8 +36,10 @@ pub fn status(
     let server = plan.role == Role::Server;
     let pause = describe_pause(seen);
     let paused = pause.iter().flat_map(StatusPause::reasons);
+    let own = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
     let mut status = Status {
         node: StatusNode {
+            agent: classify_agent(&own),
             id: seen.node.id.to_string(),
             name: seen.node.name.clone(),
             address: Some(seen.node.address),
@@ -78,6 +80,7 @@ pub fn status(
                     .flatten()
                     .map(|since| seen.now.saturating_sub(*since).as_secs()),
                 balances: peer.claim.balances,
+                agent: classify_agent(&peer.claim),
                 why: peer.claim.why.to_string(),
                 zone: peer.claim.zone.clone(),
                 k3s_version: peer.claim.k3s_version.clone(),
@@ -92,7 +95,7 @@ pub fn status(
             })
             .collect(),
         wanted: StatusWanted {
-            spares: count_spares(seen, plan, settings),
+            spares: seen.peers.live().chain([&own]).filter(|claim| claim.is_spare()).count(),
             k3s: record.wanted().cloned(),
             muster: None,
             api: settings.api_addresses.clone(),
@@ -114,6 +117,7 @@ pub fn status(
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),
             without_muster: without_muster(seen),
+            local_claims: seen.condition.local_claims.clone(),
             hold_volumes: crate::decide::heal::hold_volumes(seen),
             voters: if server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
@@ -154,11 +158,11 @@ fn without_muster(seen: &Observed) -> Vec<String> {
     silent.map(|peer| peer.claim.name.clone()).collect()
 }
 
-/// The agents that could become servers, including this machine.
-fn count_spares(seen: &Observed, plan: &Plan, settings: &Settings) -> usize {
-    let own = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
-
-    seen.peers.live().chain([&own]).filter(|claim| claim.is_spare()).count()
+fn classify_agent(claim: &Claim) -> Option<AgentKind> {
+    if claim.is_spare() {
+        return Some(AgentKind::Spare);
+    }
+    (claim.role == Role::Agent && claim.wants == WantedRole::Agent).then_some(AgentKind::Worker)
 }
 
 fn unit_state(unit: &Known<UnitSeen>) -> &'static str {

@@ -208,6 +208,7 @@ mod tests {
             "role": role, "phase": phase, "voter": (role == "server").then_some(phase == "serving"),
             "ready": phase == "serving", "live": silent.is_none(), "silent_seconds": silent, "why": "",
             "k3s_version": "v1.36.3+k3s1", "version": "0.2.0",
+            "agent": (role == "agent").then_some(if name == "node4" { "spare" } else { "worker" }),
         })
     }
 
@@ -226,6 +227,7 @@ mod tests {
         value["k3s"]["ready"] = serves.into();
         if role == "server" {
             value["k3s"]["voter"] = serves.into();
+            value["k3s"]["local_claims"] = serde_json::json!({ "node2": ["shop/data-db-0"] });
             value["k3s"]["voters"] =
                 serde_json::json!({ "node1": "10.0.0.1", "node2": "10.0.0.2", "node3": "10.0.0.3" });
         }
