@@ -45,7 +45,7 @@ locals {
   # A volume stays in its zone. With no more zones than servers, each zone keeps a machine.
   volume_zones = slice(local.offering_zones["server"], 0, min(3, length(local.offering_zones["server"])))
   zones = { for role, zones in local.offering_zones : role => [
-    for zone in zones : zone if !var.storage_driver || contains(local.volume_zones, zone)
+    for zone in zones : zone if !local.has_driver || contains(local.volume_zones, zone)
   ] }
   subnets = { for role in local.roles : role => (
     var.subnets == null ? [for zone in local.zones[role] : local.default_subnets[zone]] : var.subnets

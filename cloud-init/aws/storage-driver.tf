@@ -2,6 +2,12 @@
 locals {
   manifests = "/var/lib/rancher/k3s/server/manifests"
 
+  has_driver = coalesce(var.storage_driver, local.began_with_driver && local.is_current)
+  # k3s makes local-path the default class, and the group deletes those volumes with their machines. The file keeps
+  # k3s from installing it. A cluster that has the class keeps it.
+  has_local_path     = coalesce(var.local_path, !local.has_driver && !local.began_with_driver)
+  without_local_path = local.has_local_path ? [] : [{ path = "${local.manifests}/local-storage.yaml.skip", content = "" }]
+
   driver_values = {
     controller = {
       region          = data.aws_region.this.name
@@ -37,19 +43,17 @@ locals {
     content = yamlencode({ "node-label+" = ["topology.kubernetes.io/region=${data.aws_region.this.name}"] })
   }
 
-  driver_files = { server = var.storage_driver ? [
+  driver_files = { server = concat(local.has_driver ? [
     local.region_label_file,
     { path = "${local.manifests}/storage-driver.yaml", content = yamlencode(local.driver_chart) },
-    # Otherwise local-path would take the claims that come before the driver. An existing cluster keeps that class.
-    { path = "${local.manifests}/local-storage.yaml.skip", content = "" },
-  ] : [], worker = var.storage_driver ? [local.region_label_file] : [] }
+  ] : [], local.without_local_path), worker = local.has_driver ? [local.region_label_file] : [] }
 
   ec2_arn = "arn:${data.aws_partition.this.partition}:ec2:${data.aws_region.this.name}:${data.aws_caller_identity.this.account_id}"
 }
 
 # The driver tags each volume with k8sTagClusterId. It can change no other volume, and no other cluster's machine.
 resource "aws_iam_role_policy" "volumes" {
-  count = var.storage_driver ? 1 : 0
+  count = local.has_driver ? 1 : 0
 
   role = aws_iam_role.muster["server"].id
   policy = jsonencode({

@@ -9,10 +9,13 @@ locals {
 
   # A stack keeps the default that it began with, because another series needs another quota. 0.5.0 recorded none.
   server_type = coalesce(var.server_type, try(terraform_data.fixed_inputs.input.default_server_type, "Standard_B2s"))
+
+  # A stack keeps the storage that it began with, because a change replaces its machines. 0.7.0 recorded none.
+  began_with_driver = try(terraform_data.fixed_inputs.input.default_storage_driver, false)
 }
 
 resource "terraform_data" "fixed_inputs" {
-  input = merge(local.fixed_inputs, { default_server_type = "Standard_B2ls_v2" })
+  input = merge(local.fixed_inputs, { default_server_type = "Standard_B2ls_v2", default_storage_driver = true })
 
   lifecycle {
     ignore_changes = [input]

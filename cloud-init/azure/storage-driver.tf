@@ -2,6 +2,12 @@
 locals {
   manifests = "/var/lib/rancher/k3s/server/manifests"
 
+  has_driver = coalesce(var.storage_driver, local.began_with_driver)
+  # k3s makes local-path the default class, and the group deletes those volumes with their machines. The file keeps
+  # k3s from installing it. A cluster that has the class keeps it.
+  has_local_path     = coalesce(var.local_path, !local.has_driver && !local.began_with_driver)
+  without_local_path = local.has_local_path ? [] : [{ path = "${local.manifests}/local-storage.yaml.skip", content = "" }]
+
   driver_objects = [
     {
       apiVersion = "helm.cattle.io/v1"
@@ -45,17 +51,15 @@ locals {
     },
   ]
 
-  driver_files = { server = var.storage_driver ? [
+  driver_files = { server = concat(local.has_driver ? [
     { path = "${local.manifests}/storage-driver.yaml", content = join("---\n", [for object in local.driver_objects : yamlencode(object)]) },
-    # Otherwise local-path would take the claims that come before the driver. An existing cluster keeps that class.
-    { path = "${local.manifests}/local-storage.yaml.skip", content = "" },
-  ] : [], worker = [] }
+  ] : [], local.without_local_path), worker = [] }
 
   volume_scopes = { group = data.azurerm_resource_group.this.id, subnet = var.subnet }
 }
 
 resource "azurerm_role_definition" "volumes" {
-  count = var.storage_driver ? 1 : 0
+  count = local.has_driver ? 1 : 0
 
   name  = "muster volumes ${local.deployment_hash}"
   scope = data.azurerm_resource_group.this.id
@@ -81,7 +85,7 @@ resource "azurerm_role_definition" "volumes" {
 }
 
 resource "azurerm_role_assignment" "volumes" {
-  for_each = var.storage_driver ? local.volume_scopes : {}
+  for_each = local.has_driver ? local.volume_scopes : {}
 
   scope              = each.value
   role_definition_id = azurerm_role_definition.volumes[0].role_definition_resource_id

@@ -178,7 +178,13 @@ variable "web_cidrs" {
 }
 
 variable "storage_driver" {
-  description = "Install the driver for managed disks as the default storage class"
+  description = "Install the driver for managed disks as the default storage class. On by default, except in a stack from before 0.8.0"
   type        = bool
-  default     = false
+  default     = null
+}
+
+variable "local_path" {
+  description = "Install k3s's local-path as a default storage class, although its volumes are deleted with their machines. Off by default, except in a stack from before 0.8.0 without the driver"
+  type        = bool
+  default     = null
 }

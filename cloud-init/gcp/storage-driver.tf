@@ -2,15 +2,19 @@
 locals {
   manifests = "/var/lib/rancher/k3s/server/manifests"
 
-  driver_files = { server = var.storage_driver ? [
+  has_driver = coalesce(var.storage_driver, local.began_with_driver)
+  # k3s makes local-path the default class, and the group deletes those volumes with their machines. The file keeps
+  # k3s from installing it. A cluster that has the class keeps it.
+  has_local_path     = coalesce(var.local_path, !local.has_driver && !local.began_with_driver)
+  without_local_path = local.has_local_path ? [] : [{ path = "${local.manifests}/local-storage.yaml.skip", content = "" }]
+
+  driver_files = { server = concat(local.has_driver ? [
     { path = "${local.manifests}/storage-driver.yaml", content = file("${path.module}/storage-driver.yaml") },
-    # Otherwise local-path would take the claims that come before the driver. An existing cluster keeps that class.
-    { path = "${local.manifests}/local-storage.yaml.skip", content = "" },
-  ] : [], worker = [] }
+  ] : [], local.without_local_path), worker = [] }
 }
 
 resource "google_project_iam_custom_role" "volumes" {
-  count = var.storage_driver ? 1 : 0
+  count = local.has_driver ? 1 : 0
 
   role_id = "${replace(var.name, "-", "_")}Volumes"
   title   = "Muster volumes"
@@ -34,7 +38,7 @@ resource "google_project_iam_custom_role" "volumes" {
 }
 
 resource "google_project_iam_member" "volumes" {
-  count = var.storage_driver ? 1 : 0
+  count = local.has_driver ? 1 : 0
 
   project = google_project_iam_custom_role.volumes[0].project
   role    = google_project_iam_custom_role.volumes[0].id
@@ -43,7 +47,7 @@ resource "google_project_iam_member" "volumes" {
 
 # To attach a disk, the caller must be a user of the machine's account.
 resource "google_service_account_iam_member" "volumes" {
-  for_each = var.storage_driver ? local.roles : []
+  for_each = local.has_driver ? local.roles : []
 
   service_account_id = google_service_account.muster[each.key].name
   role               = "roles/iam.serviceAccountUser"

@@ -38,6 +38,7 @@ CLOUDS = ["aws", "gcp", "azure", "hetzner", "openstack"]
 AZURE_OPEN_SIZES = r"Standard_(B\w+_v[2-9]|D\w+_v[4-9])"
 RELEASE_0_4 = "b2f0af2f"
 RELEASE_0_5 = "19546a38"
+RELEASE_0_7 = "4b81c0c4"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
 OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
 # What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
@@ -331,6 +332,34 @@ def an_azure_stack_of_0_5_keeps_its_server_type():
     assert stack.tofu("output", "-raw", "server_type") == "Standard_B2s"
 
 
+def only_a_new_stack_changes_its_default_storage():
+    def list_storage_files(state):
+        return [Path(path).name for path in state.machine("server").files if "/server/manifests/" in path]
+
+    for cloud in ["gcp", "azure"]:
+        inputs = PLACE[cloud] | {"program": args.muster}
+        without_driver = inputs | {"storage_driver": False}
+        states = Applies(load(cloud), cloud, inputs, without_driver, without_driver | {"local_path": True}).succeeded()
+        skip = "local-storage.yaml.skip"
+        assert [list_storage_files(state) for state in states] == [["storage-driver.yaml", skip], [skip], []]
+
+
+def an_aws_stack_of_0_7_keeps_its_storage():
+    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
+    publish_stock_image()
+    run("git", "archive", f"--output={work}/0.7.tar", RELEASE_0_7, "cloud-init/aws")
+    shutil.unpack_archive(work / "0.7.tar", work / "0.7")
+    old = Module(work / "0.7/cloud-init/aws")
+    old.set(program=args.muster)
+    old.apply()
+
+    old.load("cloud-init/aws")
+    changes = {one["address"]: one["change"] for one in old.plan()}
+    assert not [address for address, change in changes.items() if "delete" in change["actions"] or "volumes" in address], changes.keys()
+    old.apply()
+    assert not [path for path in Machine(describe_machines()[0]["user_data"]).files if "/server/manifests/" in path]
+
+
 def the_module_applies_with_only_a_program():
     global module
     token_file = work / "token"
@@ -347,6 +376,7 @@ def the_module_applies_with_only_a_program():
     output = module.apply()
 
     assert "Warning" not in output, output[-2000:]
+    assert Machine(describe_machines()[0]["user_data"]).list_manifests()[0]["spec"]["chart"] == "aws-ebs-csi-driver"
     assert [list_hooks(group) for group in list_groups()] == [["muster-launch", "muster-terminate"]] * 2
     assert [sorted(group["AvailabilityZones"]) for group in list_groups()] == [[REGION + "a", REGION + "b"]] * 2
 
@@ -493,6 +523,7 @@ CHECKS = [
     hetzner_takes_every_input,
     states_of_0_4_keep_their_resources,
     an_azure_stack_of_0_5_keeps_its_server_type,
+    only_a_new_stack_changes_its_default_storage,
     the_module_applies_with_only_a_program,
     nothing_is_open_to_the_world,
     a_second_plan_changes_nothing,
@@ -501,6 +532,7 @@ CHECKS = [
     the_module_is_destroyed,
     a_released_state_keeps_its_machines,
     an_aws_state_of_0_4_keeps_its_machines,
+    an_aws_stack_of_0_7_keeps_its_storage,
 ]
 
 parser = argparse.ArgumentParser()
