@@ -14,6 +14,7 @@ mod release;
 mod running;
 mod settings;
 mod ssh_keys;
+mod storage;
 #[cfg(test)]
 mod tests;
 mod users_file;
@@ -71,6 +72,9 @@ pub struct UserDataArgs {
     /// Let a machine leave the cluster when it is powered off. A server first waits for its successor. Always on with --cloud aws, gcp or azure.
     #[arg(long)]
     leave_on_poweroff: bool,
+    /// Keep k3s's storage class local-path on machines that leave at power-off, although its volumes are lost with them.
+    #[arg(long)]
+    local_path: bool,
     /// Find the other machines through this cloud, and keep to its size limit.
     #[arg(long, value_enum, ignore_case = true)]
     cloud: Option<Cloud>,
@@ -149,7 +153,7 @@ fn make_user_data(
         None => GroupToken::Cluster(generate_token()?),
     };
 
-    let MachineSettings { loaded, files, warnings } = build_settings(args, flags, &token)?;
+    let MachineSettings { loaded, mut files, warnings } = build_settings(args, flags, &token)?;
     let settings = &loaded.settings;
     let may_create = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     ensure!(
@@ -160,6 +164,7 @@ fn make_user_data(
     let mut notes: Vec<String> = loaded.notes.iter().map(|note| format!("Warning: {note}")).collect();
     notes.extend(floating_address::check(settings)?);
     notes.extend(warnings);
+    notes.extend(storage::leave_out_local_path(args, &settings.k3s, &mut files));
     notes.extend(args.from.as_deref().and_then(program::doubt_url));
     notes.extend(args.ssh_key.is_empty().then(|| ssh_keys::NONE_GIVEN.to_owned()));
     let (program, arm64_program) = choose_programs(args, release_url, &mut notes)?;

@@ -547,6 +547,21 @@ fn only_keys_that_a_machine_would_not_obey_get_a_warning() {
 }
 
 #[test]
+fn disposable_machines_get_local_path_only_on_request() {
+    for (options, is_left_out) in [
+        ("--cloud aws", true),
+        ("--leave-on-poweroff", true),
+        ("--cloud aws --local-path", false),
+        ("--cloud openstack", false),
+        ("", false),
+    ] {
+        let files = written_files(&Workstation::new().run(options).unwrap().text);
+        let skip = "/var/lib/rancher/k3s/server/manifests/local-storage.yaml.skip";
+        assert_eq!(files.contains_key(skip), is_left_out, "{options}");
+    }
+}
+
+#[test]
 fn each_file_goes_where_k3s_reads_it() {
     let user_data = run_with_files(&[
         ("config.yaml", "kube-apiserver-arg: [audit-policy-file=/var/lib/rancher/k3s/server/audit.yaml]"),
