@@ -89,11 +89,23 @@ fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
     files.into_iter().filter(|path| !fs::known_there(path).is_absent()).collect()
 }
 
+/// Like [`delete`], but the paths in `kept` stay, with the directories that lead to them.
+pub(super) fn delete_except(path: &Path, kept: &[PathBuf], mounts: &Mounts) -> anyhow::Result<()> {
+    if kept.iter().any(|kept| kept == path) {
+        return Ok(());
+    }
+    if !kept.iter().any(|kept| kept.starts_with(path)) {
+        return delete(path, mounts);
+    }
+    let names = fs::known_names(path).into_result()?.unwrap_or_default();
+    names.iter().try_for_each(|name| delete_except(&path.join(name), kept, mounts))
+}
+
 /// Deletes a file or a directory. A directory that is a mount point is emptied.
 ///
 /// # Errors
 /// When something is mounted inside it, which may be a volume with data. Nothing of it is deleted then.
-pub(crate) fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
+fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     if !fs::known_entry(path).into_result()?.is_some_and(|about| about.is_dir()) {
         return Ok(fs::remove(path)?);
     }
@@ -148,6 +160,21 @@ mod tests {
         assert!(goes.iter().all(|file| !root.path().join(file).exists()));
         assert!(stays.iter().all(|file| root.path().join(file).exists()));
         assert_eq!(of_k3s(&paths, true).unwrap(), [paths.data_dir.join(VOLUMES)]);
+    }
+
+    #[test]
+    fn data_that_was_moved_aside_stays_even_inside_the_data_directory() {
+        let stays = ["var/lib/rancher/k3s-discarded-1/db", "var/lib/rancher/k3s/server/db/etcd-old-7/db"];
+        let goes = ["var/lib/rancher/k3s/server/db/etcd/db", "var/lib/rancher/k3s/server/token"];
+        let (root, paths) = host(&[stays, goes].concat());
+
+        let kept =
+            Vec::from_iter(discarded::find(&paths.data_dir).unwrap().into_iter().map(|aside| aside.path));
+        for file in of_k3s(&paths, false).unwrap() {
+            delete_except(&file, &kept, &Mounts::default()).unwrap();
+        }
+        assert!(stays.iter().all(|file| root.path().join(file).exists()));
+        assert!(goes.iter().all(|file| !root.path().join(file).exists()));
     }
 
     #[test]

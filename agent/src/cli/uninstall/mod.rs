@@ -9,6 +9,7 @@
 //! interruption.
 
 pub(super) mod installed;
+mod kept;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,6 +37,7 @@ use muster_sys::edge::systemd::{self, Init};
 use muster_sys::edge::{clock, fs};
 use muster_sys::ledger;
 
+use self::kept::Kept;
 use super::remove::wipe_check::WipeCheck;
 use super::remove::{leave, reset};
 use crate::engine::requests;
@@ -53,6 +55,9 @@ pub(super) struct UninstallArgs {
     /// Also delete the local volumes of pods on this machine.
     #[arg(long)]
     delete_volumes: bool,
+    /// Also delete this machine's backups, its copy of the cluster token, and the data that was moved aside.
+    #[arg(long)]
+    purge: bool,
     /// Continue although a disruption budget protects a pod here. That pod ends.
     #[arg(long)]
     ignore_budgets: bool,
@@ -68,6 +73,8 @@ struct Uninstall {
     owns_k3s: bool,
     exit: Exit,
     check: WipeCheck,
+    /// `None` with `--purge`.
+    kept: Option<Kept>,
 }
 
 pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result<u8> {
@@ -86,6 +93,7 @@ pub(super) fn uninstall(ctx: &Invocation, args: UninstallArgs) -> anyhow::Result
         owns_k3s: owns_k3s(&paths, has_data)?,
         exit: if args.give_up_cluster { Exit::None } else { exit },
         check: WipeCheck::new(ctx, &paths, None, args.give_up_cluster),
+        kept: if args.purge { None } else { Some(Kept::find(ctx, &paths)?) },
         paths,
     };
     let leaves = plan.exit == Exit::Leave;
@@ -185,15 +193,16 @@ impl Uninstall {
                 "Muster stops. k3s and the host's settings stay: Muster did not install this k3s.".to_owned(),
             );
         }
-        steps.push(format!(
-            "Muster is deleted, with /etc/muster, the token, and the backups in {}.",
-            state_dir.display()
-        ));
+        steps.push(format!("Muster is deleted, with /etc/muster and its state in {}.", state_dir.display()));
         for (number, step) in steps.iter().enumerate() {
             print!("{}", muster_sys::wrap::wrap(step, &format!("{}. ", number + 1), "   ", screen::width()));
         }
+        match &self.kept {
+            Some(kept) => kept.describe(),
+            None => paragraph!("The backups, the token and all data that was moved aside are deleted, too."),
+        }
         if self.args.give_up_cluster && self.owns_k3s {
-            paragraph!("Danger: if this is the last server, the cluster and its data are lost for good.");
+            paragraph!("Danger: if this is the last server, only a backup can bring the cluster back.");
         }
         if self.owns_k3s {
             let fate = if self.args.delete_volumes {
@@ -232,12 +241,13 @@ impl Uninstall {
         wipes_k3s: Option<Admitted<to::WipeMachine>>,
     ) -> anyhow::Result<()> {
         let paths = &self.paths;
+        let kept = self.kept.as_ref().map(|kept| kept.put_aside(paths)).transpose()?.unwrap_or_default();
         if wipes_k3s.is_some() {
             for left in leftovers::end(&paths.data_dir).await {
                 eprintln!("This is left until the next reboot: {left}");
             }
             println!("[x] End the pods");
-            delete(&installed::of_k3s(paths, self.args.delete_volumes)?)?;
+            delete(&installed::of_k3s(paths, self.args.delete_volumes)?, &kept)?;
             for directory in [&*paths.data_dir, Path::new("/var/lib/rancher"), Path::new("/etc/rancher")] {
                 // The directory stays if it holds anything else.
                 let _ = fs::remove_directory(directory);
@@ -257,7 +267,13 @@ impl Uninstall {
             }
             println!("[x] Undo the changes to this host");
         }
-        delete(&installed::of_muster(paths))?;
+        delete(&installed::of_muster(paths), &kept)?;
+        if !kept.is_empty() {
+            paragraph!(
+                "These stay, and hold secrets of the cluster. Delete them before you give the machine away:"
+            );
+            kept.iter().for_each(|path| println!("  {}", path.display()));
+        }
         if !fs::known_there(&paths.state_dir).is_absent()
             && !paths.state_dir.to_string_lossy().contains("muster")
         {
@@ -274,9 +290,9 @@ fn is_of_module(report: &StepReport) -> bool {
     profile::row(&report.row).is_some_and(|row| matches!(row.kind, RowKind::Module(..)))
 }
 
-fn delete(files: &[PathBuf]) -> anyhow::Result<()> {
+fn delete(files: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> {
     let Known::Yes(mounts) = Mounts::now() else { bail!("the mounted file systems cannot be listed") };
-    files.iter().try_for_each(|file| installed::delete(file, &mounts))
+    files.iter().try_for_each(|file| installed::delete_except(file, kept, &mounts))
 }
 
 #[cfg(test)]

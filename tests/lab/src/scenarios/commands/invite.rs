@@ -143,7 +143,7 @@ fn invite(ctx: &mut Context) -> Result<()> {
     typed(ctx, first, "muster status")?;
 
     typed(ctx, first, &format!("muster remove {}", worker.name))?;
-    typed(ctx, third, "muster uninstall")?;
+    typed(ctx, third, "muster uninstall --purge")?;
     assert_uninstalled(third)?;
     let nodes = run(first, "k3s kubectl get nodes --no-headers")?;
     ensure!(

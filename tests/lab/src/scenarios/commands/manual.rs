@@ -121,14 +121,14 @@ pub(crate) fn manual(ctx: &mut Context) -> Result<()> {
     // A member leaves first, also if Muster does not run.
     typed(
         other,
-        "systemctl stop muster && rm -f /run/muster/status.json && muster uninstall --yes",
+        "systemctl stop muster && rm -f /run/muster/status.json && muster uninstall --purge --yes",
         &mut said,
     )?;
     ensure!(said.contains("Leave the cluster"), "it did not leave: {said}");
     // The last server has the only copy of the cluster.
     typed(
         host,
-        "{ muster uninstall --yes; test $? = 1; } && muster uninstall --give-up-cluster --yes",
+        "{ muster uninstall --yes; test $? = 1; } && muster uninstall --give-up-cluster --purge --yes",
         &mut said,
     )?;
     let left = host.shell("ls -d /usr/local/bin/* /etc/muster /etc/rancher /var/lib/muster /var/lib/rancher 2>/dev/null; pgrep -l 'k3s|muster'; true")?;
