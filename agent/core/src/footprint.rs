@@ -40,6 +40,7 @@ pub enum Field<'a> {
     Annotation(&'a str),
     Spec(&'a str),
     Condition(&'a str),
+    Finalizers,
     /// The list in an EndpointSlice.
     Endpoints,
 }

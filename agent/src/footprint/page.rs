@@ -23,6 +23,7 @@ fn describe_field(field: &Field<'_>) -> String {
         Field::ConfiguredLabels => "the labels of `labels.on-servers` and `labels.on-agents`".to_owned(),
         Field::Annotation(key) => format!("annotation `{key}`"),
         Field::Spec(key) => format!("`spec.{key}`"),
+        Field::Finalizers => "`metadata.finalizers`".to_owned(),
         Field::Endpoints => "`endpoints`".to_owned(),
         Field::Condition(kind) => format!("condition `{kind}`"),
     }

@@ -159,7 +159,7 @@ fn find_undeclared_part(patch: &Value, declared: &[Field<'_>]) -> Option<String>
     // `uid` and `resourceVersion` are preconditions.
     let known: [(&Value, &[&str]); 3] = [
         (patch, &["metadata", "spec", "status", "endpoints"]),
-        (&patch["metadata"], &["labels", "annotations", "uid", "resourceVersion"]),
+        (&patch["metadata"], &["labels", "annotations", "finalizers", "uid", "resourceVersion"]),
         (&patch["status"], &["conditions"]),
     ];
     if let Some(key) = known.iter().find_map(|(part, keys)| list_keys(part).find(|key| !keys.contains(key))) {
@@ -170,6 +170,7 @@ fn find_undeclared_part(patch: &Value, declared: &[Field<'_>]) -> Option<String>
     let mut changed = (list_keys(&patch["metadata"]["labels"]).map(Field::Label))
         .chain(list_keys(&patch["metadata"]["annotations"]).map(Field::Annotation))
         .chain(list_keys(&patch["spec"]).map(Field::Spec))
+        .chain(patch["metadata"].get("finalizers").map(|_| Field::Finalizers))
         .chain(patch.get("endpoints").map(|_| Field::Endpoints))
         .chain(conditions.map(|condition| Field::Condition(condition["type"].as_str().unwrap_or_default())));
     let may_be_configured = |field: &Field<'_>| {
