@@ -83,6 +83,8 @@ pub struct NodeInfo {
     /// The uid, which distinguishes a node from another one that later took its name.
     pub uid: String,
     pub resource_version: String,
+    /// When it registered, in UTC.
+    pub created: Option<String>,
     /// The Ready condition; absent when no kubelet has written one.
     pub ready: Known<NodeReady>,
     /// Roles from its labels, sorted: `control-plane`, `etcd`, ...
@@ -155,6 +157,7 @@ impl From<Node> for NodeInfo {
             name: node.metadata.name,
             uid: node.metadata.uid,
             resource_version: node.metadata.resource_version,
+            created: node.metadata.creation_timestamp,
             ready,
             roles: labels.keys().filter_map(|key| key.strip_prefix(ROLE_PREFIX).map(str::to_owned)).collect(),
             addresses: internal.map(|address| address.address).collect(),

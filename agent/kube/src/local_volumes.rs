@@ -1,8 +1,13 @@
 //! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
 
+mod mounts;
+pub mod rebind;
+
+use std::collections::BTreeMap;
+
 use anyhow::Context;
 use muster_core::types::labels::{EXPENDABLE, INSTANCE, LOCAL_CLAIMS};
-use muster_core::types::{Instance, Known, brief};
+use muster_core::types::{Instance, Known, NodeReady, brief};
 use muster_features::local_volumes::{ClaimList, LocalClaim, REPLACEMENT};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::WriteMode;
@@ -18,6 +23,8 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
 /// A claim that Muster has deleted, and that a finalizer keeps for longer, is reported as stranded.
 const DELETION_SECONDS: i64 = 600;
+/// A kubelet writes its Node's status every five minutes, so this means at least five minutes of silence.
+const SILENCE_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
@@ -42,8 +49,24 @@ impl KubeReader<'_> {
         list.map(|list: List<Volume>| list.items.iter().filter(is_here).filter_map(name_claim).collect())
     }
 
-    /// The local claims of the whole cluster. Without any, this takes two small requests.
+    /// The node of each claim that has a local volume.
+    pub async fn locate_local_claims(&self) -> Result<BTreeMap<String, String>, KubeError> {
+        let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
+        let nodes = self.nodes("").await?;
+
+        let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
+        Ok(in_use.filter_map(|volume| Some((name_claim(volume)?, find_machine(volume, &nodes)?.0))).collect())
+    }
+
+    /// The local claims of the whole cluster. Without any, this takes three small requests.
     pub async fn list_local_claims(&self) -> Result<ClaimList, KubeError> {
+        let mut list = self.summarise_volumes().await?;
+        list.interrupted = self.list_interrupted_rebinds().await?;
+        self.add_mounts(&mut list.claims).await?;
+        Ok(list)
+    }
+
+    async fn summarise_volumes(&self) -> Result<ClaimList, KubeError> {
         let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
         if !volumes.items.iter().any(|volume| list_pins(volume).next().is_some() || is_replicated(volume)) {
             return Ok(summarise(&volumes.items, &[], &[], &self.nodes(LOCAL_CLAIMS).await?));
@@ -76,10 +99,9 @@ impl KubeReader<'_> {
     }
 
     async fn list_waiting_pods(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
-        let path = format!("/api/v1/namespaces/{namespace}/pods");
-        let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
-        pods.items.retain(|pod| is_replaceable_user(pod, claim));
-        Ok(pods.items)
+        let mut pods = self.list_users(namespace, claim).await?;
+        pods.retain(|pod| is_replaceable_user(pod, claim));
+        Ok(pods)
     }
 }
 
@@ -227,9 +249,16 @@ fn summarise(
     let describe = |volume: &Volume| {
         let (node, has_node) = find_machine(volume, nodes)?;
         let is_provisioned = volume.metadata.annotation(PROVISIONER).is_some();
-        let its_node = nodes.iter().find(|one| one.name == node).filter(|_| is_provisioned);
+        let named = nodes.iter().find(|one| one.name == node);
+        let its_node = named.filter(|_| is_provisioned);
+        let holder = volume.metadata.annotation(INSTANCE).map(Instance::from);
         Some(LocalClaim {
-            holder: volume.metadata.annotation(INSTANCE).map(Instance::from),
+            predates_node: holder.is_none() && its_node.is_some_and(|one| predates(volume, one)),
+            holder,
+            directory: volume.directory().map(brief),
+            creates_directory: volume.creates_directory(),
+            lacks_directory: false,
+            is_node_down: named.is_some_and(is_down),
             instance_of_node: its_node.and_then(|one| Some(one.annotations.get(INSTANCE)?.as_str().into())),
             node_uid: its_node.map(|one| one.uid.clone()),
             name: name_claim(volume)?,
@@ -247,8 +276,22 @@ fn summarise(
         replicated: volumes.iter().filter(has_needed_replicas).filter_map(name_claim).collect(),
         claims: volumes.iter().filter_map(describe).collect(),
         named: named.map(|node| (node.name.clone(), read_named_claims(node))).collect(),
-        is_recent: false,
+        ..ClaimList::default()
     }
+}
+
+/// Times in the API's format sort like their texts.
+fn predates(volume: &Volume, node: &NodeInfo) -> bool {
+    let times = volume.metadata.creation_timestamp.as_ref().zip(node.created.as_ref());
+    times.is_some_and(|(volume, node)| volume < node)
+}
+
+/// Whether a Node was declared destroyed, or has been silent for longer than a reboot takes.
+fn is_down(node: &NodeInfo) -> bool {
+    let long_ago = clock::utc(clock::wall_seconds() - SILENCE_SECONDS);
+    let is_old = node.reported.as_ref().is_some_and(|at| *at < long_ago);
+
+    matches!(node.ready, Known::Yes(NodeReady::Unheard(_))) && (is_old || node.is_out_of_service())
 }
 
 /// `None` if nobody needs the volume any more: its claim is deleted, or ends with its pod.
@@ -356,6 +399,37 @@ mod tests {
         assert!(is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 2" })));
         assert!(!is_in_cluster(json!({ PROVISIONER: "local-path", INSTANCE: "gcp 1" })));
         assert!(is_in_cluster(json!({ INSTANCE: "gcp 1" })));
+    }
+
+    #[test]
+    fn a_volume_that_names_no_instance_is_lost_if_its_node_has_registered_after_it() {
+        let is_in_cluster = |registered: &str, annotations: Value| {
+            let node =
+                NodeInfo { name: "node4".into(), created: Some(registered.into()), ..NodeInfo::default() };
+            let mut local = volume(HOSTNAME, &["node4"]);
+            local["metadata"] =
+                json!({ "annotations": annotations, "creationTimestamp": "2026-12-19T21:00:00Z" });
+            let claims = [stored(json!({ "metadata": { "uid": "u1" } }))];
+            summarise(&[stored(local)], &claims, &[], &[node]).claims[0].is_in_cluster()
+        };
+        let later = "2026-12-19T21:00:30Z";
+
+        assert!(is_in_cluster("2026-12-19T21:00:00Z", json!({ PROVISIONER: "local-path" })));
+        assert!(!is_in_cluster(later, json!({ PROVISIONER: "local-path" })));
+        assert!(is_in_cluster(later, json!({ PROVISIONER: "local-path", INSTANCE: "gcp 2" })));
+        assert!(is_in_cluster(later, json!({})), "an operator may create a volume before its node");
+    }
+
+    #[test]
+    fn a_node_is_down_after_a_long_silence_and_not_during_a_reboot() {
+        let is_down_after = |seconds: i64, ready: NodeReady| {
+            let reported = Some(clock::utc(clock::wall_seconds() - seconds));
+            is_down(&NodeInfo { ready: Known::Yes(ready), reported, ..NodeInfo::default() })
+        };
+
+        assert!(is_down_after(700, NodeReady::Unheard("".into())));
+        assert!(!is_down_after(400, NodeReady::Unheard("".into())));
+        assert!(!is_down_after(700, NodeReady::Ready), "its clock is slow");
     }
 
     #[test]

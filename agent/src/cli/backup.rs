@@ -3,7 +3,9 @@
 mod check;
 pub(super) mod local;
 mod save;
+pub(super) mod volumes;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -96,6 +98,13 @@ pub(super) enum BackupCommand {
         #[arg(long, value_name = "DIRECTORY")]
         to: PathBuf,
     },
+}
+
+#[derive(Serialize)]
+struct MadeBackup<'a> {
+    #[serde(flatten)]
+    about: &'a About,
+    local_claims: &'a Option<BTreeMap<String, String>>,
 }
 
 #[derive(Serialize)]
@@ -224,8 +233,9 @@ fn make_backup(ctx: &Invocation, settings: &Settings, reason: Reason) -> anyhow:
 
 fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let about = taken(ctx, settings)?;
+    let (_, manifest) = LocalBackup::get(ctx, settings, &about.id)?.open(None)?;
     if ctx.json {
-        print_json(&about)?;
+        print_json(&MadeBackup { about: &about, local_claims: &manifest.local_claims })?;
         return Ok(DONE);
     }
     if settings.k3s.datastore.is_some() {
@@ -236,7 +246,7 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     } else {
         println!("Backup {} was made and checked.", about.id);
     }
-    print_omitted(&LocalBackup::get(ctx, settings, &about.id)?.open(None)?.1);
+    print_omitted(&manifest);
     let has_peers = ctx.status()?.peers.iter().any(|peer| peer.live);
     if settings.backups.on && settings.backups.copies > 0 && has_peers {
         println!("Other machines copy it now. To see who has it: muster backup list");
@@ -358,6 +368,7 @@ fn print_omitted(manifest: &Manifest) {
             manifest.omitted.len()
         );
     }
+    volumes::print_local_claims(manifest);
 }
 
 fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {

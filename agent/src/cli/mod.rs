@@ -19,6 +19,7 @@ mod invite;
 mod local_k3s;
 mod on_workstation;
 mod pause;
+mod rebind;
 mod recover;
 mod relay;
 mod remove;
@@ -187,6 +188,7 @@ fn execute(mut cli: Cli) -> ExitCode {
             status::health::health(ctx, status::health::HealthQuery { ready, wait })
         }
         Command::Recover(args) => recover::recover(ctx, args),
+        Command::Rebind(args) => rebind::rebind(ctx, &args),
         Command::Reset { args, wait } => match run_async(remove::reset::reset(ctx, args)) {
             Ok(DONE) if wait.is_wanted() && ctx.status().is_ok() => up::arrival::follow_until_ready(ctx),
             other => other,

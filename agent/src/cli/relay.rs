@@ -178,6 +178,7 @@ fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
         Command::Upgrade { command: Some(UpgradeCommand::Muster { files, .. }) } => {
             files.iter_mut().collect()
         }
+        Command::Rebind(args) => args.kubeconfig.iter_mut().collect(),
         _ => Vec::new(),
     }
 }

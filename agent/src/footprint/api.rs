@@ -1,6 +1,6 @@
 //! Muster's writes to the Kubernetes API.
 
-use muster_core::footprint::Field::{Annotation, Condition, ConfiguredLabels, Label, Spec};
+use muster_core::footprint::Field::{Annotation, Condition, ConfiguredLabels, Finalizers, Label, Spec};
 use muster_core::footprint::Verb::{Create, Delete, Patch, Update};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
@@ -148,6 +148,20 @@ const WRITES: &[Write] = &[
             why: "`muster secrets repair` saves Secrets again, so that every server can read them",
             stopped_by: "Only that command writes them",
             undone: "Their content does not change",
+        },
+    },
+    Write {
+        requests: &[
+            whole(&[Create, Patch, Delete], "configmaps", "kube-system/muster-rebind-*"),
+            patch("persistentvolumes", "*", &[Spec("persistentVolumeReclaimPolicy"), Finalizers]),
+            whole(&[Create, Delete], "persistentvolumes", "*"),
+            whole(&[Delete], "pods", "*/*"),
+        ],
+        purpose: Purpose {
+            why: "`muster rebind` replaces a volume with one on another node, and restarts the pods that wait for it. \
+                  Meanwhile a ConfigMap with the label `muster.internal/rebind` has a copy of the old one",
+            stopped_by: "Only that command writes them",
+            undone: "Run it on the old node",
         },
     },
 ];

@@ -7,11 +7,14 @@
 //! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
 //! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
 //!
-//! Names are used again. So a server writes on each provisioned volume which instance holds it.
+//! Names are used again. So a server writes on each provisioned volume which instance holds it. A volume that
+//! is too young for that is lost if its Node has registered after it.
 //!
 //! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
 //! a server has written its claims from a recent list, even if there are none.
 
+mod lost;
+pub mod rebind;
 mod step;
 
 use std::collections::BTreeMap;
@@ -25,8 +28,8 @@ use muster_core::feature::{Condition, Feature, Objection, Saved, Situation, View
 use muster_core::footprint::Write;
 use muster_core::gossip::{Ask, Claim, Departure, Role};
 use muster_core::status::Status;
-use muster_core::types::labels::{EXPENDABLE, INSTANCE};
-use muster_core::types::{Instance, Known, Phase, Rule, Why, brief};
+use muster_core::types::labels::EXPENDABLE;
+use muster_core::types::{Instance, Known, Phase, Rule, Why};
 pub use step::{REPLACEMENT, VolumeStep};
 
 /// After this time, a machine whose claims no server has written needs a person.
@@ -90,6 +93,16 @@ pub struct LocalClaim {
     pub instance_of_node: Option<Instance>,
     /// The uid of that Node, with the same exception.
     pub node_uid: Option<String>,
+    /// Whether the volume names no holder, is older than its Node, and no pod has found its directory there.
+    pub predates_node: bool,
+    /// Whether its Node was declared destroyed, or has been silent for minutes.
+    pub is_node_down: bool,
+    /// Where the volume is on its node. None for the volume of a storage driver.
+    pub directory: Option<String>,
+    /// Whether the kubelet replaces a missing directory with an empty one.
+    pub creates_directory: bool,
+    /// Whether a pod waits because the directory does not exist.
+    pub lacks_directory: bool,
 }
 
 impl LocalClaim {
@@ -102,8 +115,16 @@ impl LocalClaim {
 
     /// Whether the machine that holds the volume has a Node.
     pub fn is_in_cluster(&self) -> bool {
-        self.has_node && self.find_former_instance().is_none()
+        self.has_node && !self.predates_node && self.find_former_instance().is_none()
     }
+}
+
+/// A `muster rebind` that has stopped halfway.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InterruptedRebind {
+    pub claim: String,
+    /// It has the copy of the volume.
+    pub config_map: String,
 }
 
 /// A server's list of the cluster's local claims.
@@ -114,6 +135,7 @@ pub struct ClaimList {
     pub replicated: Vec<String>,
     /// The claims that each Node names. An empty list confirms that a machine that ends has none.
     pub named: BTreeMap<String, Vec<String>>,
+    pub interrupted: Vec<InterruptedRebind>,
     /// Whether it was read while a machine ends, and so is only seconds old.
     pub is_recent: bool,
 }
@@ -220,7 +242,7 @@ fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GonePr
 }
 
 fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
-    list.claims.iter().find_map(|claim| {
+    list.claims.iter().filter(|claim| !claim.predates_node).find_map(|claim| {
         let instance = claim.instance_of_node.clone()?;
         let has_gained_cloud = |holder: &Instance| holder.is_without_cloud() && !instance.is_without_cloud();
 
@@ -354,14 +376,12 @@ fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
         .iter()
         .filter(|claim| is_in_group && claim.is_in_cluster() && !claim.is_expendable)
         .collect();
-    let lost: Vec<&LocalClaim> =
-        list_stranded(seen, list).filter(|claim| prove_loss(seen, claim).is_none()).collect();
 
     let mut risk = warn_of_risk(&at_risk);
     if risk.is_none() && is_in_group {
         risk = warn_of_replicas(&list.replicated);
     }
-    risk.into_iter().chain(report_loss(&lost)).collect()
+    risk.into_iter().chain(lost::report_lost_claims(seen, list)).collect()
 }
 
 fn warn_of_replicas(claims: &[String]) -> Option<Why> {
@@ -382,28 +402,6 @@ fn warn_of_risk(claims: &[&LocalClaim]) -> Option<Why> {
     let next =
         format!("use a cloud's storage driver. If the data may be lost: {}", mark_command(&first.name));
     Some(Why::new(Rule::VolumeLocal, detail, next))
-}
-
-fn report_loss(claims: &[&LocalClaim]) -> Option<Why> {
-    let first = claims.first()?;
-    let subject = name_first(claims.iter().map(|claim| &*claim.name))?;
-
-    let (node, mark) = (&first.node, mark_command(&first.name));
-    let Some(former) = first.find_former_instance() else {
-        let detail = format!("{subject} is on a machine that is gone ({node}), so its pod cannot start");
-        let next = format!("bring {node} back. Or start with an empty volume: {mark}");
-        return Some(Why::new(Rule::VolumeStranded, detail, next));
-    };
-
-    let former = if former.is_without_cloud() { "an earlier machine".to_owned() } else { brief(former.id()) };
-    let detail = format!("{subject} was on the disk of {former}, and {node} is another instance now");
-    let way_on = match first.is_expendable {
-        true => format!("Muster replaces the claim once the cloud reports {former} as terminated"),
-        false => format!("to start with an empty volume: {mark}"),
-    };
-    let next =
-        format!("{way_on}. If {node} still has that disk: kubectl annotate pv {} {INSTANCE}-", first.volume);
-    Some(Why::new(Rule::VolumeStranded, detail, next))
 }
 
 #[cfg(test)]

@@ -115,6 +115,45 @@ fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     assert!(list_rules(&expendable).is_empty());
 }
 
+fn first_claim(seen: &mut Observed) -> &mut LocalClaim {
+    &mut Arc::make_mut(facts_of::<LocalVolumes>(seen).list.as_mut().unwrap()).claims[0]
+}
+
+#[test]
+fn a_volume_that_is_older_than_its_node_is_reported_and_never_tied_to_it() {
+    let mut seen = with_holder(None, false);
+    first_claim(&mut seen).predates_node = true;
+
+    assert_eq!(plan_step(&seen), None);
+    assert_eq!(list_rules(&seen), ["volume-stranded"]);
+}
+
+#[test]
+fn every_claim_without_its_data_is_reported_with_the_command_that_moves_it() {
+    let losses: [fn(&mut LocalClaim); 4] = [
+        |claim| (claim.node, claim.has_node) = ("node9".into(), false),
+        |claim| claim.predates_node = true,
+        |claim| claim.lacks_directory = true,
+        |claim| claim.is_node_down = true,
+    ];
+    let mut seen = with_claim("node2", true, false);
+    seen.discovery.group.has_lifecycle = false;
+    let list = Arc::make_mut(facts_of::<LocalVolumes>(&mut seen).list.as_mut().unwrap());
+    for (number, lose) in losses.iter().enumerate() {
+        let (name, directory) = (format!("shop/{number}"), Some(format!("/srv/{number}")));
+        let mut claim = LocalClaim { name, directory, ..list.claims[0].clone() };
+        lose(&mut claim);
+        list.claims.push(claim);
+    }
+
+    let warnings = list_warnings(view_of(&seen));
+    assert_eq!(warnings.len(), losses.len());
+    for (number, why) in warnings.iter().enumerate() {
+        let advice = format!("/srv/{number} on any node, and run there: muster rebind shop/{number}");
+        assert!(why.rule == Rule::VolumeStranded && why.next.contains(&advice), "{why:?}");
+    }
+}
+
 /// No cloud names node2. Its volume was tied to machine 2 under the Node `u1`.
 fn without_cloud(live: &[u8], node_uid: &str, is_expendable: bool) -> Observed {
     let ours = settings(&[]);

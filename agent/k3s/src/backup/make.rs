@@ -3,6 +3,7 @@
 //! only the files.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -15,9 +16,11 @@ use muster_core::config::{DatastoreSettings, Settings};
 use muster_core::founding::Certificate;
 use muster_core::identity::BackupKey;
 use muster_core::identity::successor::ages;
+use muster_core::k3s::K3sRole;
 use muster_core::status::Status;
 use muster_core::types::{ClusterId, Known, Secret, try_yes};
 use muster_database::DatabaseAddress;
+use muster_kube::KubeReader;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::{clock, fs};
 
@@ -41,6 +44,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct BackupMaker {
     backup_dir: BackupDir,
     paths: Paths,
+    api: SocketAddr,
     key: BackupKey,
     cluster: String,
     /// The name of this machine.
@@ -72,6 +76,7 @@ impl BackupMaker {
         Some(Self {
             backup_dir: BackupDir::new(&settings.state_dir),
             paths: Paths::of(settings),
+            api: SocketAddr::new(crate::loopback(&settings.k3s.service_cidr), 6443),
             key,
             cluster: settings.cluster.clone(),
             name: name.to_owned(),
@@ -148,6 +153,8 @@ impl BackupMaker {
             }
             None => Some(self.snapshot(http, scratch.path(), size).await?),
         };
+        // After the snapshot, so that the list has even its youngest claim.
+        let manifest = Manifest { local_claims: self.locate_local_claims(http).await, ..Manifest::default() };
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
         let chance: [u8; 19] = clock::random()?;
         let about = About {
@@ -170,7 +177,16 @@ impl BackupMaker {
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
         let one = self.clone();
-        tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about)).await?
+        tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about, manifest)).await?
+    }
+
+    /// `None` if the API does not answer, which must not prevent a backup.
+    async fn locate_local_claims(&self, http: &Http) -> Option<BTreeMap<String, String>> {
+        if self.is_etcd_stopped {
+            return None;
+        }
+        let api = KubeReader::local(http, K3sRole::Server, &self.paths, self.api);
+        api.assume_absent("the backup then says that they are unknown")?.locate_local_claims().await.ok()
     }
 
     /// Downloads a snapshot of etcd into `scratch`.
@@ -187,8 +203,8 @@ impl BackupMaker {
         scratch: &tempfile::TempDir,
         file: Option<&Path>,
         mut about: About,
+        mut manifest: Manifest,
     ) -> anyhow::Result<About> {
-        let mut manifest = Manifest::default();
         if let Some(file) = file {
             let length = snapshot::checked(file)?;
             let seen = snapshot::summary(file, length)?;

@@ -11,6 +11,7 @@ pub mod dir;
 pub mod drill;
 pub mod exchange;
 pub mod find;
+mod host_paths;
 pub mod make;
 pub mod pack;
 pub mod rehearsal;

@@ -141,6 +141,10 @@ pub struct Manifest {
     /// Why each of these files or directories is not in the backup. Files with a secret are not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub omitted: BTreeMap<String, String>,
+    /// The node of each claim with a local volume, whose data no backup has. `None` if that is unknown: the API did
+    /// not answer, or the backup is from before Muster 0.8.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub local_claims: Option<BTreeMap<String, String>>,
 }
 
 impl Manifest {

@@ -15,6 +15,7 @@ use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::protobuf::{Field, take_field};
 
 use super::bolt::{Bolt, BoltBucket, BoltError, Writer};
+use super::host_paths::require_directory;
 use super::pack::HashingReader;
 use crate::etcd::bootstrap::{self, Entries};
 use crate::secrets::key_file::ENCRYPTED;
@@ -366,7 +367,7 @@ pub fn raised(
                             going.insert(object.to_vec());
                         }
                     }
-                    tree.put(key, value)
+                    tree.put(key, &require_directory(key_of(value).unwrap_or_default(), value))
                 })?;
                 revision = last.and_then(|last| last.checked_add(by)).unwrap_or_default();
                 if i64::try_from(revision).is_err() {

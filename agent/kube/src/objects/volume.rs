@@ -5,8 +5,8 @@ use serde::Deserialize;
 use super::Object;
 use super::selector::Requirement;
 
-pub type Volume = Object<VolumeSpec>;
-pub type VolumeClaim = Object<ClaimSpec>;
+pub type Volume = Object<VolumeSpec, BindingStatus>;
+pub type VolumeClaim = Object<ClaimSpec, BindingStatus>;
 
 impl Volume {
     /// The namespace and the name of its claim.
@@ -17,6 +17,17 @@ impl Volume {
 
     pub fn is_bound_to(&self, claim: &VolumeClaim) -> bool {
         self.spec.claim_ref.as_ref().is_some_and(|bound| bound.uid.as_ref() == Some(&claim.metadata.uid))
+    }
+
+    /// The directory on its node, unless a storage driver provides the volume.
+    pub fn directory(&self) -> Option<&str> {
+        self.spec.local.as_ref().or(self.spec.host_path.as_ref()).map(|source| source.path.as_str())
+    }
+
+    /// Whether the kubelet creates a missing directory. With any other volume, the pod waits instead.
+    pub fn creates_directory(&self) -> bool {
+        let source = self.spec.host_path.as_ref();
+        source.is_some_and(|source| source.kind.as_deref() != Some("Directory"))
     }
 
     /// A Node must meet one of these to use the volume. Without any, every Node can.
@@ -31,6 +42,31 @@ impl Volume {
 pub struct VolumeSpec {
     claim_ref: Option<ClaimReference>,
     node_affinity: Option<NodeAffinity>,
+    local: Option<DirectorySource>,
+    host_path: Option<DirectorySource>,
+}
+
+#[derive(Deserialize)]
+struct DirectorySource {
+    path: String,
+    #[serde(rename = "type")]
+    kind: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+pub struct BindingStatus {
+    phase: Option<String>,
+}
+
+impl BindingStatus {
+    pub fn is_bound(&self) -> bool {
+        self.phase.as_deref() == Some("Bound")
+    }
+
+    /// Whether the volume's claim was deleted.
+    pub fn is_released(&self) -> bool {
+        self.phase.as_deref() == Some("Released")
+    }
 }
 
 #[derive(Deserialize)]
@@ -63,4 +99,5 @@ pub struct NodeTerm {
 #[serde(rename_all = "camelCase")]
 pub struct ClaimSpec {
     pub storage_class_name: Option<String>,
+    pub volume_name: Option<String>,
 }

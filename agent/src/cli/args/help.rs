@@ -56,6 +56,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
         "Repair a cluster",
         &[
             ("recover", "Recover from a lost quorum, or go back to a backup"),
+            ("rebind", "Bind a claim to the copy of its volume on this machine"),
             ("reset", "Make this machine a new node"),
             ("fold", "Repair a split cluster"),
             ("founding", "Show who created the cluster, or start again"),

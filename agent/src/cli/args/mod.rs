@@ -18,6 +18,7 @@ use muster_config::Flags;
 use super::address::AddressCommand;
 use super::backup::BackupCommand;
 use super::drill::DrillCommand;
+use super::rebind::RebindArgs;
 use super::recover::RecoverArgs;
 use super::remove::{discarded, reset};
 use super::revisions::RevisionCommand;
@@ -185,8 +186,8 @@ pub(super) enum Command {
     Remove(muster_client::cli::remove::RemoveArgs),
     /// Remove Muster and k3s from this machine: leave the cluster, stop the pods, undo the changes to the host, and delete the files.
     ///
-    /// k3s's data, the token and the backups on this machine are deleted. Local volumes stay. Refused where this machine may have the only
-    /// copy of the cluster's data, or the other servers need it.
+    /// k3s's data is deleted. Local volumes, backups, the token and data that was moved aside stay. Refused where this machine may have
+    /// the only copy of the cluster's data, or the other servers need it.
     #[command(
         after_help = "Examples:\n  muster uninstall\n  muster uninstall --give-up-cluster    on the last server"
     )]
@@ -257,6 +258,13 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Bind a claim to the copy of its local volume on this machine. Run it as root, after you have copied the directory here.
+    ///
+    /// The directory must have the same path as on the old node. Refused while a pod there may still write. No data is copied or deleted.
+    #[command(
+        after_help = "Examples:\n  muster rebind shop/data --yes\n  muster rebind shop/data --kubeconfig admin.yaml --yes    on an agent"
+    )]
+    Rebind(RebindArgs),
     /// Make this machine a new node: it forgets which node it was, and joins the cluster again.
     ///
     /// For a copied disk, a damaged ledger, or data of another cluster. What it gives up is moved aside, not deleted. Refused where this

@@ -9,7 +9,7 @@ use muster_core::config::Settings;
 use muster_k3s::backup::Reason;
 
 use super::local::LocalBackup;
-use super::{describe, make_backup};
+use super::{MadeBackup, describe, make_backup};
 
 pub(super) fn save(
     ctx: &Invocation,
@@ -33,7 +33,7 @@ pub(super) fn save(
     let file = saved_backup::put(&found.path, to)?;
 
     if ctx.json {
-        print_json(&about)?;
+        print_json(&MadeBackup { about: &about, local_claims: &manifest.local_claims })?;
         return Ok(DONE);
     }
     describe(&about, &manifest);

@@ -38,7 +38,7 @@ use super::copy::is_copy;
 use super::setup::{Setup, Unpacked, read_token};
 use super::{RecoverArgs, other_cluster};
 use crate::cli::backup::local::{open_file, read_description};
-use crate::cli::backup::{describe, read_contents, store};
+use crate::cli::backup::{describe, read_contents, store, volumes};
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::give_up_cluster;
 use crate::cli::up::arrival::follow_founding;
@@ -201,7 +201,7 @@ fn refuse_live_server(status: &Status) -> anyhow::Result<()> {
 }
 
 fn show(preparation: &Preparation) {
-    println!("\nWhat is lost: everything that was written after it.");
+    volumes::print_loss_with_machines();
     if preparation.replaces_cluster {
         println!("This machine has another cluster. Its data is moved aside, not deleted.");
     }

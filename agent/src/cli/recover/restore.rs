@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
+use muster_client::cli::FAILED;
 use muster_client::cli::context::{Invocation, unconfirmed};
-use muster_client::cli::{FAILED, runtime};
 use muster_core::backup::{BackupInfo, HEARTBEAT_SILENCE, StoreContents};
 use muster_core::config::Settings;
 use muster_core::decide::admission::requirements::Restore;
@@ -18,15 +18,14 @@ use muster_k3s::Paths;
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::snapshot;
 use muster_k3s::data::reset::restored;
-use muster_k3s::etcd::{EtcdReader, bootstrap};
+use muster_k3s::etcd::bootstrap;
 use muster_k3s::passwords::PasswordHistory;
 use muster_sys::edge::clock;
-use muster_sys::edge::http::Http;
 
 use super::copy::is_copy;
 use super::{RecoverArgs, alone, follow_recovery};
 use crate::cli::backup::local::{LocalBackup, names_file};
-use crate::cli::backup::{WORKS_ONLY, age, describe, read_contents, store};
+use crate::cli::backup::{WORKS_ONLY, age, describe, read_contents, store, volumes};
 use crate::cli::up::arrival::follow_founding;
 use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
@@ -57,18 +56,12 @@ pub(super) fn living(
     backup.check(&certificate.ca_hash, &status.k3s.version).map_err(anyhow::Error::msg)?;
     describe(&about, &manifest);
     let paths = Paths::of(&settings);
-    let http = Http::new();
-    let now = runtime()?.block_on(async {
-        EtcdReader::local(&http, &paths).assume_absent("it is only shown")?.revision().await.ok()
-    });
     let age = age(about.taken_unix);
-    match now.filter(|_| about.cluster_id == certificate.cluster_id) {
-        Some(now) => paragraph!(
-            "\nWhat is lost: everything that was written in the last {age}, which is {} changes.",
-            now.saturating_sub(about.revision)
-        ),
-        None => println!("\nWhat is lost: everything that was written in the last {age}."),
-    }
+    paragraph!("\nWhat is lost: every change to Kubernetes objects in the last {age}.");
+    paragraph!(
+        "Volumes keep their present data. A claim that is newer than the backup disappears, but its data is not \
+         deleted. A claim that was deleted since may return without its data."
+    );
     paragraph!(
         "What stays: the settings and files of muster config. k3s applies their manifests again. To take a change \
          back, too: muster config undo"
@@ -203,7 +196,8 @@ pub(super) fn all_lost(
             before.name
         );
     }
-    println!("\nWhat is lost: everything that was written after it.");
+    volumes::fetch_and_print(ctx, &settings, &about.id);
+    volumes::print_loss_with_machines();
     println!("The waiting machines restore the cluster from it, and join one at a time.");
     paragraph!(
         "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \

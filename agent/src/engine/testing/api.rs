@@ -78,7 +78,7 @@ impl Api {
             .collect()
     }
 
-    pub(super) fn answer(&mut self, request: &Request) -> HttpResponse {
+    pub fn answer(&mut self, request: &Request) -> HttpResponse {
         let path = request.uri().path().trim_end_matches("/status");
         let body: Value = serde_json::from_slice(request.body()).unwrap_or_default();
         let method = request.method().as_str();

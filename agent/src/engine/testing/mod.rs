@@ -12,7 +12,7 @@ mod process;
 mod script;
 mod story;
 
-pub(crate) use api::{Request, relay, reply};
+pub(crate) use api::{Api, Request, relay, reply};
 pub(crate) use bystander::Bystander;
 pub(crate) use checks::survives_every_fault;
 pub(crate) use idle::Idle;

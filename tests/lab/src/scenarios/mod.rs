@@ -53,6 +53,8 @@ pub struct Scenario {
     pub needs_stand_in: Option<&'static str>,
     /// Why it cannot run on the stand-in.
     needs_real_k3s: Option<&'static str>,
+    /// The add-on of k3s whose image it needs.
+    needs_add_on: Option<&'static str>,
     /// An environment variable without which it cannot run.
     needs_variable: Option<&'static str>,
     /// Whether it upgrades k3s, so that a real one needs a second release.
@@ -91,6 +93,7 @@ impl Scenario {
             after: None,
             needs_stand_in: None,
             needs_real_k3s: None,
+            needs_add_on: None,
             needs_variable: None,
             upgrades: false,
             released: None,
@@ -116,6 +119,10 @@ impl Scenario {
         Self { needs_real_k3s: Some(reason), ..self }
     }
 
+    const fn with_add_on(self, name: &'static str) -> Self {
+        Self { needs_add_on: Some(name), ..self }
+    }
+
     const fn with_variable(self, name: &'static str) -> Self {
         Self { needs_variable: Some(name), ..self }
     }
@@ -137,6 +144,10 @@ impl Scenario {
     pub fn obstacle(&self, binaries: &Binaries) -> Option<String> {
         if let Some(name) = self.needs_variable.filter(|name| std::env::var_os(name).is_none()) {
             return Some(format!("it needs {name}"));
+        }
+        if let Some(name) = self.needs_add_on.filter(|name| binaries.real && !binaries.add_ons.contains(name))
+        {
+            return Some(format!("it needs the image of {name}: --images DIR"));
         }
         let lacks_release = self.upgrades && binaries.next.is_none();
         let release = || lacks_release.then(|| "it needs a second release: --next-k3s PATH".to_owned());

@@ -29,7 +29,10 @@ fn add_services(tree: &Path) -> Result<()> {
     let release = server.ancestors().nth(2).context("PostgreSQL's directory")?;
     let shared = Path::new("/usr/share/postgresql").join(release.file_name().unwrap_or_default());
 
-    let mut files = vec![server.clone(), postgres("initdb")?, PathBuf::from(HAPROXY)];
+    let mut files = vec![server.clone(), PathBuf::from(HAPROXY)];
+    for program in ["initdb", "pg_basebackup", "psql"] {
+        files.push(postgres(program)?);
+    }
     let linked = Run::new("ldd").args(&files).ok()?;
     let libraries = linked.split_whitespace().filter(|word| word.starts_with('/') && !word.ends_with(':'));
     files.extend(libraries.map(PathBuf::from));

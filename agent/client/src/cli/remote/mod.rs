@@ -37,6 +37,13 @@ pub struct Target {
     context: Option<String>,
 }
 
+impl Target {
+    /// The file's current context.
+    pub fn of_file(file: PathBuf) -> Self {
+        Self { file, context: None }
+    }
+}
+
 /// Adds `--kubeconfig` and `--context` if the command works with them.
 pub fn add_flags(command: clap::Command) -> clap::Command {
     if !COMMANDS.contains(&command.get_name()) {

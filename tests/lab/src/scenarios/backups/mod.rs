@@ -1,6 +1,7 @@
 //! Backups, their stores, and restores.
 
 mod hardened_restore;
+mod kept_data;
 mod latest_backup;
 mod second_cluster;
 pub(super) mod snapshots;
@@ -18,4 +19,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     without_store::SCENARIOS,
     switched_off::SCENARIOS,
     second_cluster::SCENARIOS,
+    kept_data::SCENARIOS,
 ];

@@ -8,6 +8,7 @@ use crate::host::Host;
 use crate::lab::Lab;
 use crate::pods;
 use crate::scenarios::Scenario;
+use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
 use crate::scenarios::healing::heal::role;
 
@@ -57,15 +58,17 @@ pub(crate) fn lose_claims(
         Ok(read_phase("cache").ok().filter(|phase| phase == "Pending"))
     })?;
     let report = ctx.until("the other claim is reported", 60, || {
-        Ok(find_report()?.filter(|said| said.contains(INSTANCE)))
+        Ok(find_report()?.filter(|said| said.contains("rebind")))
     })?;
     ctx.fact("report", report);
     ensure!(read_phase("db")? == "Bound", "a claim that is not expendable was replaced");
 
     // The advice for a machine that still has the disk.
-    server.shell(&format!("kubectl annotate pv db {INSTANCE}-"))?;
-    ctx.until("the report ends", 60, || {
-        Ok(find_report()?.is_none_or(|said| !said.contains(INSTANCE)).then_some(()))
+    agent.write_mode("/root/admin.yaml", server.shell("muster kubeconfig")?, 0o600)?;
+    agent.shell("mkdir -p /var/lib/rancher/k3s/storage/db/rows")?;
+    run(agent, "muster rebind default/db --kubeconfig /root/admin.yaml --yes")?;
+    ctx.until("the report ends", 90, || {
+        Ok(find_report()?.is_none_or(|said| !said.contains("rebind")).then_some(()))
     })
 }
 

@@ -4,6 +4,7 @@ pub(super) mod emptied_disk;
 mod pod_network;
 pub(super) mod pod_test;
 mod spread_add_ons;
+mod volume_recipe;
 pub(super) mod volumes;
 
 use super::Scenario;
@@ -14,4 +15,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     spread_add_ons::SCENARIOS,
     volumes::SCENARIOS,
     emptied_disk::SCENARIOS,
+    volume_recipe::SCENARIOS,
 ];

@@ -74,6 +74,7 @@ pub(super) const ROWS: &[Row] = &[
         r#"create $CORE/secrets '{"metadata":{"name":"muster-repair-node1"}}'"#,
         "lacks $CORE/secrets muster-repair",
     ),
+    row("`muster rebind`", End::PlayedBy("volume-recipe")),
     row("It marks a cluster that has fast failover", IN_USE),
     // Kubernetes undoes it, as `cargo lab bench failover` checks.
     row("A dead machine's pods", End::Stays),

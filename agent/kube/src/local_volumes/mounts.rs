@@ -1,0 +1,139 @@
+//! What the kubelets report about the directories of local volumes.
+
+use muster_core::types::chain;
+use muster_features::local_volumes::LocalClaim;
+use serde::Deserialize;
+
+use super::LIST_BYTES;
+use crate::objects::List;
+use crate::objects::pod::Pod;
+use crate::{KubeError, KubeReader};
+
+const FAILED_MOUNTS: &str = "/api/v1/events?fieldSelector=reason%3DFailedMount";
+/// How the kubelet's message ends for a `local` volume, and for a `hostPath` of the type `Directory`.
+const MISSING_DIRECTORY: [&str; 2] = [" does not exist", " is not a directory"];
+
+/// An event, which the kubelet repeats for as long as the pod waits.
+#[derive(Deserialize)]
+pub(super) struct FailedMount {
+    #[serde(default)]
+    message: String,
+    #[serde(rename = "involvedObject")]
+    pod: PodReference,
+}
+
+#[derive(Deserialize)]
+struct PodReference {
+    uid: Option<String>,
+}
+
+impl FailedMount {
+    fn misses_directory_of(&self, volume: &str) -> bool {
+        self.message.contains(&format!(" for volume \"{volume}\" "))
+            && MISSING_DIRECTORY.iter().any(|end| self.message.ends_with(end))
+    }
+}
+
+/// The kubelet creates a pod's sandbox only after it has mounted all volumes.
+pub(super) fn has_mounted(pod: &Pod) -> bool {
+    let has_sandbox =
+        pod.status.conditions.find("PodReadyToStartContainers").is_some_and(|one| one.status == "True");
+    has_sandbox || pod.status.container_statuses.iter().any(|container| container.state.running.is_some())
+}
+
+/// An event outlives its cause by an hour, so the pod must still wait.
+pub(super) fn waits_for_directory(pod: &Pod, volume: &str, failures: &[FailedMount]) -> bool {
+    let mut its_own = failures.iter().filter(|failure| failure.pod.uid.as_ref() == Some(&pod.metadata.uid));
+    !has_mounted(pod) && its_own.any(|failure| failure.misses_directory_of(volume))
+}
+
+impl KubeReader<'_> {
+    pub(super) async fn list_failed_mounts(&self) -> Result<Vec<FailedMount>, KubeError> {
+        let events: List<FailedMount> = self.read(FAILED_MOUNTS, LIST_BYTES, "the events").await?;
+        Ok(events.items)
+    }
+
+    /// The pods on a Node that name a claim.
+    pub(super) async fn list_users(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
+        let path = format!("/api/v1/namespaces/{namespace}/pods");
+        let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
+        pods.items.retain(|pod| pod.spec.node_name.is_some() && pod.list_claims().any(|name| name == claim));
+        Ok(pods.items)
+    }
+
+    /// Adds what the claims' pods prove. It lists pods only for the claims that are in doubt.
+    pub(super) async fn add_mounts(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
+        if claims.is_empty() {
+            return Ok(());
+        }
+        // A flood of events must not hide the claims from a machine that is being terminated.
+        let failures = self.list_failed_mounts().await.unwrap_or_else(|error| {
+            tracing::warn!(error = %chain(&error), "volumes without their directory cannot be reported");
+            Vec::new()
+        });
+
+        for claim in claims {
+            let has_failed = failures.iter().any(|failure| failure.misses_directory_of(&claim.volume));
+            if let Some((namespace, name)) = claim.name.split_once('/')
+                && (has_failed || claim.predates_node)
+            {
+                let users = self.list_users(namespace, name).await?;
+                judge_directory(claim, &users, &failures);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn judge_directory(claim: &mut LocalClaim, users: &[Pod], failures: &[FailedMount]) {
+    claim.lacks_directory = users.iter().any(|pod| waits_for_directory(pod, &claim.volume, failures));
+
+    // A machine that has only registered its Node again still has the directory.
+    if !claim.creates_directory && users.iter().any(has_mounted) {
+        claim.predates_node = false;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::objects::testing::stored;
+
+    const LOCAL: &str =
+        r#"MountVolume.NewMounter initialization failed for volume "pv" : path "/srv/pv" does not exist"#;
+    const HOST_PATH: &str = r#"MountVolume.SetUp failed for volume "pv" : hostPath type check failed: /srv/pv is not a directory"#;
+
+    fn judge(mut claim: LocalClaim, pod_uid: &str, is_running: bool, message: &str) -> LocalClaim {
+        let state = if is_running { json!({ "running": {} }) } else { json!({ "waiting": {} }) };
+        let pod = json!({ "metadata": { "uid": pod_uid }, "status": { "containerStatuses": [{ "state": state }] } });
+        let failure = stored(json!({ "message": message, "involvedObject": { "uid": "p1" } }));
+
+        claim.volume = "pv".into();
+        judge_directory(&mut claim, &[stored(pod)], &[failure]);
+        claim
+    }
+
+    #[test]
+    fn a_directory_is_missing_while_a_pod_waits_for_it() {
+        let is_missing =
+            |uid, is_running, message| judge(LocalClaim::default(), uid, is_running, message).lacks_directory;
+
+        assert!(is_missing("p1", false, LOCAL) && is_missing("p1", false, HOST_PATH));
+        assert!(!is_missing("p1", true, LOCAL), "it has been restored");
+        assert!(!is_missing("p2", false, LOCAL), "the event is about an earlier pod");
+        assert!(!is_missing("p1", false, &LOCAL.replace("\"pv\"", "\"pv-2\"")));
+    }
+
+    #[test]
+    fn a_running_pod_proves_the_directory_unless_the_kubelet_has_created_it() {
+        let stays_in_doubt = |creates_directory, is_running| {
+            let claim = LocalClaim { predates_node: true, creates_directory, ..LocalClaim::default() };
+            judge(claim, "p1", is_running, "").predates_node
+        };
+
+        assert!(!stays_in_doubt(false, true));
+        assert!(stays_in_doubt(true, true) && stays_in_doubt(false, false));
+    }
+}

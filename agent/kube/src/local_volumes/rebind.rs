@@ -1,0 +1,266 @@
+//! Binds a claim to the copy of its directory on another node.
+//!
+//! The node affinity of a PersistentVolume cannot change, so the volume is replaced by one of the same name. The claim
+//! is never touched: Kubernetes calls it `Lost` for a moment, and then binds it again.
+//!
+//! ```text
+//! save the volume in a ConfigMap --> Retain --> delete it --> look for writers again --> create it with Retain
+//!     --> wait until the claim is bound --> restore its reclaim policy --> delete the ConfigMap
+//! ```
+//!
+//! **A provisioner deletes the data of a released volume with the policy `Delete`.** So a volume has that policy only
+//! while it is bound to its claim, and is not being deleted. After an interruption, the same steps are taken again.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use muster_core::types::labels::INSTANCE;
+use muster_core::types::{Known, NodeReady, brief};
+use muster_features::local_volumes::rebind::{NodeState, OldNode};
+use muster_features::local_volumes::{InterruptedRebind, REPLACEMENT};
+use muster_sys::edge::clock;
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::mounts::{has_mounted, waits_for_directory};
+use super::{HOSTNAME, LIST_BYTES, VOLUMES, find_machine};
+use crate::objects::volume::{Volume, VolumeClaim};
+use crate::objects::{DataObject, List, Object};
+use crate::{KubeApi, KubeError, KubeReader, NodeInfo};
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+/// The label of the ConfigMap, and its annotation with the claim.
+const REBIND: &str = "muster.internal/rebind";
+const POLICY: &str = "persistentVolumeReclaimPolicy";
+const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
+/// Kubernetes looks at a lost claim every 15 seconds.
+const BINDING_TIMEOUT_SECONDS: u32 = 90;
+/// An older ConfigMap belongs to no running command.
+const INTERRUPTED_AFTER_SECONDS: i64 = 120;
+
+/// A claim with its volume, as they are before the first change.
+pub struct Rebind {
+    pub directory: String,
+    pub old_node: String,
+    namespace: String,
+    claim: String,
+    claim_uid: String,
+    volume_name: String,
+    /// With the fields that Muster does not know, and the reclaim policy from before any interrupted attempt.
+    volume: Value,
+    /// `None` if an interrupted attempt has deleted the volume.
+    volume_uid: Option<String>,
+}
+
+fn name_config_map(volume: &str) -> String {
+    format!("muster-rebind-{volume}")
+}
+
+fn locate_claim(namespace: &str, claim: &str) -> String {
+    format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}")
+}
+
+impl KubeReader<'_> {
+    pub(super) async fn list_interrupted_rebinds(&self) -> Result<Vec<InterruptedRebind>, KubeError> {
+        let path = format!("{CONFIG_MAPS}?labelSelector={REBIND}");
+        let saved: List<Object> = self.read(&path, LIST_BYTES, "the ConfigMaps").await?;
+        let long_ago = clock::utc(clock::wall_seconds() - INTERRUPTED_AFTER_SECONDS);
+
+        let mut interrupted = Vec::new();
+        for Object { metadata, .. } in saved.items {
+            if let Some(claim) = metadata.annotation(REBIND)
+                && metadata.creation_timestamp.as_ref().is_some_and(|at| *at < long_ago)
+            {
+                interrupted
+                    .push(InterruptedRebind { claim: brief(claim), config_map: brief(&metadata.name) });
+            }
+        }
+        Ok(interrupted)
+    }
+
+    pub async fn plan_rebind(&self, namespace: &str, name: &str) -> anyhow::Result<Rebind> {
+        let claim: Option<VolumeClaim> = self.find_object(&locate_claim(namespace, name)).await?;
+        let claim = claim.filter(|claim| !claim.metadata.is_deleted()).with_context(|| {
+            format!("there is no claim {namespace}/{name}, or it is being deleted. See: kubectl get pvc -A")
+        })?;
+        let volume_name = claim.spec.volume_name.clone().context("the claim has no volume yet")?;
+
+        let present: Option<Value> = self.find_object(&format!("{VOLUMES}/{volume_name}")).await?;
+        let saved = self.find_saved_volume(&volume_name).await?;
+        let mut whole =
+            present.clone().or(saved.clone()).with_context(|| format!("its volume {volume_name} is gone"))?;
+        if let Some(saved) = &saved {
+            whole["spec"][POLICY] = saved["spec"][POLICY].clone();
+        }
+
+        let volume = Volume::deserialize(&whole).context("its volume cannot be read")?;
+        ensure!(volume.is_bound_to(&claim), "the volume {volume_name} is not bound to this claim");
+        ensure!(
+            volume.metadata.annotation(REPLACEMENT).is_none(),
+            "the claim is expendable, and Muster is replacing it with an empty one"
+        );
+        let machine = find_machine(&volume, &self.nodes("").await?);
+        let (Some(directory), Some((old_node, _))) = (volume.directory(), machine) else {
+            bail!("{volume_name} is not a local or hostPath volume of one node");
+        };
+
+        Ok(Rebind {
+            directory: directory.to_owned(),
+            old_node,
+            namespace: namespace.to_owned(),
+            claim: name.to_owned(),
+            claim_uid: claim.metadata.uid,
+            volume_name,
+            volume: whole,
+            volume_uid: present.map(|_| volume.metadata.uid),
+        })
+    }
+
+    async fn find_saved_volume(&self, volume: &str) -> anyhow::Result<Option<Value>> {
+        let path = format!("{CONFIG_MAPS}/{}", name_config_map(volume));
+        let Some(saved) = self.find_object::<DataObject>(&path).await? else { return Ok(None) };
+
+        let text = saved.data.get("volume").map_or("", String::as_str);
+        serde_json::from_str(text).map(Some).with_context(|| format!("{path} cannot be read"))
+    }
+
+    /// Fails if the old copy may still change. `live` names the machines whose Muster answers.
+    pub async fn refuse_writers(&self, plan: &Rebind, target: &str, live: &[String]) -> anyhow::Result<()> {
+        if plan.old_node == target {
+            return Ok(());
+        }
+        let state = match self.node(&plan.old_node).await.into_result()? {
+            None => NodeState::Deleted,
+            Some(NodeInfo { ready: Known::Yes(NodeReady::Ready | NodeReady::NotReady), .. }) => {
+                NodeState::Reporting
+            }
+            Some(node) if node.is_out_of_service() => NodeState::Destroyed,
+            Some(_) => NodeState::Silent,
+        };
+
+        let failures = self.list_failed_mounts().await?;
+        let mut pods = Vec::new();
+        for pod in self.list_users(&plan.namespace, &plan.claim).await? {
+            if !pod.has_ended() && !waits_for_directory(&pod, &plan.volume_name, &failures) {
+                pods.push(format!("{}/{}", plan.namespace, pod.metadata.name));
+            }
+        }
+
+        let old =
+            OldNode { name: &plan.old_node, state, muster_answers: live.contains(&plan.old_node), pods };
+        match old.find_writer() {
+            Some(refusal) => bail!(refusal),
+            None => Ok(()),
+        }
+    }
+}
+
+impl KubeApi<'_> {
+    /// The caller has found the directory on `target`, and has called [`KubeReader::refuse_writers`].
+    pub async fn rebind(&self, plan: &Rebind, target: &NodeInfo, live: &[String]) -> anyhow::Result<()> {
+        let volume_path = format!("{VOLUMES}/{}", plan.volume_name);
+        self.save_volume(plan).await?;
+        if let Some(uid) = &plan.volume_uid {
+            self.delete_volume_and_keep_data(&volume_path, uid).await?;
+        }
+
+        // No pod can start without the volume, but one may have started since the first check.
+        self.refuse_writers(plan, &target.name, live).await?;
+        self.delete_pods_without_volume(plan).await?;
+        self.put(WriteMode::Create, VOLUMES, &build_volume(&plan.volume, target), "the new volume").await?;
+
+        self.await_binding(plan).await?;
+        let policy = json!({ "spec": { POLICY: plan.volume["spec"][POLICY] } });
+        self.put(WriteMode::Merge, &volume_path, &policy, "the volume's reclaim policy").await?;
+
+        let saved_path = format!("{CONFIG_MAPS}/{}", name_config_map(&plan.volume_name));
+        if let Some(saved) = self.find_object::<Object>(&saved_path).await? {
+            self.delete(&saved_path, &saved.metadata.uid, "the deletion of the ConfigMap").await?;
+        }
+        Ok(())
+    }
+
+    /// Not on the claim, whose owner could otherwise choose the directory of the new volume.
+    async fn save_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
+        let name = name_config_map(&plan.volume_name);
+        let claim = format!("{}/{}", plan.namespace, plan.claim);
+        let saved = json!({
+            "apiVersion": "v1", "kind": "ConfigMap",
+            "metadata": { "name": name, "labels": { REBIND: "true" }, "annotations": { REBIND: claim } },
+            "data": { "volume": plan.volume.to_string() },
+        });
+
+        let what = "the copy of the volume";
+        match self.put(WriteMode::Create, CONFIG_MAPS, &saved, what).await {
+            Err(KubeError::Status { status: 409, .. }) => {
+                self.put(WriteMode::Merge, &format!("{CONFIG_MAPS}/{name}"), &saved, what).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn delete_volume_and_keep_data(&self, path: &str, uid: &str) -> Result<(), KubeError> {
+        let what = "the deletion of the old volume";
+        let retain = json!({ "metadata": { "uid": uid }, "spec": { POLICY: "Retain" } });
+        self.put(WriteMode::Merge, path, &retain, what).await?;
+        self.delete(path, uid, what).await?;
+
+        // Kubernetes keeps a volume for as long as it is bound.
+        let release = json!({ "metadata": { "uid": uid, "finalizers": null } });
+        match self.put(WriteMode::Merge, path, &release, what).await {
+            Err(KubeError::Status { status: 404, .. }) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// A pod that waits for the directory stays on its Node, so its controller must create another one.
+    async fn delete_pods_without_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
+        for pod in self.list_waiting_pods(&plan.namespace, &plan.claim).await? {
+            if !has_mounted(&pod) && !pod.has_ended() {
+                let path = format!("/api/v1/namespaces/{}/pods/{}", plan.namespace, pod.metadata.name);
+                self.delete(&path, &pod.metadata.uid, "the deletion of the waiting pod").await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn await_binding(&self, plan: &Rebind) -> anyhow::Result<()> {
+        for _ in 0..BINDING_TIMEOUT_SECONDS {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let claim: Option<VolumeClaim> =
+                self.find_object(&locate_claim(&plan.namespace, &plan.claim)).await?;
+            let claim =
+                claim.filter(|claim| claim.metadata.uid == plan.claim_uid && !claim.metadata.is_deleted());
+            if claim.context("the claim was deleted meanwhile, and its data is kept")?.status.is_bound() {
+                return Ok(());
+            }
+        }
+        bail!("Kubernetes has not bound the claim within {BINDING_TIMEOUT_SECONDS} s")
+    }
+}
+
+fn build_volume(old: &Value, node: &NodeInfo) -> Value {
+    let mut volume = json!({ "apiVersion": "v1", "kind": "PersistentVolume", "spec": old["spec"] });
+    for field in ["name", "labels", "annotations", "ownerReferences"] {
+        volume["metadata"][field] = old["metadata"][field].clone();
+    }
+    if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
+        // The servers write the new holder.
+        annotations.remove(INSTANCE);
+        if let Some(selected) = annotations.get_mut(SELECTED_NODE) {
+            *selected = json!(node.name);
+        }
+    }
+
+    let hostname = node.labels.get(HOSTNAME).unwrap_or(&node.name);
+    let term = json!({ "matchExpressions": [{ "key": HOSTNAME, "operator": "In", "values": [hostname] }] });
+    let spec = &mut volume["spec"];
+    spec["nodeAffinity"] = json!({ "required": { "nodeSelectorTerms": [term] } });
+    spec[POLICY] = json!("Retain");
+    if let Some(host_path) = spec.get_mut("hostPath") {
+        // Otherwise the kubelet would create an empty directory after the next loss.
+        host_path["type"] = json!("Directory");
+    }
+    volume
+}
