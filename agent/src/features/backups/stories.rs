@@ -108,8 +108,9 @@ impl Story for World {
     }
 
     /// The heartbeat and the check of the store are no steps. A drill needs a k3s, so here it has no result.
+    /// A backup that cannot list the local claims says so itself, and is no failure.
     fn is_effect(call: &str) -> bool {
-        let is_reading = call.starts_with("GET /bucket");
+        let is_reading = call.starts_with("GET /bucket") || call.starts_with("GET /api/");
         let no_steps = ["/alive", "/checks/"];
         let of_sandbox = ["drill", "sandbox", "run/systemd", "daemon-reload"];
         let of_verifying = ["/*/files", "/*/manifest.json", "/*/etcd-snapshot.db", "backup-verified"];
