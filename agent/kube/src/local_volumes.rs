@@ -52,7 +52,7 @@ impl KubeReader<'_> {
     /// The node of each claim that has a local volume.
     pub async fn locate_local_claims(&self) -> Result<BTreeMap<String, String>, KubeError> {
         let volumes: List<Volume> = self.read(VOLUMES, LIST_BYTES, "the volumes").await?;
-        let nodes = self.nodes("").await?;
+        let nodes = self.nodes_as_written("").await?;
 
         let in_use = volumes.items.iter().filter(|volume| !volume.status.is_released());
         Ok(in_use.filter_map(|volume| Some((name_claim(volume)?, find_machine(volume, &nodes)?.0))).collect())
