@@ -148,8 +148,11 @@ pub(super) fn deb(ctx: &mut Context) -> Result<()> {
     let (made, lab, host) = life(ctx, &DEB)?;
     let said = unnoticed(&host, "dpkg -P muster")?;
     ensure!(said.contains("/var/lib/rancher/k3s"), "the purge does not say what it leaves: {said}");
-    ensure!(!host.path("/var/lib/muster").exists(), "the purge left Muster's state");
-    ensure!(!host.path("/etc/muster").exists(), "the purge left the token");
+    let left =
+        host.shell("ls /var/lib/muster /etc/muster 2>/dev/null | grep -v -e : -e uninstalled-; true")?;
+    ensure!(left.trim().is_empty(), "the purge left Muster's state or settings in place: {left}");
+    host.shell("test -s /var/lib/muster/uninstalled-*/muster/token")
+        .context("the purge deleted the token")?;
     ensure!(!enabled_to_leave(&host)?, "the purge left muster-leave.service enabled");
     let example = "./usr/share/doc/muster/examples/muster.openrc";
     let script =
