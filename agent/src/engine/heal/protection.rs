@@ -8,8 +8,7 @@ impl Real {
     /// Without the policy, a machine would be drained for an order that it ignores. And any agent could have written
     /// the silence, the instance or the address by which a Node is judged gone.
     pub(in crate::engine) async fn check_protection(&self, remedy: &Remedy) -> anyhow::Result<()> {
-        let gives_order =
-            matches!(remedy, Remedy::Promote { .. } | Remedy::Appoint { .. } | Remedy::Reboot { .. });
+        let gives_order = matches!(remedy, Remedy::Promote { .. } | Remedy::Reboot { .. });
         let trusts_node =
             matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. });
         if !gives_order && !trusts_node {
