@@ -689,9 +689,9 @@ rules! {
             | "[does not let that machine go](clouds.md#local-volumes)"
             | "move the data to the volumes of a storage driver, or mark the claim as expendable";
         VolumeStranded "volume-stranded" Person:
-            "a claim is bound to the disk of a machine that is gone, so its pod cannot start"
+            "the data of a local volume is missing, because its machine or its directory is gone"
             | "changes nothing"
-            | "bring the machine back. To start with an empty volume, [mark the claim as expendable](clouds.md#local-volumes)";
+            | "bring the machine back, or [restore the data on any node](volumes.md#restore-a-volume) and run `muster rebind` there. To start with an empty volume, [mark the claim as expendable](clouds.md#local-volumes)";
         MachineGone "machine-gone" Muster:
             "a machine is [gone](recovery.md#machines-that-are-gone), and still has a Node"
             | "deletes the Node"
