@@ -235,19 +235,31 @@ fn followed(
     cluster: Option<(GroupToken, TokenSource)>,
     previous: Option<Secret>,
 ) -> (Option<(GroupToken, TokenSource)>, Option<Secret>) {
-    let Some((GroupToken::Cluster(token), source)) = cluster else { return (cluster, previous) };
-    let (state, file) = (tokens.places.beneath(tokens.merged.state_dir()), next_token_file::FILE);
-    let next = file.read(&state).into_result().unwrap_or_else(|unread| {
+    match cluster {
+        Some((GroupToken::Cluster(token), source)) => {
+            let next = read_next_token(tokens, &next_token_file::FILE).filter(|next| next.follows(&token));
+            let (token, other) = next.map_or((token, None), |next| next.tokens());
+            (Some((GroupToken::Cluster(token), source)), previous.or(other))
+        }
+        Some((GroupToken::Worker(token), source)) => {
+            let next =
+                read_next_token(tokens, &next_token_file::WORKER_FILE).filter(|next| next.replaces(&token));
+            (Some((GroupToken::Worker(next.map_or(token, |next| next.token)), source)), previous)
+        }
+        None => (None, previous),
+    }
+}
+
+fn read_next_token<T>(tokens: &mut Tokens<'_>, file: &fs::state::StateFile<T>) -> Option<T> {
+    let state = tokens.places.beneath(tokens.merged.state_dir());
+    file.read(&state).into_result().unwrap_or_else(|unread| {
         // A user who cannot look into the state directory changes nothing with the configured token.
         if let Known::Yes(()) = fs::known_there(&file.path(&state)) {
             tokens.fingerprint.watch(&file.path(&state));
             tokens.problems.push(ConfigError::NextToken { unread, advice: file.advice });
         }
         None
-    });
-    let next = next.filter(|next| next.follows(&token));
-    let (token, other) = next.map_or((token, None), |next| next.tokens());
-    (Some((GroupToken::Cluster(token), source)), previous.or(other))
+    })
 }
 
 /// Puts the permanent values of this machine's cluster into the settings, as far as they are known.

@@ -8,6 +8,7 @@
 
 pub mod add_ons;
 pub mod address;
+pub mod admin_binding;
 pub mod backups;
 pub mod consent;
 pub mod etcd_space;
@@ -22,6 +23,7 @@ pub mod passwords;
 pub mod pod_tests;
 pub mod pruning;
 pub mod reboots;
+pub mod removals;
 pub mod revisions;
 pub mod secrets_key;
 pub mod stranded_pods;
@@ -48,6 +50,8 @@ pub fn list() -> Features {
         .with::<host_upkeep::HostUpkeep>()
         .with::<failover::Failover>()
         .with::<token::Token>()
+        .with::<admin_binding::AdminBinding>()
+        .with::<removals::RemovedMachines>()
         .with::<local_volumes::LocalVolumes>()
         .with::<add_ons::AddOns>()
         .with::<stranded_pods::StrandedPods>()

@@ -7,6 +7,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests look at their own files"))]
 
 pub mod add_ons;
+pub mod admin_binding;
 mod client;
 pub mod drain;
 pub mod failover;
@@ -19,6 +20,7 @@ pub mod objects;
 pub mod orders;
 pub mod protection;
 pub mod quotes;
+pub mod removals;
 pub mod reports;
 pub mod snapshots;
 pub mod taints;

@@ -13,10 +13,9 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum;
 use muster_core::gossip::Role;
 use muster_core::ledger::Record;
-use muster_core::order::check::machines::refuse_old;
 use muster_core::order::check::{admit_by_status, own};
 use muster_core::order::rollout::{Rotation, read_rotation};
-use muster_core::status::{Status, StatusPeer};
+use muster_core::status::Status;
 use muster_core::types::ClusterId;
 use muster_sys::edge::http::Http;
 
@@ -92,16 +91,6 @@ impl<'a> ServingServer<'a> {
 pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
     admit_by_status(operation, status)
         .map_err(|why| anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next))
-}
-
-/// Refuses a change for which one of the machines that `matter` is too old.
-pub(super) fn refuse_old_machines(
-    status: &Status,
-    cannot: &str,
-    matter: impl Fn(&StatusPeer) -> bool,
-) -> anyhow::Result<()> {
-    let machines = status.machines().into_iter().filter(matter);
-    refuse_old(&Vec::from_iter(machines), cannot).map_err(anyhow::Error::msg)
 }
 
 #[cfg(test)]

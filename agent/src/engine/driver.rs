@@ -4,6 +4,7 @@
 //! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, the
 //! heartbeats of a cloud's hooks, and the election of the floating address.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use muster_core::feature::{Feature, View};
 use muster_core::gossip::{PeerView, Signer};
 use muster_core::ledger::Record;
 use muster_core::status::Status;
-use muster_core::types::{Secret, Why};
+use muster_core::types::{NodeId, Secret, Why};
 use muster_sys::edge::fs::state::AnyStateFile;
 
 use super::context::{Context, Controls};
@@ -106,6 +107,10 @@ pub(crate) struct Supplies {
     pub(crate) token: Option<Secret>,
     /// After a change of the token: the one that gossip sends with, and another that it accepts.
     pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
+    /// The group that the binding for administrators names.
+    pub(crate) bound_admins: Option<String>,
+    /// The other machines that this server's own record has as removed.
+    pub(crate) removed: BTreeSet<NodeId>,
     /// The release whose images this machine fetches, until the first attempt ends.
     pub(crate) fetched_images: Option<String>,
     /// The claims whose pods could start on no other machine.

@@ -12,17 +12,23 @@
 //! GET /k3s/X       k3s, or its image archive            k3s::release::share
 //! GET /backups/ID  a backup                             features::backups
 //! ```
+//!
+//! A removed machine gets only the answers for load balancers.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use muster_config::HELD_BY_K3S;
+use muster_core::types::lock;
 use muster_k3s::backup::exchange::AT_MOST;
 use muster_sys::edge::clock;
-use muster_sys::edge::http::serve::{Body, Handler, HttpServer, PendingResponse, now, response};
+use muster_sys::edge::http::serve::{
+    Body, CallerAddress, Handler, HttpServer, PendingResponse, now, response,
+};
 use tokio::sync::Notify;
 
 use crate::balance::Ready;
@@ -44,13 +50,20 @@ pub(crate) fn route(
 pub(crate) struct Listener {
     server: Option<HttpServer>,
     pub(crate) ready: Arc<Ready>,
+    refused: Arc<Mutex<BTreeSet<IpAddr>>>,
     reboot_began: Option<Duration>,
     wake: Arc<Notify>,
 }
 
 impl Listener {
     pub(super) fn new(wake: &Arc<Notify>) -> Self {
-        Self { server: None, ready: Arc::default(), reboot_began: None, wake: Arc::clone(wake) }
+        Self {
+            server: None,
+            ready: Arc::default(),
+            refused: Arc::default(),
+            reboot_began: None,
+            wake: Arc::clone(wake),
+        }
     }
 
     /// Must be called within a runtime.
@@ -62,13 +75,22 @@ impl Listener {
             return;
         }
 
-        let ready = Arc::clone(&self.ready);
+        let (ready, refused) = (Arc::clone(&self.ready), Arc::clone(&self.refused));
         let answers: Handler = Arc::new(move |request| {
             let answer = ready.answer(request).map(now).or_else(|| ready.answer_for_web(request, own));
+            let caller =
+                request.extensions().get::<CallerAddress>().map(|caller| caller.0.ip().to_canonical());
+            if answer.is_none() && caller.is_some_and(|caller| lock(&refused).contains(&caller)) {
+                return now(response(StatusCode::FORBIDDEN, "this machine was removed from the cluster\n"));
+            }
             let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
             answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
         self.server = Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST));
+    }
+
+    pub(super) fn refuse(&self, addresses: BTreeSet<IpAddr>) {
+        *lock(&self.refused) = addresses;
     }
 
     /// Why it does not listen.

@@ -23,6 +23,9 @@ impl Real {
         let record = lock(&self.ledger).record().clone();
         let mut peers = (**self.peers.view.borrow_and_update()).clone();
         peers.counters = self.peers.gossip.counters();
+        if let Some(certificate) = &record.certificate {
+            peers.revoke(&certificate.cluster_id, &self.drivers.supplies.removed);
+        }
         // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are
         // random bytes.
         let random: [u8; 32] = loop {

@@ -12,6 +12,7 @@ use muster_core::decide::standstill::unfit_name;
 use muster_core::decide::{Memory, Standstill, gossips_at_start};
 use muster_core::gossip::Signer;
 use muster_core::identity::keys::ClusterKeys;
+use muster_core::identity::successor;
 use muster_core::k3s::ConfigFile;
 use muster_core::k3s::trouble::Trouble;
 use muster_core::ledger::{Data, Record};
@@ -459,7 +460,12 @@ fn directory_keys(settings: &Settings) -> Option<DirectoryKeys> {
     let previous = settings.previous_token.as_ref();
     let open = previous.map(|token| *ClusterKeys::derive(&settings.cluster, token).worker_gossip.expose());
     let open = open.into_iter().collect();
-    let ring = GossipKeys { seal: *workers.gossip.expose(), open, retired: Vec::new() };
+    // A worker that polls with an older token is told so, and then asks for the new one.
+    let mut retired = Vec::new();
+    for older in successor::password_sources(settings.token.cluster()?).iter().skip(1) {
+        retired.push(*ClusterKeys::derive(&settings.cluster, older).worker_gossip.expose());
+    }
+    let ring = GossipKeys { seal: *workers.gossip.expose(), open, retired };
     DirectoryKeys::of_member(ring, keys.directory.expose())
 }
 
@@ -475,7 +481,7 @@ fn network(address: IpAddr) -> Arc<dyn Network> {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::identity::{GroupToken, successor};
+    use muster_core::identity::GroupToken;
 
     use super::*;
 

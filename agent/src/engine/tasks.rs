@@ -33,6 +33,8 @@
 //! | check of the store | `backups/store_check.rs` | with a store, on a server or a possible one | a day; 5 s to 5 min while it fails | |
 //! | k3s's sources | `backups/sources.rs` | on a server that serves, with automatic restores | a day | |
 //! | heartbeat | `backups/heartbeat.rs` | with a store, on a server that serves | 60 s | |
+//! | the administrators' binding | `admin_binding.rs` | on a server that serves | 10 s | |
+//! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //!
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s

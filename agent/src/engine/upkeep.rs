@@ -31,6 +31,11 @@ impl Real {
             (request.delete_expired)(&self.settings.state_dir, &seen.record);
         }
         self.delete_finished_drill();
+        if seen.peers.removed.contains(&self.node.id)
+            && let Err(error) = super::heal::leave_order::obey_removal(&self.settings.state_dir)
+        {
+            tracing::warn!("the request of muster remove could not be saved: {error:#}");
+        }
         if let Some(node) = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes())
             && let Err(error) =
                 super::heal::leave_order::accept(node, &self.node.id, &self.settings.state_dir)
@@ -56,6 +61,7 @@ impl Real {
         };
         self.health.vitals.run_if(tasks::reads_vitals(seen), || Vitals(surveyor.clone().into()));
         self.watch_memory(seen);
+        self.peers.listener.refuse(seen.peers.list_removed_addresses());
         self.survey.run_if(surveys, surveyor, questions);
         self.instances.look_up(instances_to_look_up(seen), &self.settings.discovery.clouds);
         if !seen.needs_own_drain() {

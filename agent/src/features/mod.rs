@@ -3,6 +3,7 @@
 
 mod add_ons;
 pub(crate) mod address;
+mod admin_binding;
 mod backups;
 mod consent;
 mod etcd_space;
@@ -17,6 +18,7 @@ mod passwords;
 mod pod_tests;
 mod pruning;
 pub(crate) mod reboots;
+mod removals;
 mod revisions;
 mod secrets_key;
 mod stranded_pods;
@@ -38,6 +40,8 @@ pub fn list() -> DriverList {
         .with::<host_upkeep::UpkeepDriver>()
         .with::<failover::FailoverDriver>()
         .with::<token::TokenDriver>()
+        .with::<admin_binding::BindingDriver>()
+        .with::<removals::RemovalDriver>()
         .with::<local_volumes::VolumeDriver>()
         .with::<add_ons::AddOnDriver>()
         .with::<stranded_pods::StrandedPodDriver>()

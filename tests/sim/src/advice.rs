@@ -39,6 +39,7 @@ use Does::{Looks, Outside, Removes, Renames, Renews, Restores, Runs};
 const HOST: Does = Outside("hosts are fit in the simulator");
 const FILES: Does = Outside("configurations, tokens and the binary are right in the simulator");
 const DATABASE: Does = Outside("k3s's own etcd keeps every cluster in the simulator");
+const ACCESS: Does = Outside("there are no bindings and no revoked identities in the simulator");
 const LAN: Does = Outside("there is no LAN in the simulator");
 const REPORT: Does = Outside("only muster health --all says it");
 const FLAW: Does = Outside("a broken promise: the history ends with it");
@@ -92,6 +93,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::ClusterRenamed, FILES),
     (Rule::TokenRetired, FILES),
     (Rule::TokenChanging, FILES),
+    (Rule::AccessNotUpdated, ACCESS),
+    (Rule::MachineRemoved, ACCESS),
     (Rule::RebootDue, Restores),
     (Rule::RebootHeld, Outside("no pod holds a drain in the simulator")),
     (Rule::VolumeLocal, Outside("there are no local volumes in the simulator")),

@@ -32,7 +32,7 @@ fn id(token: &Secret) -> String {
 }
 
 fn public(next: &NextToken) -> TokenChange {
-    TokenChange { id: id(&next.token), stage: next.stage, members: next.members.clone(), leaked: next.leaked }
+    TokenChange::of(next, id(&next.token))
 }
 
 impl Tokens {
@@ -89,11 +89,7 @@ impl World {
             true => successor::next_with_passwords(&old, random)?,
             false => successor::next(&old, random)?,
         };
-        let (stage, members) = (Stage::Known, Default::default());
-        self.save_token(
-            number,
-            NextToken { token: token.clone(), stage, members, made_unix: 0, leaked: false },
-        );
+        self.save_token(number, NextToken::new(token.clone(), 0, false));
         Some(token)
     }
 
@@ -152,6 +148,7 @@ impl World {
             }
             TokenStep::Accept => own.received.take(),
             TokenStep::List(members) => own.next.clone().map(|next| NextToken { members, ..next }),
+            TokenStep::ListWorkers(workers) => own.next.clone().map(|next| NextToken { workers, ..next }),
             TokenStep::Reach(stage) => own.next.clone().map(|next| NextToken { stage, ..next }),
         };
         if let Some(next) = next {

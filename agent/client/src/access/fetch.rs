@@ -19,6 +19,8 @@ pub enum FetchError {
     NotReady(u16),
     #[error("k3s answers, but its Muster offers no kubeconfig")]
     NotOffered,
+    #[error("the cluster does not give administrators their rights yet")]
+    NotBound,
     #[error("the server does not know this token")]
     OtherToken,
     #[error("the server cannot prove that it belongs to this token ({0})")]

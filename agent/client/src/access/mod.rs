@@ -24,6 +24,9 @@ mod tests;
 use std::path::Path;
 
 use anyhow::Context;
+use muster_core::identity::GroupToken;
+use muster_core::identity::access::admin_group;
+use muster_core::types::Secret;
 use muster_sys::edge::fs;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
@@ -43,6 +46,21 @@ pub struct Authority {
     /// Why backups do not reach the store. The first kubeconfig may be all that anybody looks at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_failure: Option<String>,
+    /// `None` where no server keeps a binding: Muster only watches k3s, or is older than 0.8.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admins: Option<Admins>,
+}
+
+/// The group from which administrators get their rights until the next rotation.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Admins {
+    pub group: String,
+    pub is_bound: bool,
+}
+
+/// The group for a cluster token.
+pub fn find_admin_group(cluster: &str, token: &Secret) -> String {
+    admin_group(&GroupToken::Cluster(token.clone()).id(cluster))
 }
 
 impl Authority {
@@ -59,6 +77,7 @@ impl Authority {
             client_ca_key: read("client-ca.key")?,
             server_ca: read("server-ca.crt")?,
             store_failure: None,
+            admins: None,
         })
     }
 }

@@ -8,7 +8,7 @@ use muster_core::types::Secret;
 use muster_sys::edge::{clock, fs};
 use zeroize::Zeroizing;
 
-use super::{Authority, COMPLETE, DIRECTORY};
+use super::{Admins, Authority, COMPLETE, DIRECTORY, find_admin_group};
 
 /// How often the files are written again. The CAs may have changed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -23,6 +23,7 @@ pub struct Offer {
     directory: PathBuf,
     token: Option<Secret>,
     store_failure: Option<String>,
+    bound_admins: Option<String>,
     refresh_at: Duration,
     is_failing: bool,
 }
@@ -35,6 +36,7 @@ impl Offer {
             directory: run_dir.join("access"),
             token: None,
             store_failure: None,
+            bound_admins: None,
             refresh_at: Duration::ZERO,
             is_failing: false,
         }
@@ -48,6 +50,14 @@ impl Offer {
         }
     }
 
+    /// The group that the cluster's binding names. The next update passes it on.
+    pub fn note_bound_admins(&mut self, group: Option<&str>) {
+        if self.bound_admins.as_deref() != group {
+            self.bound_admins = group.map(str::to_owned);
+            self.refresh_at = Duration::ZERO;
+        }
+    }
+
     /// Offers the files to this token alone, or to nobody.
     pub fn update(&mut self, now: Duration, token: Option<Secret>) {
         if token == self.token && now < self.refresh_at {
@@ -55,7 +65,7 @@ impl Offer {
         }
 
         let result = match &token {
-            Some(token) => self.write_files(&AccessKey::derive(token)),
+            Some(token) => self.write_files(token),
             None => self.withdraw_except(&[]),
         };
         if let Err(error) = &result
@@ -69,11 +79,14 @@ impl Offer {
         self.refresh_at = now + if self.is_failing { RETRY_DELAY } else { REFRESH_INTERVAL };
     }
 
-    fn write_files(&self, key: &AccessKey) -> anyhow::Result<()> {
+    fn write_files(&self, token: &Secret) -> anyhow::Result<()> {
+        let key = &AccessKey::derive(token);
         // An old token loses its files even if the new ones cannot be written.
         self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
         let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
         authority.store_failure.clone_from(&self.store_failure);
+        let group = find_admin_group(&self.cluster, token);
+        authority.admins = Some(Admins { is_bound: self.bound_admins.as_ref() == Some(&group), group });
 
         let index = self.directory.join(INDEX);
         fs::create_directory(&self.directory, 0o700)?;

@@ -67,6 +67,27 @@ async fn only_the_current_cluster_token_gets_the_authority() {
 }
 
 #[tokio::test]
+async fn each_token_has_its_own_administrators_and_says_whether_they_have_rights() {
+    let mut machine = Machine::offering_to(token("first"));
+    let server = machine.serve(&machine.ca).await;
+    let url = format!("https://{}", server.at);
+    let fetch = async |name: &str| {
+        let authority = fetch_authority(&url, &AccessKey::derive(&token(name))).await;
+        authority.ok().and_then(|authority| authority.admins.clone()).expect("it names administrators")
+    };
+
+    let first = fetch("first").await;
+    assert!(!first.is_bound);
+    machine.offer.note_bound_admins(Some(&first.group));
+    machine.offer.update(Duration::from_secs(1), Some(token("first")));
+    assert!(fetch("first").await.is_bound);
+
+    machine.offer.update(Duration::from_secs(2), Some(token("second")));
+    let second = fetch("second").await;
+    assert!(second.group != first.group && !second.is_bound);
+}
+
+#[tokio::test]
 async fn a_proxy_with_another_certificate_learns_no_secret() {
     let machine = Machine::offering_to(token("first"));
     let proxy = machine.serve(&Ca::new("server-ca")).await;

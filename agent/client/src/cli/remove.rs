@@ -1,8 +1,10 @@
 //! `muster remove NAME`: takes any machine out of the cluster.
 //!
 //! ```text
-//! order on its Node --> the machine leaves, as after muster leave --> its Node is deleted
+//! its identity is revoked --> order on its Node --> it leaves, as after muster leave --> its Node is deleted
 //! ```
+
+pub mod revocation;
 
 use anyhow::{anyhow, bail};
 use muster_core::decide::admission::wipe::admit_removal;
@@ -21,6 +23,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use serde_json::json;
 
+use self::revocation::Revocation;
 use super::cluster::{Cluster, await_protection};
 use super::context::required;
 use super::order::{Follow, reserve_stdout, submit_and_follow};
@@ -38,6 +41,9 @@ pub struct RemoveArgs {
     /// Do it without asking.
     #[arg(long)]
     pub yes: bool,
+    /// Let a removed machine return. Then run muster leave --cancel there.
+    #[arg(long, conflicts_with = "ignore_budgets")]
+    pub cancel: bool,
 }
 
 impl RemoveArgs {
@@ -57,23 +63,31 @@ pub fn remove_by_kubeconfig(ctx: &Invocation, remote: &Remote, args: &RemoveArgs
 /// Removes a machine on which this command does not run.
 pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
-    let Cluster { status, record, api, runtime } = cluster;
-    let machine = args.find_machine(&status)?;
+    let Cluster { status, record, api, runtime } = &cluster;
+    let machine = args.find_machine(status)?;
     let machine = machine.as_ref();
     let name = machine.map_or(&*args.name, |one| &one.name);
 
     // The name becomes part of a URL.
     muster_config::node_name(name)
         .map_err(|cause| anyhow!("{name:?} is not the name of a machine: {cause}"))?;
+    if args.cancel {
+        return revocation::cancel(ctx, &cluster, name, machine);
+    }
+
+    let revocation = Revocation::find(&cluster, name, machine);
     let node = match runtime.block_on(api.node(name)) {
         Known::Yes(node) => node,
         Known::Absent if machine.is_some_and(StatusPeer::has_left) => {
             println!("{name} has left the cluster already.");
-            ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
-            return Ok(DONE);
+            return remove_without_node(ctx, &cluster, &revocation);
         }
-        Known::Absent if machine.is_some_and(|one| one.live) => {
-            bail!("{name} has no Node. Nothing was changed. To take it out, on {name}: muster leave --yes")
+        Known::Absent if revocation.is_possible() => {
+            paragraph!("{name} has no Node. Its identity is revoked, and it stays out of the cluster.");
+            if !screen::is_confirmed(args.yes) {
+                return Ok(FAILED);
+            }
+            return remove_without_node(ctx, &cluster, &revocation);
         }
         Known::Absent => {
             bail!("there is no Node {name}. Nothing was changed. To see the names: muster status")
@@ -81,19 +95,17 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         Known::Unknown(unread) => bail!("{unread}. Nothing was changed"),
     };
     let has_volumes = |node: &NodeInfo| runtime.block_on(api.may_hold_volumes(node));
-    let removal = plan(&status, &record, machine, &node, has_volumes(&node))
+    let removal = plan(status, record, machine, &node, has_volumes(&node))
         .map_err(|refusal| anyhow!("nothing was changed: {refusal}"))?;
     let at = machine.map(|one| format!(" at {}", one.address)).unwrap_or_default();
     screen::paragraph(&match &removal {
         Removal::Leave(_) => format!(
             "{name}{at} is {}. Its pods move to other machines, k3s stops there, and its Node is deleted. {}",
             if node.is_server() { "a server" } else { "an agent" },
-            consequence(&status, name)
+            consequence(status, name)
         ),
         Removal::DeleteNode => format!("{name}{at} has left the cluster. Its Node is deleted."),
-        Removal::DeleteSilentNode => format!(
-            "{name}{at} does not answer. Its Node is deleted. If the machine starts again, it joins again."
-        ),
+        Removal::DeleteSilentNode => format!("{name}{at} does not answer. Its Node is deleted."),
     });
     match runtime.block_on(api.local_volumes(&node)) {
         Known::Yes(claims) if !claims.is_empty() => {
@@ -107,16 +119,20 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         return Ok(FAILED);
     }
 
+    if matches!(removal, Removal::Leave(_)) {
+        runtime.block_on(await_protection(status, api, name))?;
+    }
+    revocation.record(&cluster)?;
     let now_unix = clock::wall_seconds();
     let request = LeaveRequest::by_person("muster remove", args.ignore_budgets, now_unix);
     if let (Removal::Leave(identity), Some(target)) = (&removal, machine) {
-        runtime.block_on(await_protection(&status, &api, name))?;
         let by = if ctx.remote.is_some() { "workstation" } else { status.node.name.as_str() };
         let annotation = write_leave_order(identity, by, now_unix, args.ignore_budgets);
         let fields = json!({ "metadata": { "annotations": { LEAVE: annotation } } });
         let submit = || Ok(runtime.block_on(api.merge_node(name, fields, Some(&node.uid)))?);
         let code = order_remote_leave(ctx, &request, target, submit)?;
         if code != DONE {
+            paragraph!("{name} stays revoked. To take that back: muster remove {name} --cancel");
             return Ok(code);
         }
     }
@@ -127,18 +143,33 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         let admitted = if removal == Removal::DeleteSilentNode {
             // The machine may have returned while the question was open.
             let now = required(now, "the Node is gone")?;
-            describe_node(&status, &now, has_volumes(&now)).admit_deletion(&record)
+            describe_node(status, &now, has_volumes(&now)).admit_deletion(record)
         } else {
-            admit_removal(&record, None)
+            admit_removal(record, None)
         };
         let admitted = admitted.map_err(|refusal| anyhow!("the Node was not deleted: {refusal}"))?;
-        runtime.block_on(delete_node(&api, &node, admitted))?;
+        runtime.block_on(delete_node(api, &node, admitted))?;
     }
     println!("{name} is out of the cluster.");
     if removal != Removal::DeleteSilentNode {
         println!("To remove Muster and k3s from it, on {name}: muster uninstall");
     }
+    revocation.confirm(ctx, &cluster);
+    revocation.describe_next_steps();
     ctx.print(&Receipt::new(request.id(), State::Done), String::new)?;
+    Ok(DONE)
+}
+
+/// A machine without a Node leaves when it hears that it is revoked.
+fn remove_without_node(
+    ctx: &Invocation,
+    cluster: &Cluster<'_>,
+    revocation: &Revocation,
+) -> anyhow::Result<u8> {
+    revocation.record(cluster)?;
+    revocation.confirm(ctx, cluster);
+    revocation.describe_next_steps();
+    ctx.print(&Receipt::new(LeaveRequest::default().id(), State::Done), String::new)?;
     Ok(DONE)
 }
 
@@ -274,11 +305,9 @@ mod tests {
     }
 
     #[test]
-    fn a_live_machine_leaves_by_itself_unless_it_is_too_old() {
-        let mut status = cluster();
+    fn a_live_machine_leaves_by_itself() {
+        let status = cluster();
         assert_eq!(plan(&status, &node(2, NodeReady::Ready)).unwrap(), Removal::Leave("node2".to_owned()));
-        status.peers[0].ignores_remove = true;
-        assert!(plan(&status, &node(2, NodeReady::Ready)).unwrap_err().to_string().contains("too old"));
     }
 
     #[test]

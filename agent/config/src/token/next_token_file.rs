@@ -1,6 +1,6 @@
-//! The file in which a machine keeps the token that replaced the configured one.
+//! The files in which a machine keeps the token that replaced the configured one.
 
-use muster_core::config::next_token::NextToken;
+use muster_core::config::{NextToken, NextWorkerToken};
 use muster_sys::edge::fs::state::StateFile;
 
 pub const FILE: StateFile<NextToken> = StateFile {
@@ -10,11 +10,17 @@ pub const FILE: StateFile<NextToken> = StateFile {
     encode: |next| Some(next.text()),
 };
 
+pub const WORKER_FILE: StateFile<NextWorkerToken> = StateFile {
+    name: "next-worker-token.json",
+    advice: "this machine then uses its token file, so first write the current worker token there",
+    parse: NextWorkerToken::parse,
+    encode: |next| Some(next.text()),
+};
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
-    use muster_core::config::next_token::Stage;
     use muster_core::founding::testing::id;
     use muster_core::identity::successor;
     use muster_core::types::{Known, Secret};
@@ -27,7 +33,7 @@ mod tests {
         let token =
             successor::next(&Secret::new("correct-horse-battery-staple".to_owned()), [7; 32]).unwrap();
         let next =
-            NextToken { token, stage: Stage::Known, members: [id(1)].into(), made_unix: 5, leaked: true };
+            NextToken { members: [id(1)].into(), workers: [id(2)].into(), ..NextToken::new(token, 5, true) };
         assert_eq!(FILE.read(state.path()), Known::Absent);
         FILE.write(state.path(), &next).unwrap();
         assert_eq!(FILE.read(state.path()), Known::Yes(next));

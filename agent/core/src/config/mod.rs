@@ -6,10 +6,12 @@ pub mod discovery;
 pub mod k3s_changes;
 pub mod k3s_flags;
 pub mod next_token;
+mod next_worker_token;
 pub mod revisions;
 pub mod settings;
 #[doc(hidden)]
 pub mod testing;
 
 pub use next_token::{NextToken, Stage};
+pub use next_worker_token::NextWorkerToken;
 pub use settings::*;

@@ -30,6 +30,10 @@ pub struct NextToken {
     /// The machines that get it: those that were members when it was made, or came before it was done. Empty
     /// until the agent has listed them.
     pub members: BTreeSet<NodeId>,
+    /// The machines that get its worker token, once it is done.
+    pub workers: BTreeSet<NodeId>,
+    /// The remembered machines that got no token after an earlier leak. They are not listed while they are off.
+    pub left_out: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,
     /// Whether the old token has leaked. Then the change waits only for servers, and machines that are off do
@@ -44,17 +48,46 @@ struct NextTokenText<T> {
     stage: Stage,
     #[serde(default)]
     members: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    workers: BTreeSet<NodeId>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    left_out: BTreeSet<NodeId>,
     made_unix: i64,
     #[serde(default)]
     leaked: bool,
 }
 
+/// For so long after a change, its workers may not have polled this server under their new token yet.
+const WORKERS_RETURN_SECONDS: i64 = 86_400;
+
 impl NextToken {
+    /// The beginning of a change.
+    pub fn new(token: Secret, made_unix: i64, leaked: bool) -> Self {
+        let (members, workers, left_out) = Default::default();
+        Self { token, stage: Stage::Known, members, workers, left_out, made_unix, leaked }
+    }
+
+    /// Carries over what the change before this one knew. `known` has the machines that this server remembers.
+    pub fn inherit(&mut self, earlier: &Self, known: &BTreeSet<NodeId>) {
+        let doubted = if earlier.leaked { known } else { &earlier.left_out };
+        self.left_out = &(doubted & known) - &earlier.members;
+
+        let is_recent = self.made_unix.saturating_sub(earlier.made_unix) < WORKERS_RETURN_SECONDS;
+        if is_recent && !self.leaked && !earlier.leaked {
+            self.workers.clone_from(&earlier.workers);
+        }
+    }
+
+    /// Whether a machine gets the worker token now. Before the end, another token may still win.
+    pub fn is_for_worker(&self, id: &NodeId) -> bool {
+        self.stage == Stage::Done && !self.leaked && self.workers.contains(id)
+    }
+
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let NextTokenText::<String> { token, stage, members, made_unix, leaked } =
+        let NextTokenText::<String> { token, stage, members, workers, left_out, made_unix, leaked } =
             serde_json::from_slice(text).ok()?;
         let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
-        Some(Self { token, stage, members, made_unix, leaked })
+        Some(Self { token, stage, members, workers, left_out, made_unix, leaked })
     }
 
     /// Serialises the token. The result is as secret as the token.
@@ -63,11 +96,14 @@ impl NextToken {
             token: self.token.expose(),
             stage: self.stage,
             members: self.members.clone(),
+            workers: self.workers.clone(),
+            left_out: self.left_out.clone(),
             made_unix: self.made_unix,
             leaked: self.leaked,
         };
         // Reserve the full size: a growing buffer leaves copies in memory.
-        let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * self.members.len()));
+        let machines = self.members.len() + self.workers.len() + self.left_out.len();
+        let mut bytes = Zeroizing::new(Vec::with_capacity(4_096 + 64 * machines));
         let written = serde_json::to_writer(&mut *bytes, &text);
         debug_assert!(written.is_ok(), "it is text");
         bytes
@@ -101,17 +137,47 @@ mod tests {
     use super::*;
     use crate::founding::testing::id;
 
+    fn made(made_unix: i64, leaked: bool) -> NextToken {
+        let old = Secret::new("correct-horse-battery-staple".to_owned());
+        NextToken::new(successor::next(&old, [7; 32]).unwrap(), made_unix, leaked)
+    }
+
+    #[test]
+    fn a_machine_that_was_off_during_a_leak_is_left_out_of_later_changes() {
+        let known = BTreeSet::from([id(1), id(2)]);
+        let mut earlier = NextToken { members: [id(1)].into(), ..made(0, true) };
+        for _ in 0..3 {
+            let mut next = made(0, false);
+            next.inherit(&earlier, &known);
+            assert_eq!(next.left_out, [id(2)].into());
+            earlier = NextToken { members: [id(1)].into(), ..next };
+        }
+
+        // It was given the token by hand, and was live at the last change.
+        let mut next = made(0, false);
+        next.inherit(&NextToken { members: known.clone(), ..earlier }, &known);
+        assert!(next.left_out.is_empty());
+    }
+
+    #[test]
+    fn the_workers_of_a_recent_change_stay_listed_unless_a_token_has_leaked() {
+        for (was_leaked, is_leaked, later, is_listed) in [
+            (false, false, 60, true),
+            (false, false, WORKERS_RETURN_SECONDS, false),
+            (true, false, 60, false),
+            (false, true, 60, false),
+        ] {
+            let mut next = made(later, is_leaked);
+            next.inherit(&NextToken { workers: [id(4)].into(), ..made(0, was_leaked) }, &BTreeSet::new());
+            assert_eq!(next.workers.contains(&id(4)), is_listed);
+        }
+    }
+
     #[test]
     fn each_stage_has_its_tokens_and_none_is_shown() {
         let old = Secret::new("correct-horse-battery-staple".to_owned());
         let token = successor::next(&old, [7; 32]).unwrap();
-        let one = NextToken {
-            token: token.clone(),
-            stage: Stage::Known,
-            members: [id(1)].into(),
-            made_unix: 5,
-            leaked: true,
-        };
+        let one = NextToken { members: [id(1)].into(), ..NextToken::new(token.clone(), 5, true) };
         assert!(!format!("{one:?}").contains("0707"), "{one:?}");
 
         let with = |stage| NextToken { stage, ..one.clone() }.tokens();

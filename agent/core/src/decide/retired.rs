@@ -12,8 +12,8 @@ use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
 const NEXT: &str = "write the new token into this machine's token file, then: systemctl restart muster. \
-                    On a server of the cluster, muster token show prints it. Change the image or template \
-                    that this machine comes from, too";
+                    On a server of the cluster, muster token show prints it, or muster token worker for a \
+                    worker. Change the image or template that this machine comes from, too";
 
 /// Parks this machine if it must not create a cluster. That is saved first, because the cluster may be
 /// unreachable after the next boot.

@@ -22,7 +22,10 @@ pub fn stamp(claim: &Claim) -> Option<&Stamp> {
 
 /// The live machines that run k3s for this cluster, without this one.
 pub fn members(seen: View<'_>) -> impl Iterator<Item = &Claim> {
-    seen.live_in_own().filter(|claim| matches!(claim.role, Role::Server | Role::Agent))
+    let removed = &seen.peers.removed;
+    seen.live_in_own().filter(move |claim| {
+        matches!(claim.role, Role::Server | Role::Agent) && !removed.contains(&claim.owner)
+    })
 }
 
 /// Why this machine does not use the cluster's settings yet. A new machine does not join until it does.

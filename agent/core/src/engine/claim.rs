@@ -58,6 +58,7 @@ pub fn build_claim(
         zone: seen.zone(settings).to_owned(),
         instance: seen.heal.instances.own.clone(),
         departed: seen.heal.departed.clone(),
+        removed: Vec::new(),
         parameters: seen.shared.hash.clone(),
         era: record.era,
         register: (!certified).then(|| record.register.clone()),

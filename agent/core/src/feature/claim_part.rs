@@ -5,7 +5,7 @@ use crate::gossip::{
     BackupClaim, Claim, Defragmentation, FailoverClaim, KeysClaim, PodNetworkClaim, PodTestClaim,
     TrafficClaim,
 };
-use crate::types::MusterProgress;
+use crate::types::{MusterProgress, NodeId};
 
 /// Each is named after its feature. [`Claim`] explains the values.
 #[derive(Debug)]
@@ -19,6 +19,7 @@ pub enum ClaimPart {
     Passwords(String),
     PodTests { test: Option<PodTestClaim>, network: Option<PodNetworkClaim> },
     Reboots { asks: bool, is_forced: bool },
+    Removals(Vec<NodeId>),
     Revisions(Box<RevisionClaim>),
     SecretsKey(KeysClaim),
     Token { uses: Option<String>, knows: Option<String>, is_worker: bool },
@@ -45,6 +46,7 @@ impl ClaimPart {
                 claim.restart.reboot = asks;
                 claim.restart.forced = is_forced;
             }
+            Self::Removals(removed) => claim.removed = removed,
             Self::Revisions(revision) => claim.restart.revision = Some(revision),
             Self::SecretsKey(keys) => claim.restart.keys = Some(keys),
             Self::Token { uses, knows, is_worker } => {

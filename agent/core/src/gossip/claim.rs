@@ -349,6 +349,9 @@ pub struct Claim {
     /// The latest silent machines that no longer have a Node. Published by the healer.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<NodeId>,
+    /// Identities that `muster remove` has revoked: the latest, and those that still run. Published by servers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<NodeId>,
     /// Hash of its parameters; the values travel under their own key.
     pub parameters: ParametersHash,
     pub era: u64,
@@ -513,6 +516,7 @@ impl Claim {
             zone: String::new(),
             instance: None,
             departed: Vec::new(),
+            removed: Vec::new(),
             identity_hashes: IdentityHashes::default(),
             asks: None,
             k3s_version: None,

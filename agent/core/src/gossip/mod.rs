@@ -3,6 +3,7 @@
 mod claim;
 mod departure;
 pub mod recovery_signature;
+mod removed;
 mod role;
 mod service;
 mod shared_files;

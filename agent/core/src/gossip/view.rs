@@ -1,6 +1,6 @@
 //! The gossip view: every other node's latest validly signed claim, and whether the node is live.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::founding::Parameters;
@@ -23,7 +23,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// For tests and the simulator. A real node never changes a peer's signed claim.
+    /// Changes only this view. The signed claim that gossip passes on stays as it is.
     pub fn claim_mut(&mut self) -> &mut Claim {
         Arc::make_mut(&mut self.claim)
     }
@@ -99,6 +99,8 @@ pub struct PeerView {
     pub unanswered: bool,
     /// Whether a member of the cluster reports that this machine's token is retired.
     pub retired: bool,
+    /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
+    pub removed: BTreeSet<NodeId>,
     /// Counters at the moment of the last change of anything else.
     pub counters: GossipCounters,
 }

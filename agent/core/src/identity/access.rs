@@ -10,6 +10,11 @@ use super::keys::derive;
 use super::successor;
 use crate::types::Secret;
 
+/// The group in administrators' kubeconfigs, for the token with this public id.
+pub fn admin_group(token_id: &str) -> String {
+    format!("muster:admins:{token_id}")
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AccessFile {
     /// The CA of the servers. A client requests it from a server that it has not verified.

@@ -12,6 +12,7 @@ mod group;
 pub mod hashes;
 pub mod keys;
 mod node;
+pub mod removals;
 mod status_key;
 pub mod successor;
 pub mod token;

@@ -129,6 +129,12 @@ impl WorkerToken {
         text.rsplit_once('.').map_or(text, |(secret, _)| secret)
     }
 
+    /// Names the token without revealing it.
+    pub fn digest(&self) -> String {
+        let sum = ring::digest::digest(&ring::digest::SHA256, self.secret().as_bytes());
+        hex::encode(&sum.as_ref()[..16])
+    }
+
     /// The ID of the key with which members sign their messages to workers.
     pub fn directory(&self) -> &NodeId {
         &self.directory

@@ -97,6 +97,12 @@ pub struct Status {
     /// The last `muster recover` that this machine has accepted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
+    /// Why commands must wait with what needs Muster 0.8.0 on every server.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub awaited_upgrade: Option<String>,
+    /// Identities that this server and all other live ones refuse, after `muster remove`.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub removed: Vec<crate::types::NodeId>,
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,

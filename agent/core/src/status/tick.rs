@@ -15,8 +15,10 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen, Waits};
+use crate::feature::Among;
 use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
 use crate::ledger::{Data, Record};
+use crate::types::version::Version;
 use crate::types::{Known, Pause, Phase, Why, brief};
 
 /// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
@@ -56,6 +58,8 @@ pub fn status(
             .chain(crate::decide::warnings::of_machine(seen))
             .chain(crate::decide::warn_of_dead_seeds(seen, settings))
             .collect(),
+        awaited_upgrade: seen.view().wait_for_upgrade(Version::V0_8, Among::Servers),
+        removed: Vec::new(),
         pause,
         history: Vec::new(),
         certificate: record.certificate.clone(),
@@ -198,6 +202,8 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         against: None,
         revision: None,
         recovery: None,
+        awaited_upgrade: None,
+        removed: Vec::new(),
         pause: None,
         history: Vec::new(),
         receipts: Vec::new(),

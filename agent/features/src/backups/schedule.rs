@@ -102,6 +102,9 @@ fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
     if find_overdue(case).is_some_and(|overdue| has_turn(&seen.node.id, all, overdue)) {
         return Some(RoutineStep::Make);
     }
+    if is_removed(case) {
+        return None;
+    }
     let id = fetches(&seen.node.id, all, settings.backups.copies, here.now_unix)?;
     Some(RoutineStep::Copy { id: id.to_owned(), from: others_with(case, id) })
 }
@@ -110,6 +113,7 @@ fn test(case: &Case<'_>) -> Option<RoutineStep> {
     let Case { seen, here, all, .. } = case;
     // With an external database, a backup holds only files.
     if seen.kernel.datastore() == Datastore::Database
+        || is_removed(case)
         || here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY)
         || !drills(&seen.node.id, all, here.started_unix, here.now_unix)
     {
@@ -117,6 +121,11 @@ fn test(case: &Case<'_>) -> Option<RoutineStep> {
     }
     let id = newest(all, here.now_unix)?;
     Some(RoutineStep::Test { id: id.to_owned(), from: others_with(case, id) })
+}
+
+/// The others give a removed machine no backup.
+fn is_removed(case: &Case<'_>) -> bool {
+    case.seen.peers.removed.contains(&case.seen.node.id)
 }
 
 fn upload(case: &Case<'_>) -> Option<RoutineStep> {

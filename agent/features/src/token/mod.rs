@@ -8,6 +8,9 @@
 //!
 //! A machine takes a step once every live member reports the previous one, so no machine sends with a token
 //! that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
+//!
+//! Workers take no part in these stages. Afterwards the servers answer a worker's polls by saying that its token is
+//! retired, and the worker asks them for the new one.
 
 mod step;
 
@@ -15,7 +18,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use muster_core::config::{Settings, Stage};
+use muster_core::config::{NextToken, Settings, Stage};
 use muster_core::decide::{is_server, is_used_by_most};
 use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
 use muster_core::gossip::{Claim, Role, TokenClaim};
@@ -27,7 +30,7 @@ pub use step::TokenStep;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Token {
-    /// None on a machine with a worker token, and without a cluster.
+    /// None without a cluster.
     pub tokens: Option<TokenSeen>,
     /// The tokens that gossip uses in this tick.
     pub claim: TokenClaim,
@@ -64,13 +67,33 @@ pub struct TokenSeen {
     pub restarts: bool,
 }
 
-/// A [`muster_core::config::NextToken`] without its secret.
+/// A [`NextToken`] without its secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenChange {
     pub id: String,
     pub stage: Stage,
     pub members: BTreeSet<NodeId>,
+    pub workers: BTreeSet<NodeId>,
+    pub left_out: BTreeSet<NodeId>,
     pub leaked: bool,
+}
+
+impl TokenChange {
+    pub fn new(id: String, stage: Stage) -> Self {
+        let (members, workers, left_out) = Default::default();
+        Self { id, stage, members, workers, left_out, leaked: false }
+    }
+
+    pub fn of(next: &NextToken, id: String) -> Self {
+        Self {
+            id,
+            stage: next.stage,
+            members: next.members.clone(),
+            workers: next.workers.clone(),
+            left_out: next.left_out.clone(),
+            leaked: next.leaked,
+        }
+    }
 }
 
 /// Agents restart one at a time, so that one of them always holds the API's address.
@@ -80,11 +103,14 @@ type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>
 
 /// The first matching rule decides. A token's members are listed before it advances, so that it waits for the
 /// right machines.
-const CHANGING: [TokenRule; 6] = [accepts, lists_members, lists_newcomers, advances, restarts, asks];
+const CHANGING: &[TokenRule] =
+    &[accepts, unlists_removed, lists_members, lists_newcomers, lists_workers, advances, restarts, asks];
+const ON_A_WORKER: &[TokenRule] = &[accepts, asks_for_worker_token];
 
 fn change(seen: View<'_, Token>, settings: &Settings) -> Option<TokenStep> {
     let own = seen.own.tokens.as_ref().filter(|_| seen.record.certificate.is_some())?;
-    CHANGING.iter().find_map(|rule| rule(seen, settings, own))
+    let rules = if seen.own.claim.worker { ON_A_WORKER } else { CHANGING };
+    rules.iter().find_map(|rule| rule(seen, settings, own))
 }
 
 /// Accepts a token from another machine, unless the local one is newer or at a later stage.
@@ -99,6 +125,17 @@ fn accepts(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenSte
     better.then_some(TokenStep::Accept)
 }
 
+/// It is saved, so that it also holds where the removal is no longer announced.
+fn unlists_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let (next, removed) = (own.next.as_ref()?, &seen.peers.removed);
+    let mut members = next.members.clone();
+    members.retain(|id| !removed.contains(id) || *id == seen.node.id);
+    if members != next.members {
+        return Some(TokenStep::List(members));
+    }
+    (!next.workers.is_disjoint(removed)).then(|| TokenStep::ListWorkers(&next.workers - removed))
+}
+
 fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
     // Include machines that are off: they ask when they return.
@@ -106,7 +143,11 @@ fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
     let heard =
         seen.heard().filter(|claim| claim.is_of(cluster) && !claim.token.worker).map(|claim| &claim.owner);
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
-    let known = heard.chain(seen.record.peers.keys()).filter(|id| !next.leaked || is_live(id));
+    let is_doubted = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
+    // A machine stays remembered after it was given a worker token.
+    let is_worker = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.claim.token.worker);
+    let known = heard.chain(seen.record.peers.keys().filter(|id| !is_worker(id)));
+    let known = known.filter(|id| (!is_doubted(id) || is_live(id)) && !seen.peers.removed.contains(*id));
     Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
 }
 
@@ -117,8 +158,27 @@ fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opti
     let may_join =
         |claim: &&Claim| !claim.token.worker && (claim.certificate.is_none() || claim.is_of(cluster));
     let live: BTreeSet<NodeId> = seen.live().filter(may_join).map(|claim| claim.owner.clone()).collect();
+    let live = &live - &seen.peers.removed;
 
     (is_server(seen.record) && !live.is_subset(&next.members)).then(|| TokenStep::List(&live | &next.members))
+}
+
+/// Each server lists the workers that it knows, because one that has just restarted may not know them all.
+fn lists_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
+    let cluster = &seen.record.certificate.as_ref()?.cluster_id;
+
+    let mut workers = next.workers.clone();
+    for (claim, is_live) in seen.claims() {
+        let is_joining = is_live && claim.certificate.is_none();
+        if claim.token.worker
+            && (claim.is_of(cluster) || is_joining)
+            && !seen.peers.removed.contains(&claim.owner)
+        {
+            workers.insert(claim.owner.clone());
+        }
+    }
+    (is_server(seen.record) && workers != next.workers).then_some(TokenStep::ListWorkers(workers))
 }
 
 fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<TokenStep> {
@@ -158,6 +218,11 @@ fn asks(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Option<T
     (!at.is_empty()).then_some(TokenStep::Ask(at))
 }
 
+fn asks_for_worker_token(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
+    let at: Vec<SocketAddr> = seen.record.peers.values().map(|peer| peer.address).collect();
+    (seen.peers.retired && !own.restarts && !at.is_empty()).then_some(TokenStep::Ask(at))
+}
+
 /// Names the machines that a change waits for.
 pub fn progress(seen: View<'_, Token>) -> Option<Why> {
     let next = seen.own.tokens.as_ref()?.next.as_ref().filter(|next| next.stage != Stage::Done)?;
@@ -173,9 +238,10 @@ pub fn progress(seen: View<'_, Token>) -> Option<Why> {
     Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
 }
 
-/// The live machines of the cluster that have a cluster token.
+/// The live machines of the cluster that have a cluster token, and were not removed.
 fn holders(seen: View<'_, Token>) -> impl Iterator<Item = &Claim> {
-    seen.live_in_own().filter(|claim| !claim.token.worker)
+    let removed = &seen.peers.removed;
+    seen.live_in_own().filter(move |claim| !claim.token.worker && !removed.contains(&claim.owner))
 }
 
 fn awaited<'a>(seen: View<'a, Token>, next: &TokenChange) -> Vec<&'a Claim> {

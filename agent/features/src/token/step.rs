@@ -17,6 +17,8 @@ pub enum TokenStep {
     Accept,
     /// Save which machines get the new token.
     List(BTreeSet<NodeId>),
+    /// Save which machines get its worker token.
+    ListWorkers(BTreeSet<NodeId>),
     Reach(Stage),
     /// Restart the agent, so that it derives everything from the new token.
     RestartAfter(Duration),

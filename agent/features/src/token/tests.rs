@@ -100,7 +100,7 @@ fn a_machine_that_hears_too_few_takes_no_step_and_names_who_is_late() {
 }
 
 pub(super) fn change_to(token: &str, stage: Stage) -> TokenChange {
-    TokenChange { id: token.into(), stage, members: (1..=3).map(id).collect(), leaked: false }
+    TokenChange { members: (1..=3).map(id).collect(), ..TokenChange::new(token.into(), stage) }
 }
 
 /// The step of server 1, with servers 2 and 3 at these stages. A server beyond the list is silent.
@@ -170,6 +170,53 @@ fn a_worker_never_gets_the_new_token() {
         view(&mut seen).peers.get_mut(&id(4)).unwrap().quiet = true;
 
         assert_eq!(find_step(&decide(&seen, &ours)), Some(TokenStep::List((1..=3).map(id).collect())));
+    }
+}
+
+#[test]
+fn a_machine_that_was_left_out_after_a_leak_is_listed_only_while_it_is_live() {
+    for (others, last) in [(&[None][..], 2), (&[None, None], 3)] {
+        let next = TokenChange { left_out: [id(3)].into(), ..TokenChange::new(NEW.into(), Stage::Known) };
+        let listed = TokenStep::List((1..=last).map(id).collect());
+        assert_eq!(step(TokenSeen { next: Some(next), ..TokenSeen::default() }, others), Some(listed));
+    }
+}
+
+#[test]
+fn a_worker_is_listed_for_the_worker_token_unless_the_old_one_has_leaked() {
+    let ours = settings(&[]);
+    for (stage, leaked, is_listed) in
+        [(Stage::Known, false, true), (Stage::Known, true, false), (Stage::Done, false, false)]
+    {
+        let (mut seen, born) = healer(&ours);
+        let token = TokenClaim { worker: true, ..TokenClaim::default() };
+        hears(&mut seen, Claim { role: Role::Agent, token, ..server(4, &born, &ours) }, &ours);
+        let next = Some(TokenChange { leaked, ..change_to(NEW, stage) });
+        facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next, ..TokenSeen::default() });
+
+        let taken: Option<TokenStep> = find_step(&decide(&seen, &ours));
+        assert_eq!(taken == Some(TokenStep::ListWorkers([id(4)].into())), is_listed, "{taken:?}");
+    }
+}
+
+#[test]
+fn a_removed_machine_is_not_listed_and_loses_its_place_on_the_list() {
+    let ours = settings(&[]);
+    let without_it = TokenStep::List([id(1), id(2)].into());
+    for (members, stage, leaked) in [
+        (0, Stage::Known, false),
+        (0, Stage::Known, true),
+        (3, Stage::Known, false),
+        (3, Stage::Done, false),
+        (2, Stage::Known, false),
+    ] {
+        let (mut seen, _) = healer(&ours);
+        view(&mut seen).removed = [id(3)].into();
+        let next = TokenChange { members: (1..=members).map(id).collect(), leaked, ..change_to(NEW, stage) };
+        facts_of::<Token>(&mut seen).tokens = Some(TokenSeen { next: Some(next), ..TokenSeen::default() });
+
+        let taken: Option<TokenStep> = find_step(&decide(&seen, &ours));
+        assert_eq!(taken, (members != 2).then(|| without_it.clone()), "{members} at {stage:?}");
     }
 }
 

@@ -181,8 +181,9 @@ pub(super) enum Command {
     },
     /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server as root, or with --kubeconfig.
     ///
-    /// The machine stays out until muster leave --cancel is run there. If the cluster would lose its quorum, it remains a member.
-    #[command(after_help = "Example:\n  muster remove node4")]
+    /// Its identity is revoked, so it gets no new token, backup, setting or file, and stays out until you run this with --cancel. If the
+    /// cluster would lose its quorum, it waits as a member.
+    #[command(after_help = "Examples:\n  muster remove node4\n  muster remove node4 --cancel")]
     Remove(muster_client::cli::remove::RemoveArgs),
     /// Remove Muster and k3s from this machine: leave the cluster, stop the pods, undo the changes to the host, and delete the files.
     ///
@@ -496,8 +497,8 @@ pub(super) enum TokenCommand {
     },
     /// Give the cluster a new token, and print it at once. Run it on a server, as root.
     ///
-    /// Every machine gets the new token by itself, and k3s is not restarted. New machines need the new one. Machines that are off get it when
-    /// they are back, for 30 days. k3s's own passwords and the worker token change only with --passwords or --leaked.
+    /// It also changes k3s's passwords and the worker token, so the servers restart k3s one at a time. Administrators' kubeconfigs lose
+    /// their rights. Every machine gets its new token by itself, and one that is off gets it within 30 days. New machines need the new one.
     #[command(after_help = "Example:\n  muster token rotate > new-token\n\n\
                             Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
     Rotate(super::token::RotateArgs),

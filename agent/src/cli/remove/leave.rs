@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use muster_client::cli::context::{Invocation, unconfirmed};
 use muster_client::cli::order::{Answer, Follow, Wait, reserve_stdout, submit_and_follow};
 use muster_client::cli::{DONE, FAILED, record, runtime};
@@ -11,7 +11,7 @@ use muster_core::decide::heal::LeaveRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Data;
 use muster_core::order::leave::LeaveOrder;
-use muster_core::types::{Known, brief};
+use muster_core::types::{Known, Rule, brief};
 use muster_sys::edge::{clock, exec, fs};
 
 use crate::cli::local_k3s::LocalK3s;
@@ -70,6 +70,15 @@ fn goes_down(jobs: &str) -> bool {
 }
 
 pub(crate) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
+    if let Ok(status) = ctx.status()
+        && status.notes.iter().any(|why| why.rule == Rule::MachineRemoved)
+    {
+        bail!(
+            "this machine was removed from the cluster. Nothing was changed. First, on a server: muster remove {} \
+             --cancel. If that is done, try again in a few seconds",
+            status.node.name
+        );
+    }
     if requests::withdraw::<LeaveRequest>(&ctx.state_dir())? {
         println!(
             "Taken back. This machine remains a member, or joins again by itself. To follow it: muster why"

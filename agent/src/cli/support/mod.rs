@@ -150,7 +150,7 @@ mod tests {
     use std::io::Read;
 
     use muster_config::Flags;
-    use muster_core::config::next_token::{NextToken, Stage};
+    use muster_core::config::NextToken;
     use muster_core::config::revisions::{Revision, Revisions};
     use muster_core::identity::successor;
     use muster_core::types::Secret;
@@ -224,13 +224,7 @@ mod tests {
         }
         let token = successor::next(&Secret::new(TOKEN.to_owned()), [7; 32]).unwrap();
         secrets.push(token.expose().to_owned());
-        let next = NextToken {
-            token,
-            stage: Stage::Known,
-            members: Default::default(),
-            made_unix: 0,
-            leaked: false,
-        };
+        let next = NextToken::new(token, 0, false);
         put(root.path(), "var/lib/muster/next-token.json", std::str::from_utf8(&next.text()).unwrap());
         let values = [("k3s.server-config.etcd-s3-secret-key".to_owned(), "planted-value".into())].into();
         let files = [("registries.yaml".to_owned(), "password: planted-file\n".to_owned())].into();

@@ -9,6 +9,7 @@ use muster_config::files::file_kinds::agents_need;
 use muster_config::sources::revision;
 use muster_config::token::next_token_file;
 use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::identity::{ClusterKeys, GroupToken};
 use muster_core::types::Secret;
 use muster_k3s::config::config_file::read_mapping;
 use muster_k3s::config::spec::Passwords;
@@ -93,7 +94,11 @@ impl Redactor {
             let (own, passwords) = (&loaded.settings, Passwords::of(&loaded.settings));
             secrets.extend([passwords.server, passwords.agent]);
             secrets.extend(own.token.cluster().cloned());
-            secrets.extend(own.cluster_keys().map(|keys| Secret::new(keys.worker_token.expose().to_owned())));
+            let worker_token = match &own.token {
+                GroupToken::Cluster(token) => ClusterKeys::derive(&own.cluster, token).worker_token,
+                GroupToken::Worker(token) => token.clone(),
+            };
+            secrets.push(Secret::new(worker_token.expose().to_owned()));
         }
         let mut secrets: Vec<String> = secrets.iter().flat_map(|secret| spellings(secret.expose())).collect();
         secrets.retain(|secret| secret.len() >= SHORTEST_SECRET);

@@ -2,14 +2,17 @@
 
 pub(super) mod passwords;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use muster_client::access::find_admin_group;
 use muster_client::cli::context::Invocation;
+use muster_client::cli::kubeconfig::admins::wait_for_binding;
 use muster_client::cli::terminal::Terminal;
 use muster_client::cli::workstation::print_token;
-use muster_client::cli::{DONE, FAILED, output};
+use muster_client::cli::{DONE, FAILED, output, runtime};
 use muster_config::token::next_token_file;
 use muster_core::config::next_token::{NextToken, Stage};
 use muster_core::decide::admission::Operation;
@@ -17,24 +20,33 @@ use muster_core::decide::admission::requirements::token_rotation;
 use muster_core::gossip::Role;
 use muster_core::identity::successor;
 use muster_core::order::rollout::Rotation;
-use muster_core::status::StatusPeer;
 use muster_core::types::Secret;
 use muster_sys::edge::clock;
+use muster_sys::edge::http::Http;
 
+use self::passwords::Passwords;
 use super::backup;
-use super::rollout::{ServingServer, ask_agent, refuse_old_machines};
+use super::recover::destroyed::ready_api;
+use super::rollout::{ServingServer, ask_agent};
 
 /// How long the command waits for all machines.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(120);
 const WORKS_ONLY: &str =
     "this machine has a worker token, and no cluster token. Run this on a server. Nothing was changed";
+const WORKERS: &str =
+    "Workers fetch the new worker token by themselves. For new workers: muster token worker";
+const WORKERS_AFTER_A_LEAK: &str =
+    "Write the output of muster token worker into each worker's token file, and restart Muster there.";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct RotateArgs {
-    /// Somebody else has the token: change k3s's passwords too, give the new token to no machine that is off, and list what else to do.
+    /// Somebody else has the token: give the new one to no machine that is off and to no worker, and list who gets it.
     #[arg(long)]
     leaked: bool,
-    /// Also change k3s's passwords and the worker token. The servers restart k3s one at a time.
+    /// Keep k3s's passwords and the worker token, so that k3s is not restarted. The old token then still opens k3s.
+    #[arg(long, conflicts_with_all = ["leaked", "passwords"])]
+    keep_passwords: bool,
+    /// Fail if k3s's passwords cannot be changed, instead of keeping them.
     #[arg(long)]
     passwords: bool,
     /// Stay until k3s's passwords are changed. This is the default on a terminal.
@@ -72,35 +84,73 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     }
     token_rotation(settings.previous_token.is_some())
         .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
-    // After a leak the change waits only for the real servers, and a thief's machine must not be able to
-    // prevent it.
-    let voters = &server.status.k3s.voters;
-    let is_voter =
-        |one: &StatusPeer| one.role == Role::Server && (voters.is_empty() || voters.contains_key(&one.name));
+    // A thief's machine must not be able to prevent the change after a leak.
     ask_agent(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
-    refuse_old_machines(&server.status, "take a new token", |one| !leaked || is_voter(one))?;
+    if !leaked {
+        refuse_unfinished_removal(server)?;
+    }
+
     let random = clock::random().context("cannot generate a token")?;
-    let next = match passwords::obstacle(server, is_voter) {
-        Some(obstacle) if args.passwords => {
-            bail!("k3s's passwords cannot be changed: {obstacle}. Nothing was changed")
-        }
-        // After a leak, half a change is better than none.
-        Some(obstacle) if leaked => {
-            eprintln!("k3s's passwords cannot be changed: {obstacle}.");
-            successor::next
-        }
-        None if leaked || args.passwords => successor::next_with_passwords,
-        _ => successor::next,
+    let token = match changes_passwords(server, args)? {
+        true => successor::next_with_passwords(token, random),
+        false => successor::next(token, random),
     };
-    let token = next(token, random)
-        .context("the first token of this cluster is too long to be followed by another one")?;
-    let (members, made_unix) = (Default::default(), clock::wall_seconds());
-    next_token_file::FILE.write(
-        state_dir,
-        &NextToken { token: token.clone(), stage: Stage::Known, members, made_unix, leaked },
-    )?;
+    let token = token.context("the first token of this cluster is too long to be followed by another one")?;
+
+    let mut next = NextToken::new(token, clock::wall_seconds(), leaked);
+    if let Some(earlier) = next_token_file::FILE.read(state_dir).into_result()? {
+        let heard = server.status.peers.iter().filter_map(|peer| peer.id.parse().ok());
+        let known: BTreeSet<_> = server.record.peers.keys().cloned().chain(heard).collect();
+        next.inherit(&earlier, &known);
+    }
+    next_token_file::FILE.write(state_dir, &next)?;
     eprintln!("Every machine gets the new token. k3s keeps running meanwhile.");
-    Ok(token)
+    Ok(next.token)
+}
+
+fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Result<bool> {
+    if args.keep_passwords {
+        return Ok(false);
+    }
+    if let Some(obstacle) = passwords::obstacle(&server.settings) {
+        if args.passwords {
+            bail!("k3s's passwords cannot be changed: {obstacle}. Nothing was changed");
+        }
+        eprintln!("k3s's passwords cannot be changed: {obstacle}.");
+        return Ok(false);
+    }
+    if let Some(cause) = server.status.awaited_upgrade.as_ref().filter(|_| !args.passwords && !args.leaked) {
+        bail!(
+            "{cause}, so workers may not get their new token. Nothing was changed. Run this again when \
+             every server is up and upgraded, or add --passwords and give workers their token by hand"
+        );
+    }
+    Ok(true)
+}
+
+/// A removed machine gets no new token, and without it could not finish leaving.
+fn refuse_unfinished_removal(server: &ServingServer<'_>) -> anyhow::Result<()> {
+    for machine in server.status.machines() {
+        let is_removed = server.status.removed.iter().any(|id| id.as_str() == machine.id);
+        let is_member =
+            machine.live && matches!(machine.role, Role::Server | Role::Agent) && !machine.has_left();
+        if is_removed && is_member {
+            let name = machine.name;
+            bail!(
+                "{name} was removed, and has not left yet. Nothing was changed. To finish that: muster remove {name}. \
+                 If it does not obey, switch it off, or add --leaked"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn await_new_binding(ctx: &Invocation, group: &str) -> anyhow::Result<bool> {
+    let http = Http::new();
+    Ok(runtime()?.block_on(async {
+        let Some(api) = ready_api(ctx, &http).await else { return false };
+        matches!(wait_for_binding(&api, group).await, Ok(true))
+    }))
 }
 
 /// Gives the cluster another token, and waits until every machine that runs uses it.
@@ -126,6 +176,8 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
         );
     }
+    // The backup must not have the old binding.
+    let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
     if backup::outside(&settings).is_none() {
         match backup::taken(ctx, &settings) {
             Ok(about) => eprintln!("Backup {} was made. It opens with the new token alone.", about.id),
@@ -134,6 +186,14 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     }
     eprintln!("The token is changed. Your token files still have the old one.");
     eprintln!("Keep the new token outside the cluster, too. It also opens the older backups.");
+    if is_revoked {
+        eprintln!("Administrators' kubeconfigs have lost their rights. For a new one: muster kubeconfig");
+        eprintln!("Those from before Muster 0.8.0, and those with --user, work until they expire.");
+    } else {
+        eprintln!(
+            "Administrators' kubeconfigs may still have their rights. Muster keeps trying; see: muster why"
+        );
+    }
     if successor::is_full(&new) {
         eprintln!(
             "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",
@@ -141,19 +201,28 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
         );
     }
     let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
-    let changed =
-        has_passwords && passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)?;
     if args.passwords && !has_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }
-    if args.leaked {
-        let given =
-            next_token_file::FILE.read(state_dir).into_result()?.map(|next| next.members).unwrap_or_default();
-        let others =
-            server.status.peers.iter().filter(|peer| peer.id.parse().is_ok_and(|id| given.contains(&id)));
-        eprintln!("\nThese other machines get it. If one is not yours, switch it off and run this again:");
-        others.for_each(|peer| eprintln!("  {}  {}", peer.name, peer.address));
-        eprintln!("{}", passwords::after_a_leak(has_passwords, changed));
+    let outcome = if !has_passwords {
+        Passwords::Kept
+    } else if passwords::follow(&server, &settings, args.wait || Terminal::current().stderr)? {
+        Passwords::Changed
+    } else {
+        Passwords::Changing
+    };
+
+    let done = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
+    if done.leaked {
+        let given = |id: &str| id.parse().is_ok_and(|id| done.members.contains(&id));
+        eprintln!("\nThese other machines get it. If one is not yours, switch it off, and run this again:");
+        for peer in server.status.peers.iter().filter(|peer| given(&peer.id)) {
+            eprintln!("  {}  {}", peer.name, peer.address);
+        }
     }
-    Ok(if args.wait && has_passwords && !changed { FAILED } else { DONE })
+    if has_passwords {
+        eprintln!("\n{}", if done.leaked { WORKERS_AFTER_A_LEAK } else { WORKERS });
+    }
+    eprintln!("{}", passwords::describe_old_token(outcome));
+    Ok(if args.wait && outcome == Passwords::Changing { FAILED } else { DONE })
 }

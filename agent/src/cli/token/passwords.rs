@@ -7,7 +7,6 @@ use muster_client::cli::runtime;
 use muster_core::config::Settings;
 use muster_core::decide::admission::requirements::PasswordChange;
 use muster_core::order::rollout::Rotation;
-use muster_core::status::StatusPeer;
 use muster_k3s::Paths;
 use muster_k3s::etcd::EtcdReader;
 use muster_k3s::passwords::PasswordHistory;
@@ -19,13 +18,11 @@ use crate::cli::rollout::ServingServer;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// Why k3s's passwords cannot be changed in this cluster.
-pub(crate) fn obstacle(server: &ServingServer<'_>, is_voter: impl Fn(&StatusPeer) -> bool) -> Option<String> {
-    let k3s = &server.settings.k3s;
-    let old = server.status.peers.iter().filter(|peer| peer.live && peer.ignores_remove && is_voter(peer));
+pub(crate) fn obstacle(settings: &Settings) -> Option<String> {
+    let k3s = &settings.k3s;
     let change = PasswordChange {
         is_external: k3s.datastore.is_some(),
         are_configured: k3s.token.is_some() || k3s.agent_token.is_some(),
-        old_servers: old.map(|peer| &*peer.name).collect(),
     };
     change.check().err()
 }
@@ -36,7 +33,6 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     if server.restart_stops_api() {
         eprintln!("With fewer than three running servers, the API is down for some seconds meanwhile.");
     }
-    eprintln!("Machines with a worker token need the new one. To print it: muster token worker");
     let changed = waits && {
         let (runtime, http) = (runtime()?, Http::new());
         let paths = Paths::of(settings);
@@ -60,21 +56,30 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
     Ok(changed)
 }
 
+/// What has become of k3s's passwords when the command ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Passwords {
+    Changed,
+    Changing,
+    Kept,
+}
+
 /// Lists the access that the old token has lost and the access that it keeps, with the next step for each.
-pub(crate) fn after_a_leak(has_passwords: bool, changed: bool) -> String {
-    let k3s = match (has_passwords, changed) {
-        (true, true) => {
+pub(crate) fn describe_old_token(passwords: Passwords) -> String {
+    let k3s = match passwords {
+        Passwords::Changed => {
             "The old token and the old worker token no longer open Muster or k3s.\n\nThe old token still opens:"
         }
-        (true, false) => {
+        Passwords::Changing => {
             "The old token still opens:
   k3s, until every server has restarted with the new passwords. Give a server
   that is off the new token, or let it be replaced: the restarts wait for it."
         }
-        (false, _) => {
+        Passwords::Kept => {
             "The old token still opens:
-  k3s itself, and it gives the worker token. Let only your machines reach TCP
-  port 6443 of the servers."
+  k3s itself, because its passwords and the worker token have not changed.
+  Whoever has them can add an agent, and with etcd become an administrator.
+  Let only your machines reach TCP port 6443 of the servers."
         }
     };
     format!(

@@ -27,6 +27,14 @@ pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow:
     node.annotations.get(LEAVE).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
 }
 
+/// Makes a revoked machine leave although it has no order, for example because it was off.
+pub(crate) fn obey_removal(state_dir: &Path) -> anyhow::Result<()> {
+    if !requests::read::<LeaveRequest>(state_dir).is_absent() {
+        return Ok(());
+    }
+    requests::submit(state_dir, &LeaveRequest::new("muster remove"))
+}
+
 fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> {
     let [identity, by, time] = order.split(' ').collect::<Vec<_>>()[..] else { return Ok(()) };
     if identity != own || LAST_ORDER.read(state_dir).into_result()?.as_deref() == Some(order) {

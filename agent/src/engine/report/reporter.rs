@@ -235,6 +235,7 @@ impl Real {
         let new_offer = || Offer::new(&settings.cluster, &settings.k3s.data_dir, &settings.run_dir);
         let offer = self.reporter.offer.get_or_insert_with(new_offer);
         offer.note_store_failure(status::headline::find_store_failure(status).map(|why| &*why.detail));
+        offer.note_bound_admins(self.drivers.supplies.bound_admins.as_deref());
         offer.update(now, token);
 
         if is_server {
@@ -305,6 +306,7 @@ fn shape(status: &Status) -> u64 {
         peer.receipts.hash(&mut digest.0);
     }
     status.receipts.hash(&mut digest.0);
+    status.removed.hash(&mut digest.0);
     if let Some(pause) = &status.pause {
         let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));
     }

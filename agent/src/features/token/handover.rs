@@ -1,5 +1,5 @@
-//! Hands a new token to the members. The old token is not enough to read it: it is encrypted for a one-time
-//! key that the requesting machine signed with its identity.
+//! Hands a new token to the members, and its worker token to the workers. The old token is not enough to read it:
+//! it is encrypted for a one-time key that the requesting machine signed with its identity.
 //!
 //! ```text
 //! GET /token?of=ID&key=X25519                       --> 401, a challenge that counts once
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use hyper::{Request, Response, StatusCode};
-use muster_core::config::next_token::NextToken;
+use muster_core::config::{NextToken, NextWorkerToken};
 use muster_core::gossip::{Signer, signed};
 use muster_core::types::{NodeId, lock};
 use muster_sys::edge::http::challenge::{Challenges, challenge};
@@ -30,7 +30,7 @@ const SALT: &[u8] = b"muster next token v1";
 /// How long a server may take to answer.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest reply. It includes the list of machines that get the token.
-const MAX_REPLY_BYTES: usize = 128 << 10;
+const MAX_REPLY_BYTES: usize = 512 << 10;
 
 #[derive(Serialize, Deserialize)]
 struct SealedToken {
@@ -85,7 +85,7 @@ impl Handover {
         }
     }
 
-    /// Offers this token from now on, only to the members that it names.
+    /// Offers this token from now on, only to the machines that it names.
     pub(crate) fn offer(&self, next: Option<NextToken>) {
         *lock(&self.offer) = next;
     }
@@ -98,7 +98,8 @@ impl Handover {
         let nothing = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
         let asked = request.uri().query().and_then(read);
         let (Some((of, key)), Some(next)) = (asked, lock(&self.offer).clone()) else { return nothing() };
-        if !next.members.contains(&of) {
+        let is_member = next.members.contains(&of);
+        if !is_member && !next.is_for_worker(&of) {
             return nothing();
         }
         let question = question(&of, &key);
@@ -108,16 +109,18 @@ impl Handover {
         });
         let Some(challenge) = met else { return Some(self.challenges.issue()) };
         let message = statement(&challenge, &question);
-        match self.give(&next, &key, &message) {
+        let secret =
+            if is_member { next.text() } else { NextWorkerToken::derive(&self.cluster, &next.token).text() };
+        match self.give(&secret, &key, &message) {
             Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &message, &text)))),
             None => nothing(),
         }
     }
 
-    fn give(&self, next: &NextToken, theirs: &[u8], message: &str) -> Option<String> {
+    fn give(&self, secret: &[u8], theirs: &[u8], message: &str) -> Option<String> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         let key = hex::encode(own.compute_public_key().ok()?);
-        let mut sealed = next.text().to_vec();
+        let mut sealed = secret.to_vec();
         shared(own, theirs, message)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
         serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
     }
@@ -134,7 +137,7 @@ pub(crate) struct TokenClient {
 
 impl TokenClient {
     /// Asks the machine at an address. No error contains a secret.
-    pub(crate) async fn ask(&self, at: SocketAddr) -> anyhow::Result<NextToken> {
+    pub(crate) async fn ask<T>(&self, at: SocketAddr, parse: fn(&[u8]) -> Option<T>) -> anyhow::Result<T> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new());
         let own = own.ok().context("no random bytes")?;
         let public = own.compute_public_key().ok().context("no key could be made")?;
@@ -156,7 +159,7 @@ impl TokenClient {
             let given: SealedToken = serde_json::from_str(text).ok()?;
             let key = shared(own, &hex::decode(given.key).ok()?, &message)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
-            NextToken::parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
+            parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
         };
         opened().with_context(|| format!("the answer of {at} cannot be read"))
     }
@@ -182,25 +185,53 @@ mod tests {
         }
     }
 
+    fn serve(handover: &Arc<Handover>) -> HttpServer {
+        let answering = Arc::clone(handover);
+        let answers = Arc::new(move |request: &Request<_>| {
+            now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
+        });
+        HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST)
+    }
+
+    #[tokio::test]
+    async fn a_listed_worker_gets_only_the_worker_token_and_none_after_a_leak() {
+        let old = Secret::new("correct-horse-battery-staple".into());
+        let token = successor::next_with_passwords(&old, [7; 32]).unwrap();
+        let workers = [signer(2).node_id().clone()].into();
+        let done = NextToken { stage: Stage::Done, workers, ..NextToken::new(token.clone(), 1, false) };
+        let handover = Arc::new(Handover::new("lab", &signer(1).into()));
+        let served = serve(&handover);
+        let at = served.address().await;
+
+        handover.offer(Some(done.clone()));
+        let received = client(2, 1).ask(at, |bytes| Some(bytes.to_vec())).await.unwrap();
+        assert_eq!(received, *NextWorkerToken::derive("lab", &token).text());
+        assert!(client(3, 1).ask(at, NextWorkerToken::parse).await.is_err(), "it is not listed");
+
+        for refused in [NextToken { leaked: true, ..done.clone() }, NextToken { stage: Stage::Used, ..done }]
+        {
+            handover.offer(Some(refused));
+            assert!(client(2, 1).ask(at, NextWorkerToken::parse).await.is_err());
+        }
+    }
+
     #[tokio::test]
     async fn a_member_gets_the_token_under_its_own_key_and_nobody_else_does() {
         let token = successor::next(&Secret::new("correct-horse-battery-staple".into()), [7; 32]).unwrap();
         let members = [signer(2).node_id().clone()].into();
-        let next = NextToken { leaked: false, token, stage: Stage::Known, members, made_unix: 1 };
+        let next = NextToken { members, ..NextToken::new(token, 1, false) };
         let handover = Arc::new(Handover::new("lab", &signer(1).into()));
-        let answering = Arc::clone(&handover);
-        let answers = Arc::new(move |request: &Request<_>| {
-            now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
-        });
-        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST);
+        let served = serve(&handover);
         let at = served.address().await;
-        assert!(client(2, 1).ask(at).await.is_err(), "there is none yet");
+        assert!(client(2, 1).ask(at, NextToken::parse).await.is_err(), "there is none yet");
         handover.offer(Some(next.clone()));
-        assert_eq!(client(2, 1).ask(at).await.unwrap(), next);
+        assert_eq!(client(2, 1).ask(at, NextToken::parse).await.unwrap(), next);
         // A machine that was no member has the old token, too.
-        assert!(client(3, 1).ask(at).await.unwrap_err().to_string().contains("404"));
+        assert!(client(3, 1).ask(at, NextToken::parse).await.unwrap_err().to_string().contains("404"));
         // Another machine that answers in the server's place is not trusted.
-        assert!(client(2, 4).ask(at).await.unwrap_err().to_string().contains("not a server"));
+        assert!(
+            client(2, 4).ask(at, NextToken::parse).await.unwrap_err().to_string().contains("not a server")
+        );
         // A machine that asks in a member's name lacks that member's key.
         let thief = client(3, 1);
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).unwrap();

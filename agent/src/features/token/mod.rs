@@ -1,7 +1,9 @@
 //! The new token on this machine: its file, and asking a server for it.
 
 mod handover;
+mod worker;
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,13 +11,13 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, ensure};
 use muster_config::token::next_token_file;
-use muster_core::config::next_token::NextToken;
+use muster_core::config::{NextToken, NextWorkerToken, Settings, Stage};
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::{GroupToken, successor};
-use muster_core::types::Secret;
+use muster_core::types::{NodeId, Secret};
 use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, trusted};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
@@ -23,12 +25,14 @@ use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
 use self::handover::{Handover, TokenClient};
+use self::worker::Worker;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::listen::{Route, route};
 
 /// How long machines that were off get the new token.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
+const NOT_RECEIVED: &str = "the new token has not been received yet";
 
 /// This machine's part in a change of the token.
 pub(super) struct TokenDriver {
@@ -37,6 +41,7 @@ pub(super) struct TokenDriver {
 
     /// The token under which this agent has started; none with a worker token.
     began: Option<Secret>,
+    worker: Option<Worker>,
     next: Option<NextToken>,
     /// The file's modification time when it was last read.
     read: Option<SystemTime>,
@@ -51,7 +56,7 @@ pub(super) struct TokenDriver {
 
 impl Driver for TokenDriver {
     type Feature = Token;
-    const STATE_FILES: &[&dyn AnyStateFile] = &[&next_token_file::FILE];
+    const STATE_FILES: &[&dyn AnyStateFile] = &[&next_token_file::FILE, &next_token_file::WORKER_FILE];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self {
         let (settings, signer) = (context.settings, Arc::clone(&launch.signer));
@@ -59,7 +64,11 @@ impl Driver for TokenDriver {
             state_dir: settings.state_dir.clone(),
             cluster: settings.cluster.clone(),
 
-            began: settings.token.cluster().cloned(),
+            began: find_starting_token(settings),
+            worker: match &settings.token {
+                GroupToken::Worker(token) => Some(Worker { began: token.clone(), received: None }),
+                GroupToken::Cluster(_) => None,
+            },
             next: None,
             read: None,
             turn: 0,
@@ -79,24 +88,36 @@ impl Driver for TokenDriver {
     fn steer(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
         if let Some(next) = self.next.as_ref().filter(|_| seen.own.tokens.is_some()) {
             let age = clock::wall_seconds().saturating_sub(next.made_unix);
-            self.handover.offer((age < HANDOVER_PERIOD.as_secs() as i64).then(|| next.clone()));
+            // The saved lists follow only in a step, which may fail.
+            let (members, workers) =
+                (&next.members - &seen.peers.removed, &next.workers - &seen.peers.removed);
+            let offered = NextToken { members, workers, ..next.clone() };
+            self.handover.offer((age < HANDOVER_PERIOD.as_secs() as i64).then_some(offered));
         }
     }
 
     async fn perform(
         &mut self,
         step: Admitted<TokenStep>,
-        _: View<'_, Token>,
+        seen: View<'_, Token>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
         let next = match step.into_inner() {
-            TokenStep::Ask(servers) => return self.ask(&servers, controls),
+            TokenStep::Ask(servers) => return self.ask(&servers, &seen.peers.removed, controls),
             TokenStep::RestartAfter(wait) => {
                 self.restarts = Some(clock::since_boot() + wait);
                 None
             }
-            TokenStep::Accept => self.received.clone(),
+            TokenStep::Accept => {
+                if let Some(worker) = &mut self.worker {
+                    worker.save(&self.state_dir)?;
+                    self.restarts = Some(clock::since_boot());
+                    return Ok(Outcome::Done);
+                }
+                self.received.clone()
+            }
             TokenStep::List(members) => self.next.clone().map(|next| NextToken { members, ..next }),
+            TokenStep::ListWorkers(workers) => self.next.clone().map(|next| NextToken { workers, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
         // `muster token rotate` may have written the file since the decision.
@@ -122,8 +143,20 @@ impl Driver for TokenDriver {
     }
 }
 
+/// An agent that starts in the middle of a change still accepts the old worker token. So it counts as started under
+/// the old token, and restarts at the end like the others.
+fn find_starting_token(settings: &Settings) -> Option<Secret> {
+    let token = settings.token.cluster()?;
+    let next = next_token_file::FILE.read(&settings.state_dir).assume_absent("the settings do not load then");
+    let in_the_middle = next.filter(|next| next.stage == Stage::Used && next.token == *token);
+    in_the_middle.and_then(|next| next.tokens().1).or_else(|| Some(token.clone()))
+}
+
 impl TokenDriver {
     fn observe(&mut self) -> Option<TokenSeen> {
+        if let Some(worker) = &self.worker {
+            return Some(worker.observe(self.restarts.is_some()));
+        }
         let began = self.began.clone()?;
         let written = self.modified_at();
         if written != self.read {
@@ -135,12 +168,7 @@ impl TokenDriver {
                 self.next = next.filter(|next| next.follows(&began));
             }
         }
-        let public = |next: &NextToken| TokenChange {
-            id: self.id(&next.token),
-            stage: next.stage,
-            members: next.members.clone(),
-            leaked: next.leaked,
-        };
+        let public = |next: &NextToken| TokenChange::of(next, self.id(&next.token));
         let succeeds = |given| self.next.as_ref().is_some_and(|own| successor::is_older(&own.token, given));
         Some(TokenSeen {
             began: self.id(&began),
@@ -155,19 +183,34 @@ impl TokenDriver {
         file.assume_absent("it only says when to read the file again")?.modified().ok()
     }
 
-    fn ask(&mut self, servers: &[SocketAddr], controls: &mut Controls<'_>) -> anyhow::Result<Outcome> {
+    fn ask(
+        &mut self,
+        servers: &[SocketAddr],
+        removed: &BTreeSet<NodeId>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
         self.turn = self.turn.wrapping_add(1);
         let at = servers[self.turn % servers.len()];
-        let began = self.began.clone().context("this machine has a worker token")?;
         let client = TokenClient {
             http: Arc::clone(&self.http),
             cluster: self.cluster.clone(),
             signer: Arc::clone(&self.signer),
-            trusted: trusted(&controls.record()),
+            trusted: &trusted(&controls.record()) - removed,
         };
 
+        if let Some(worker) = &self.worker {
+            let began = worker.began.clone();
+            let request = async move {
+                let given = client.ask(at, NextWorkerToken::parse).await.context(NOT_RECEIVED)?;
+                ensure!(given.replaces(&began), "{at} offers a token that does not follow this machine's");
+                Ok(Worker { began, received: Some(given) })
+            };
+            return Ok(controls.begin_job(request, |driver: &mut Self, worker| driver.worker = Some(worker)));
+        }
+
+        let began = self.began.clone().context("this machine has no token")?;
         let request = async move {
-            let given = client.ask(at).await.context("the new token has not been received yet")?;
+            let given = client.ask(at, NextToken::parse).await.context(NOT_RECEIVED)?;
             ensure!(given.follows(&began), "{at} offers a token that does not follow this machine's");
             Ok(given)
         };
@@ -192,7 +235,10 @@ impl TokenDriver {
 
     /// The part of the claim about the token.
     fn claim(&self) -> TokenClaim {
-        let Some(began) = &self.began else { return TokenClaim { worker: true, ..TokenClaim::default() } };
+        let Some(began) = &self.began else {
+            let id = |worker: &Worker| GroupToken::Worker(worker.began.clone()).id(&self.cluster);
+            return TokenClaim { uses: self.worker.as_ref().map(id), worker: true, ..TokenClaim::default() };
+        };
         let unchanged = || TokenClaim { uses: Some(self.id(began)), ..TokenClaim::default() };
         self.next.as_ref().map_or_else(unchanged, |next| next.claim(|token| self.id(token)))
     }

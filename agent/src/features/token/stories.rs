@@ -36,7 +36,7 @@ fn old_token() -> Secret {
 
 fn new_token(stage: Stage) -> NextToken {
     let token = successor::next(&old_token(), [7; 32]).unwrap();
-    NextToken { token, stage, members: Default::default(), made_unix: clock::wall_seconds(), leaked: false }
+    NextToken { stage, ..NextToken::new(token, clock::wall_seconds(), false) }
 }
 
 fn claim_at(stage: Option<Stage>) -> TokenClaim {

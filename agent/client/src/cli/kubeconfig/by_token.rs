@@ -92,6 +92,10 @@ fn advise(error: &FetchError, expired_on: Option<time::Date>) -> String {
         FetchError::NotOffered => {
             "A server offers one once it has joined the cluster, and while Muster 0.4.0 or later runs there."
         }
+        FetchError::NotBound => {
+            "A server creates the binding muster-admins within seconds. If it lasts, ask that server: muster why \
+             --server MACHINE --token-file FILE"
+        }
         FetchError::OtherToken => {
             "It belongs to another cluster, or the token was rotated. Use the cluster's current token."
         }
@@ -117,6 +121,7 @@ mod tests {
                 client_ca: String::new(),
                 client_ca_key: String::new(),
                 store_failure: None,
+                admins: None,
             }),
         };
         Ok(wait_for_authority("server", Duration::from_secs(60), None, fetch).await?.is_some())

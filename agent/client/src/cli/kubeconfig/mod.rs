@@ -1,8 +1,11 @@
 //! `muster kubeconfig`: expiring credentials for one user.
 //!
-//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored and no
-//! API is called, so it works while the API is down. A workstation fetches that CA with the token.
+//! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored, so
+//! it works while the API is down. A workstation fetches that CA with the token.
+//!
+//! An administrator is in a group of the current token, whose binding a rotation deletes.
 
+pub mod admins;
 mod by_token;
 
 use std::path::Path;
@@ -29,10 +32,10 @@ use x509_parser::pem::Pem;
 use super::status::by_token::ReasonPrinter;
 use super::user_data::new_machine::quoted;
 use super::{DONE, Invocation, WAITING, output, runtime, workstation};
-use crate::access::Authority;
-use crate::access::fetch::fetch_authority;
+use crate::access::fetch::{FetchError, fetch_authority};
+use crate::access::{Admins, Authority, find_admin_group};
 
-/// The group that Kubernetes lets do everything.
+/// The group that Kubernetes lets do everything. No binding can take that away.
 const MASTERS: &str = "system:masters";
 const DAY: i64 = 86_400;
 /// Clocks of other machines may be behind.
@@ -42,13 +45,13 @@ const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s resta
 
 #[derive(Args)]
 pub struct KubeconfigArgs {
-    /// User name in the certificate. Without it: an administrator with all rights.
+    /// User name in the certificate. Without it: an administrator, who has all rights until the token is rotated.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// A group of that user. Rights come from your own role bindings.
     #[arg(long, value_name = "GROUP", requires = "user")]
     group: Option<String>,
-    /// For how many days it is valid. It cannot be revoked earlier.
+    /// For how many days it is valid.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: u16,
     /// The API's address. Without it: the first of api.addresses that the API's certificate names, else this server.
@@ -103,7 +106,10 @@ fn sign_by_token(
         if fetched.is_err() {
             reasons.print_news().await;
         }
-        fetched
+        let authority = fetched?;
+        let lacks_rights =
+            args.user.is_none() && authority.admins.as_ref().is_some_and(|admins| !admins.is_bound);
+        if lacks_rights { Err(FetchError::NotBound) } else { Ok(authority) }
     };
     let waiting = by_token::wait_for_authority(&server, patience, workstation::expired_on(&token), fetch);
     let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
@@ -154,6 +160,16 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
         .map_err(|error| anyhow::anyhow!("{error:#}. {WHERE_IT_WORKS}"))?;
     authority.store_failure =
         ctx.status().ok().as_ref().and_then(find_store_failure).map(|why| why.detail.to_string());
+
+    let only_watches = ctx.record().is_ok_and(|record| record.adopting().is_some());
+    if let Some(token) = settings.token.cluster().filter(|_| args.user.is_none() && !only_watches) {
+        let group = find_admin_group(&settings.cluster, token);
+        let is_missing = match &own {
+            Some(url) => runtime()?.block_on(admins::is_binding_missing(&settings.k3s.data_dir, url, &group)),
+            None => false,
+        };
+        authority.admins = Some(Admins { group, is_bound: !is_missing });
+    }
     print_kubeconfig(args, server, &authority)
 }
 
@@ -165,12 +181,24 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
 
     let (user, group) = match &args.user {
         Some(user) => (user.as_str(), args.group.as_deref()),
-        None => ("muster-admin", Some(MASTERS)),
+        None => {
+            ("muster-admin", Some(authority.admins.as_ref().map_or(MASTERS, |admins| admins.group.as_str())))
+        }
     };
     let client = authority.sign(user, group, clock::wall_seconds(), i64::from(args.days))?;
     output::hide_from_other_users();
     print!("{}", render(&authority.cluster, user, server, &authority.server_ca, &client));
     eprintln!("This kubeconfig expires on {}. For a new one, run the same command again.", client.expires);
+    if group == Some(MASTERS) {
+        eprintln!("It is in the group {MASTERS}, so no rotation of the token takes its rights away.");
+    } else if args.user.is_none() {
+        eprintln!("It also loses its rights when the token is rotated.");
+    }
+    if args.user.is_none() && authority.admins.as_ref().is_some_and(|admins| !admins.is_bound) {
+        eprintln!(
+            "muster: it has no rights until Muster has created the binding muster-admins. See: muster why"
+        );
+    }
     if args.user.is_some() && group.is_none() {
         let user = quoted(user);
         eprintln!(
@@ -301,12 +329,9 @@ fn render(cluster: &str, user: &str, server: &str, ca: &str, client: &UserCertif
         "apiVersion: v1\nkind: Config\ncurrent-context: {cluster}\n\
          clusters:\n- name: {cluster}\n  cluster:\n    server: {server}\n    certificate-authority-data: {ca}\n\
          contexts:\n- name: {cluster}\n  context:\n    cluster: {cluster}\n    user: {user}\n\
-         users:\n- name: {user}\n  user: &login\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n\
-         - name: {plain_user}\n  user: *login\n",
+         users:\n- name: {user}\n  user:\n    client-certificate-data: {certificate}\n    client-key-data: {key}\n",
         cluster = text(cluster),
         user = text(&format!("{user}@{cluster}")),
-        // Scripts for 0.4.0 use this name. No context does, so that merged files keep their users apart.
-        plain_user = text(user),
         server = text(server),
         ca = data(ca),
         certificate = data(&client.certificate),
@@ -349,6 +374,7 @@ mod tests {
             client_ca: certificate,
             client_ca_key: key,
             store_failure: None,
+            admins: None,
         }
     }
 
@@ -396,8 +422,6 @@ mod tests {
         assert_eq!(read["contexts"][0]["context"]["user"], "a: b #\"c@no");
         assert_eq!(read["clusters"][0]["cluster"]["server"], "https://[fd00::1]:6443");
         assert_eq!(read["users"][0]["user"]["client-key-data"], STANDARD.encode("k"));
-        assert_eq!(read["users"][1]["name"], "a: b #\"c");
-        assert_eq!(read["users"][1]["user"], read["users"][0]["user"]);
         assert_eq!(text.matches("client-key-data").count(), 1, "scripts take the key with grep");
     }
 

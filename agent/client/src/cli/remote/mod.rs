@@ -217,7 +217,9 @@ fn add_advice(error: anyhow::Error, config: &Kubeconfig) -> anyhow::Error {
         Some(KubeError::Status { status: 401, .. } | KubeError::Http(HttpError::Tls { .. })) => {
             "The kubeconfig has expired, or belongs to another cluster. To get a new one: muster kubeconfig --server URL --token-file FILE"
         }
-        Some(KubeError::Status { status: 403, .. }) => "docs/security.md lists the permissions that you need",
+        Some(KubeError::Status { status: 403, .. }) => {
+            "If the token was rotated, get a new kubeconfig with muster kubeconfig. Otherwise docs/security.md lists the permissions that you need"
+        }
         Some(_) => "The cluster's state is unknown. On its machines, muster status works without the API",
         None => return error,
     };

@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
-use crate::types::version::FIRST_VERSION;
 use crate::types::{CaHash, MusterStage, Rule, Why};
 
 /// Shortest time for which a drill stops k3s.
@@ -123,24 +122,23 @@ pub fn muster_upgrade(last: Option<MusterStage>) -> Result<(), String> {
     Ok(())
 }
 
-/// `muster token rotate --passwords`.
+/// The change of k3s's passwords in `muster token rotate`.
 #[derive(Debug, Clone, Default)]
-pub struct PasswordChange<'a> {
+pub struct PasswordChange {
     pub is_external: bool,
     /// Whether the operator has configured k3s's passwords.
     pub are_configured: bool,
-    /// The live voters whose Muster does not know new passwords.
-    pub old_servers: Vec<&'a str>,
 }
 
-impl PasswordChange<'_> {
+impl PasswordChange {
     pub fn check(&self) -> Result<(), String> {
-        Err(match &self.old_servers[..] {
-            _ if self.is_external => "the cluster is in an external database".into(),
-            _ if self.are_configured => "they come from k3s.token-file and k3s.agent-token-file".into(),
-            [] => return Ok(()),
-            old => format!("Muster is too old on {}", old.join(", ")),
-        })
+        if self.is_external {
+            return Err("the cluster is in an external database".into());
+        }
+        if self.are_configured {
+            return Err("they come from k3s.token-file and k3s.agent-token-file".into());
+        }
+        Ok(())
     }
 }
 
@@ -201,24 +199,6 @@ impl K3sUpgrade<'_> {
                 "k3s.sha256 is the checksum of {pinned}, so {mirror} would verify {release} by itself. Add --sha256 SUM"
             )),
             None => Ok(()),
-        }
-    }
-}
-
-/// The changes of a cluster that an older Muster would take back.
-#[derive(Debug, Clone, Copy)]
-pub struct TokenChanges {
-    pub token: bool,
-    pub passwords: bool,
-}
-
-impl TokenChanges {
-    /// Two releases have the version 0.2.0. The later one knows new passwords, and has the command `adopt`.
-    pub fn check(self, version: &str, has_adopt: impl FnOnce() -> bool) -> Result<(), String> {
-        match version {
-            FIRST_VERSION if self.token => Err("it does not know that the token was changed".into()),
-            "0.2.0" if self.passwords && !has_adopt() => Err("it does not know k3s's new passwords".into()),
-            _ => Ok(()),
         }
     }
 }
@@ -289,7 +269,6 @@ mod tests {
         assert_eq!(none().check(), Ok(()));
         refuses(PasswordChange { is_external: true, ..none() }.check(), "database");
         refuses(PasswordChange { are_configured: true, ..none() }.check(), "token-file");
-        refuses(PasswordChange { old_servers: vec!["node2"], ..none() }.check(), "node2");
     }
 
     #[test]

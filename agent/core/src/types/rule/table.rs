@@ -300,6 +300,10 @@ rules! {
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
             | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
+        AccessNotUpdated "access-not-updated" Either [Alert]:
+            "a server cannot write the binding `muster-admins`, or the record of removed machines"
+            | "tries again. Until then, kubeconfigs from before a rotation keep their rights, and new ones have none"
+            | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
             | "restarts k3s on one server at a time, while all others are up"
@@ -463,7 +467,7 @@ rules! {
         TokenRetired "token-retired" Either:
             "the cluster's token was changed, and this machine still has the old one. New machines get it from an old image or launch template"
             | "creates no cluster and joins none, also after a reboot. A member keeps running"
-            | "write the new token into this machine's token file, and into the image or template. On a server, `muster token show` prints it. Only if that cluster is destroyed, create the next one with another token: `muster token new`";
+            | "write the new token into this machine's token file, and into the image or template. On a server, `muster token show` prints it, or `muster token worker` for a worker. Only if that cluster is destroyed, create the next one with another token: `muster token new`";
         FoundingClosed "founding-closed" Either:
             "the token is too old to create a cluster, and no machine that answers knows one"
             | "creates no cluster; joins as soon as a machine of the cluster answers"
@@ -956,6 +960,10 @@ rules! {
             "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
             | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` takes the request back";
+        MachineRemoved "machine-removed" Muster(Steady):
+            "`muster remove` has revoked this machine's identity"
+            | "leaves the cluster, and stays out. The others give it no token, backup, setting or file"
+            | "nothing. To let it return, run `muster remove NAME --cancel` on a server, and then `muster leave --cancel` here";
         LeftCluster "left-cluster" Muster(Steady):
             "this machine has left the cluster"
             | "stays out, also after a reboot"

@@ -13,11 +13,11 @@ use crate::writer::Writer;
 use crate::{conf, probe};
 
 const ADDRESS: &str = "10.77.0.100";
-pub(crate) const ADDRESS_FILE: &str = "/etc/muster/conf.d/60-address.toml";
+const ADDRESS_FILE: &str = "/etc/muster/conf.d/60-address.toml";
 const OFF_TIME: Duration = Duration::from_secs(30);
 
 /// `user:password` of k3s's server and agent, as a server's files have them.
-fn credentials(server: &Host) -> Result<[String; 2]> {
+pub(super) fn credentials(server: &Host) -> Result<[String; 2]> {
     let read = |user: &str, file: &str| {
         let text = server.read(&format!("/etc/rancher/k3s/{file}")).context("a token file of k3s")?;
         let text = String::from_utf8(text)?;
@@ -27,7 +27,7 @@ fn credentials(server: &Host) -> Result<[String; 2]> {
 }
 
 /// The HTTP status with which a server answers these credentials.
-fn answer(server: &Host, credentials: &str) -> String {
+pub(super) fn answer(server: &Host, credentials: &str) -> String {
     let path = if credentials.starts_with("server") { "server-bootstrap" } else { "config" };
     let url = format!("https://{}:6443/v1-k3s/{path}", server.address());
     let asked =
@@ -38,7 +38,7 @@ fn answer(server: &Host, credentials: &str) -> String {
     asked.unwrap_or_default()
 }
 
-fn only_the_new_passwords_open(
+pub(super) fn only_the_new_passwords_open(
     ctx: &Context,
     servers: &[Host],
     old: &[String; 2],
@@ -91,7 +91,6 @@ pub(super) fn leaked(ctx: &mut Context) -> Result<()> {
     // The client does not repeat the one request that was on its way to the server without power.
     ensure!(met.lost.len() <= 1, "writes were lost: {:?}", met.lost);
     ensure!(first.shell("muster token worker")? != old_worker, "the worker token is the same");
-    crate::scenarios::upgrades::mixed::old_programs_keep_new_passwords(ctx, last)?;
 
     let mut boot = |index: u8, token: &str| {
         let host = ctx.add_host(&mut lab, index, &format!("node{index}"))?;

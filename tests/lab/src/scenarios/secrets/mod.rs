@@ -6,6 +6,8 @@ pub(super) mod encryption;
 pub(super) mod expiry;
 mod forged_orders;
 pub(super) mod leak;
+mod lockout;
+mod removed;
 pub(super) mod token;
 
 use super::Scenario;

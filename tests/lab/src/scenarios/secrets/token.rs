@@ -18,14 +18,24 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "token-rotate",
-        "muster token rotate while a server is off: it comes back by itself, a new machine needs the new token alone, an old image is refused",
+        "muster token rotate --keep-passwords while a server is off: it comes back by itself, a new machine needs the new token alone, an old image is refused",
         by_command,
     ).after("lying-member"),
+    Scenario::new(
+        "token-locks-out",
+        "muster token rotate without options: k3s refuses the old passwords and kubeconfigs, a worker gets its new token by itself, the old worker token joins nobody",
+        super::lockout::by_default,
+    ),
+    Scenario::new(
+        "token-removed",
+        "a removed machine gets no backup, setting or new token, also if it was off or the cluster is restored; it returns only when an administrator says so",
+        super::removed::gets_nothing,
+    ).long(),
     Scenario::new(
         "token-leaked",
         "muster token rotate --leaked while a client writes and a server loses power: the old passwords are refused, a new machine joins, an older backup restores",
         super::leak::leaked,
-    ).long().with_released("cc5b38d"),
+    ).long(),
     Scenario::new(
         "token-new-cas",
         "the manual's steps for new CAs after a leak: old certificates and tokens are refused, and a new machine joins",
@@ -132,7 +142,7 @@ fn by_command(ctx: &mut Context) -> Result<()> {
     let before = here.iter().map(started).collect::<Result<Vec<_>>>()?;
 
     let began = Instant::now();
-    let done = server.inside(&["muster", "token", "rotate"], Duration::from_secs(150))?;
+    let done = server.inside(&["muster", "token", "rotate", "--keep-passwords"], Duration::from_secs(150))?;
     ensure!(done.success(), "{}{}", done.stdout, done.stderr);
     ctx.fact_seconds("rotated_seconds", began);
     let new = done.stdout;

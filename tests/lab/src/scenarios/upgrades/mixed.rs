@@ -16,7 +16,6 @@ use crate::scenarios::backups::snapshots::taken;
 use crate::scenarios::context::{Context, founder, without};
 use crate::scenarios::healing::heal::{FILLED, NOTICED, quick, role, voters};
 use crate::scenarios::install::packages::pid;
-use crate::scenarios::secrets::leak::ADDRESS_FILE;
 use crate::scenarios::settings::revisions::wait_for;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
@@ -309,42 +308,6 @@ fn put_back(ctx: &mut Context, lab: &Lab, host: &Host, old: &Version, new: &Vers
     host.shell("kubectl get nodes -o json")?;
     new.exchange(host)?;
     ctx.formed(lab, &lab.hosts, 3, 60).map(drop)
-}
-
-/// On a server whose passwords were changed: the command refuses each release that does not know them, and
-/// such a release changes nothing when it is put in place by hand. The first one that knows them serves.
-pub(crate) fn old_programs_keep_new_passwords(ctx: &mut Context, server: &Host) -> Result<()> {
-    let files = || server.shell("sha256sum /etc/rancher/k3s/muster-*-token");
-    let before = files()?;
-    for (release, parks) in
-        [("cc5b38d", Some("ledger-unreadable")), ("3784cd8", Some("ledger-newer")), (PREVIOUS, None)]
-    {
-        let [old, new] = versions(ctx, release)?;
-        let serves = |ctx: &Context| {
-            ctx.until("the server serves", 60, || {
-                Ok(server.status().filter(|status| status.phase == "serving").map(drop))
-            })
-        };
-        serves(ctx)?;
-        server.write_mode("/root/old", &old.program, 0o755)?;
-        let refusal = server.shell("! muster upgrade muster /root/old 2>&1")?;
-        ensure!(refusal.contains("Do not install") == parks.is_some(), "{release}: {refusal}");
-        server.shell("systemctl stop muster && rm -f /run/muster/status.json")?;
-        // The first release would park for this key already.
-        let address = server.read(ADDRESS_FILE).context("no floating address")?;
-        if parks.is_some() {
-            server.unlink(ADDRESS_FILE);
-        }
-        old.exchange(server)?;
-        match parks {
-            Some(rule) => drop(ctx.says(server, rule, 30)?),
-            None => serves(ctx)?,
-        }
-        ensure!(files()? == before, "{release} has changed k3s's passwords");
-        server.write(ADDRESS_FILE, address)?;
-        new.exchange(server)?;
-    }
-    Ok(())
 }
 
 fn ledger(host: &Host) -> Result<Value> {

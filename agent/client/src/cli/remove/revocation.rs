@@ -1,0 +1,140 @@
+//! The part of `muster remove` that revokes a machine's identity, or lets it return.
+
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use muster_core::identity::removals::Removals;
+use muster_core::status::{Status, StatusPeer};
+use muster_core::types::NodeId;
+use muster_kube::KubeError;
+use muster_sys::edge::clock;
+
+use crate::cli::cluster::Cluster;
+use crate::cli::{DONE, Invocation};
+
+/// The servers read the record every five seconds, and a workstation gets their status with a delay.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const MAX_ATTEMPTS: usize = 5;
+
+const WHAT_IT_KEEPS: &str = "
+It still has its token, and could join with that under a new identity. It may have copied:
+  the Secrets of its pods, and the credentials of your registries;
+  unless it had only the worker token, also the backups, and with them every Secret and the
+  keys of k3s's CAs. See docs/security.md#a-removed-machine
+Unless you erase its disk, run this next, on a server: muster token rotate > new-token";
+
+pub struct Revocation {
+    name: String,
+    /// Empty if Muster does not know the machine.
+    identities: Vec<NodeId>,
+}
+
+impl Revocation {
+    /// A machine that has been off since the server's Muster started is only in its ledger.
+    pub fn find(cluster: &Cluster<'_>, name: &str, machine: Option<&StatusPeer>) -> Self {
+        let identities = match machine {
+            Some(machine) => Vec::from_iter(machine.id.parse().ok()),
+            None => {
+                let named = cluster.record.peers.iter().filter(|(_, peer)| peer.name == name);
+                named.map(|(id, _)| id.clone()).collect()
+            }
+        };
+        Self { name: name.to_owned(), identities }
+    }
+
+    pub fn is_possible(&self) -> bool {
+        !self.identities.is_empty()
+    }
+
+    /// It comes before the machine is told to leave, so that it also holds for one that does not obey.
+    pub fn record(&self, cluster: &Cluster<'_>) -> anyhow::Result<()> {
+        let revoke = |removals: &mut Removals| {
+            for id in &self.identities {
+                removals.set(id.clone(), &self.name, true, clock::wall_seconds());
+            }
+        };
+        change_record(cluster, revoke)
+            .context("the removal was not recorded, and the machine was not told to leave")
+    }
+
+    /// Waits until the live servers refuse the machine, so that a rotation can follow at once.
+    pub fn confirm(&self, ctx: &Invocation, cluster: &Cluster<'_>) {
+        let name = &self.name;
+        let is_refused = |status: &Status| self.identities.iter().all(|id| status.removed.contains(id));
+        if !self.is_possible() {
+            paragraph!(
+                "{name} is not revoked, because its identity is not known here. If it starts again, it joins again."
+            );
+            if ctx.remote.is_some() {
+                paragraph!("A server may remember it. Run this there, too: muster remove {name}");
+            }
+        } else if let Some(cause) = &cluster.status.awaited_upgrade {
+            paragraph!("The removal is recorded, but not every server may honour it yet: {cause}.");
+        } else if wait_for_status(ctx, cluster, is_refused) {
+            paragraph!("{name} is revoked: it gets no new token, backup, setting or file.");
+        } else {
+            paragraph!(
+                "The removal is recorded, but not every server has confirmed it. See: muster health --all"
+            );
+        }
+    }
+
+    pub fn describe_next_steps(&self) {
+        println!("{WHAT_IT_KEEPS}");
+        if self.is_possible() {
+            println!("To let it return instead: muster remove {} --cancel", self.name);
+        }
+    }
+}
+
+/// `muster remove NAME --cancel`.
+pub fn cancel(
+    ctx: &Invocation,
+    cluster: &Cluster<'_>,
+    name: &str,
+    machine: Option<&StatusPeer>,
+) -> anyhow::Result<u8> {
+    let listed = cluster.runtime.block_on(cluster.api.read_removals())?.removals;
+    let mut named = Vec::from_iter(listed.list_removed().into_iter().filter(|id| listed.0[*id].name == name));
+    // Names are used again, and an earlier machine of this name must stay revoked.
+    if let Some(machine) = machine {
+        named.retain(|id| id.as_str() == machine.id);
+    }
+    let Some(&id) = named.first() else { bail!("{name} is not revoked. Nothing was changed") };
+
+    change_record(cluster, |removals| removals.set(id.clone(), name, false, clock::wall_seconds()))?;
+    wait_for_status(ctx, cluster, |status| !status.removed.contains(id));
+    paragraph!("{name} may return. On {name}: muster leave --cancel");
+    paragraph!("If the token was rotated meanwhile, first write the current one into its token file.");
+    Ok(DONE)
+}
+
+fn change_record(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> anyhow::Result<()> {
+    let Cluster { api, runtime, .. } = cluster;
+    for _ in 0..MAX_ATTEMPTS {
+        let listed = runtime.block_on(api.read_removals())?;
+        let mut wanted = listed.removals.clone();
+        change(&mut wanted);
+        if wanted == listed.removals {
+            return Ok(());
+        }
+
+        match runtime.block_on(api.write_removals(&listed, &wanted)) {
+            Err(KubeError::Status { status: 409, .. }) => {}
+            result => return Ok(result?),
+        }
+    }
+    bail!("the ConfigMap kube-system/muster-removed keeps changing. Run this command again")
+}
+
+fn wait_for_status(ctx: &Invocation, cluster: &Cluster<'_>, condition: impl Fn(&Status) -> bool) -> bool {
+    let deadline = clock::since_boot() + CONFIRMATION_TIMEOUT;
+    while !ctx.status().is_ok_and(|status| condition(&status)) {
+        if clock::since_boot() >= deadline {
+            return false;
+        }
+        cluster.runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
+    }
+    true
+}

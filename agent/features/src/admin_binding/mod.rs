@@ -1,0 +1,132 @@
+//! Gives all rights to the kubeconfigs that were made with the current token, and to no earlier ones.
+//!
+//! Their certificates name a group that belongs to the token, and one binding makes that group administrators.
+//! The servers compare it with their token all the time. So a rotation, a restore and a deletion by mistake all end
+//! in the same state.
+
+use muster_core::config::Settings;
+use muster_core::decide::is_used_by_most;
+use muster_core::feature::{Declaration, Feature, Guard, LogEntry, Retry, Situation, Step, View, Work};
+use muster_core::footprint::Verb::{Create, Delete};
+use muster_core::footprint::{Purpose, Write, whole};
+use muster_core::identity::access::admin_group;
+use muster_core::types::Rule;
+
+const WRITES: &[Write] = &[Write {
+    requests: &[whole(&[Create, Delete], "clusterrolebindings", "muster-admins")],
+    purpose: Purpose {
+        why: "It gives all rights to the administrators' kubeconfigs of the current token",
+        stopped_by: "",
+        undone: "Delete it after Muster has gone. Those kubeconfigs then lose their rights",
+    },
+}];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AdminBinding {
+    /// The public id of the token that this machine sends with.
+    pub token: Option<String>,
+    pub bound: Bound,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Bound {
+    #[default]
+    Unknown,
+    /// There is no binding.
+    Nobody,
+    Group(String),
+    /// Somebody has changed the binding.
+    Other,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BindingStep {
+    Create { group: String },
+    Replace { group: String },
+}
+
+impl Step for BindingStep {
+    fn declare(&self) -> Declaration {
+        let detail = "take the rights from the administrators' kubeconfigs of earlier tokens";
+        let replaces = matches!(self, Self::Replace { .. });
+        Declaration {
+            admission: None,
+            guard: Guard::Server,
+            log: replaces.then(|| LogEntry::new("token", "revoke-kubeconfigs", detail)),
+            failure: Rule::AccessNotUpdated,
+            retry: Retry::BackOff,
+            writes: WRITES,
+        }
+    }
+
+    fn is_same_work(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Feature for AdminBinding {
+    const NAME: &str = "admin_binding";
+    const WRITES: &[Write] = WRITES;
+    type Step = BindingStep;
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<BindingStep> {
+        Work::of(find_step(seen, settings))
+    }
+}
+
+pub fn is_tended_here(seen: View<'_, AdminBinding>) -> bool {
+    seen.record.is_member_server() && seen.kernel.serves() && seen.record.adopting().is_none()
+}
+
+fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<BindingStep> {
+    if !is_tended_here(seen) || seen.peers.retired {
+        return None;
+    }
+    let group = admin_group(seen.own.token.as_ref()?);
+
+    // A server that was off during a rotation hears nobody, and must not bring the old group back.
+    let is_agreed = is_used_by_most(seen.shared(), settings)
+        && seen.other_servers().all(|claim| claim.token.uses == seen.own.token);
+    match &seen.own.bound {
+        Bound::Unknown => None,
+        Bound::Nobody => Some(BindingStep::Create { group }),
+        Bound::Group(bound) if *bound == group => None,
+        Bound::Group(_) | Bound::Other => is_agreed.then_some(BindingStep::Replace { group }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{decide, facts_of, find_step, healer, settings, view};
+
+    /// The step of a server with the token `own`. A server beyond the list is silent.
+    fn step(bound: Bound, others: &[&str]) -> Option<BindingStep> {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        *facts_of::<AdminBinding>(&mut seen) = AdminBinding { token: Some("own".into()), bound };
+        for (at, peer) in view(&mut seen).peers.values_mut().enumerate() {
+            peer.live = at < others.len();
+            peer.claim_mut().token.uses = others.get(at).map(|id| (*id).to_owned());
+        }
+        find_step(&decide(&seen, &ours))
+    }
+
+    #[test]
+    fn only_a_server_whose_token_the_others_use_replaces_the_binding() {
+        let other = || Bound::Group(admin_group("other"));
+        let replace = Some(BindingStep::Replace { group: admin_group("own") });
+        assert_eq!(step(other(), &["own", "own"]), replace);
+        assert_eq!(step(other(), &["own"]), replace);
+        assert_eq!(step(Bound::Other, &["own", "own"]), replace);
+        assert_eq!(step(other(), &["own", "other"]), None, "the rotation is not over");
+        assert_eq!(step(other(), &[]), None, "it may have missed a rotation");
+    }
+
+    #[test]
+    fn a_binding_is_created_only_if_it_is_known_to_be_missing() {
+        assert_eq!(step(Bound::Nobody, &[]), Some(BindingStep::Create { group: admin_group("own") }));
+        assert_eq!(step(Bound::Unknown, &["own", "own"]), None);
+        assert_eq!(step(Bound::Group(admin_group("own")), &["own", "own"]), None);
+    }
+}

@@ -1,0 +1,146 @@
+//! Keeps the record of the identities that `muster remove` has revoked.
+//!
+//! ```text
+//! muster remove --> ConfigMap <--merged--> each server's disk --> its claim --> the other machines
+//! ```
+//!
+//! A restore rewinds the ConfigMap, and the servers' disks then complete it again. What a revoked identity loses
+//! follows from [`muster_core::gossip::PeerView::removed`].
+
+use muster_core::config::Settings;
+use muster_core::feature::{ClaimPart, Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
+use muster_core::footprint::Verb::{Create, Patch};
+use muster_core::footprint::{Purpose, Write, whole};
+use muster_core::gossip::Role;
+use muster_core::identity::removals::Removals;
+use muster_core::status::Status;
+use muster_core::types::{NodeId, Rule, Why};
+
+/// A claim is small. Servers refuse the other identities, too.
+const MAX_ANNOUNCED: usize = 32;
+/// So many of the latest removals are always announced, because the command waits for that.
+const LATEST: usize = 8;
+
+const WRITES: &[Write] = &[Write {
+    requests: &[whole(&[Create, Patch], "configmaps", "kube-system/muster-removed")],
+    purpose: Purpose {
+        why: "It lists the identities that `muster remove` has revoked",
+        stopped_by: "Only that command creates it",
+        undone: "Delete it after Muster has gone",
+    },
+}];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RemovedMachines {
+    /// The record on this server's disk.
+    pub saved: Removals,
+    /// The record in the ConfigMap, if that was read lately.
+    pub listed: Option<Removals>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RemovalStep {
+    Save,
+    /// Bring the ConfigMap in line with the record.
+    Publish,
+}
+
+impl Step for RemovalStep {
+    fn declare(&self) -> Declaration {
+        let (guard, writes) = match self {
+            Self::Save => (Guard::Managed, &[][..]),
+            Self::Publish => (Guard::Server, WRITES),
+        };
+        Declaration {
+            admission: None,
+            guard,
+            log: None,
+            failure: Rule::AccessNotUpdated,
+            retry: Retry::BackOff,
+            writes,
+        }
+    }
+}
+
+impl Feature for RemovedMachines {
+    const NAME: &str = "removals";
+    const WRITES: &[Write] = WRITES;
+    type Step = RemovalStep;
+
+    fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
+        let Some(listed) = &seen.own.listed else { return Work::default() };
+        let record = merge_record(seen);
+        if record != seen.own.saved {
+            return Work::of([RemovalStep::Save]);
+        }
+        Work::of((record != *listed && seen.tends_objects()).then_some(RemovalStep::Publish))
+    }
+
+    fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
+        (role == Role::Server).then(|| ClaimPart::Removals(list_announced(seen)))
+    }
+
+    fn show(seen: View<'_, Self>, status: &mut Status) {
+        status.removed = list_announced(seen);
+        status.removed.retain(|id| seen.other_servers().all(|server| server.removed.contains(id)));
+
+        if seen.peers.removed.contains(&seen.node.id) || status.removed.contains(&seen.node.id) {
+            let next = format!(
+                "to let it return, on a server: muster remove {} --cancel. Then here: muster leave --cancel",
+                seen.node.name
+            );
+            status.notes.push(Why::new(Rule::MachineRemoved, "the servers have revoked this machine", next));
+        }
+    }
+}
+
+pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
+    let mut record = seen.own.saved.clone();
+    if let Some(listed) = &seen.own.listed {
+        record.merge(listed);
+    }
+    record.trim(|id| is_live(seen, id) || seen.record.peers.contains_key(id));
+    record
+}
+
+fn is_live(seen: View<'_, RemovedMachines>, id: &NodeId) -> bool {
+    seen.peers.peers.get(id).is_some_and(|peer| peer.live)
+}
+
+/// A machine leaves when it is announced. So a server announces nothing from its disk alone: it may have been off
+/// while a removal was cancelled.
+fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
+    if seen.own.listed.is_none() {
+        return Vec::new();
+    }
+
+    let record = merge_record(seen);
+    let mut ranked = Vec::from_iter(record.list_removed().into_iter().enumerate());
+    ranked.sort_by_key(|(rank, id)| *rank >= LATEST && !is_live(seen, id));
+    ranked.into_iter().take(MAX_ANNOUNCED).map(|(_, id)| id.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::founding::testing::id;
+
+    use super::*;
+    use crate::testing::{facts_of, healer, settings, view_of};
+
+    #[test]
+    fn a_claim_has_the_latest_removals_and_the_machines_that_still_run() {
+        let mut record = Removals::default();
+        record.set(id(2), "node2", true, 0);
+        for number in 100..200 {
+            record.set(id(number), "node", true, number.into());
+        }
+        let (mut seen, _) = healer(&settings(&[]));
+        facts_of::<RemovedMachines>(&mut seen).saved = record;
+        assert!(list_announced(view_of(&seen)).is_empty(), "a removal may have been cancelled");
+
+        facts_of::<RemovedMachines>(&mut seen).listed = Some(Removals::default());
+        let announced = list_announced(view_of(&seen));
+        assert_eq!(announced.len(), MAX_ANNOUNCED);
+        assert!(announced.contains(&id(2)) && announced.contains(&id(199)), "{announced:?}");
+    }
+}

@@ -1,0 +1,70 @@
+//! The ClusterRoleBinding from which administrators' kubeconfigs get their rights.
+
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::objects::Metadata;
+use crate::{KubeApi, KubeError, KubeReader};
+
+const BINDINGS: &str = "/apis/rbac.authorization.k8s.io/v1/clusterrolebindings";
+const RBAC: &str = "rbac.authorization.k8s.io";
+const ROLE: &str = "cluster-admin";
+pub const NAME: &str = "muster-admins";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Binding {
+    metadata: Metadata,
+    role_ref: Value,
+    #[serde(default)]
+    subjects: Value,
+}
+
+impl Binding {
+    /// The group that it makes administrators. `None` if it is not as Muster writes it.
+    pub fn group(&self) -> Option<&str> {
+        let [subject] = self.subjects.as_array()?.as_slice() else { return None };
+        subject["name"].as_str().filter(|_| subject["kind"] == "Group" && self.role_ref["name"] == ROLE)
+    }
+}
+
+impl KubeReader<'_> {
+    pub async fn find_admin_binding(&self) -> Result<Option<Binding>, KubeError> {
+        self.find_object(&format!("{BINDINGS}/{NAME}")).await
+    }
+}
+
+impl KubeApi<'_> {
+    /// It is no error if another server was faster.
+    pub async fn create_admin_binding(&self, group: &str) -> Result<(), KubeError> {
+        let binding = json!({
+            "apiVersion": format!("{RBAC}/v1"),
+            "kind": "ClusterRoleBinding",
+            "metadata": { "name": NAME },
+            "roleRef": { "apiGroup": RBAC, "kind": "ClusterRole", "name": ROLE },
+            "subjects": [{ "apiGroup": RBAC, "kind": "Group", "name": group }],
+        });
+        match self
+            .put(WriteMode::Create, BINDINGS, &binding, "the creation of the binding muster-admins")
+            .await
+        {
+            Err(KubeError::Status { status: 409, .. }) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Deletes the binding unless it is for this group. Kubernetes does not let a binding's role be corrected.
+    pub async fn delete_other_admin_binding(&self, group: &str) -> Result<(), KubeError> {
+        let Some(binding) = self.find_admin_binding().await? else { return Ok(()) };
+        if binding.group() == Some(group) {
+            return Ok(());
+        }
+
+        let what = "the deletion of the binding muster-admins";
+        match self.delete(&format!("{BINDINGS}/{NAME}"), &binding.metadata.uid, what).await {
+            Ok(_) | Err(KubeError::Status { status: 409, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+}

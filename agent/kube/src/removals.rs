@@ -1,0 +1,68 @@
+//! The ConfigMap in which `muster remove` records the identities that it revokes.
+
+use std::collections::BTreeMap;
+
+use muster_core::identity::removals::Removals;
+use muster_sys::edge::http::WriteMode;
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::objects::Metadata;
+use crate::{KubeApi, KubeError, KubeReader};
+
+const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
+const NAME: &str = "muster-removed";
+
+#[derive(Deserialize)]
+struct ConfigMap {
+    metadata: Metadata,
+    /// An identity, and its entry as JSON.
+    #[serde(default)]
+    data: BTreeMap<String, String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ListedRemovals {
+    pub removals: Removals,
+    /// The ConfigMap's `resourceVersion`, if it exists.
+    version: Option<String>,
+}
+
+impl KubeReader<'_> {
+    /// An entry that cannot be read is skipped, so that it does not hide the others.
+    pub async fn read_removals(&self) -> Result<ListedRemovals, KubeError> {
+        let found: Option<ConfigMap> = self.find_object(&format!("{CONFIG_MAPS}/{NAME}")).await?;
+        let Some(found) = found else { return Ok(ListedRemovals::default()) };
+
+        let mut removals = Removals::default();
+        for (id, entry) in &found.data {
+            if let (Ok(id), Ok(entry)) = (id.parse(), serde_json::from_str(entry)) {
+                removals.0.insert(id, entry);
+            }
+        }
+        Ok(ListedRemovals { removals, version: Some(found.metadata.resource_version) })
+    }
+}
+
+impl KubeApi<'_> {
+    /// # Errors
+    /// With the status 409 if the ConfigMap has changed since `listed` was read.
+    pub async fn write_removals(&self, listed: &ListedRemovals, wanted: &Removals) -> Result<(), KubeError> {
+        let mut data: BTreeMap<&str, Option<String>> = BTreeMap::new();
+        for id in listed.removals.0.keys().chain(wanted.0.keys()) {
+            let entry = wanted.0.get(id);
+            if entry != listed.removals.0.get(id) {
+                data.insert(id.as_str(), entry.map(|entry| json!(entry).to_string()));
+            }
+        }
+
+        let what = "a change of the ConfigMap kube-system/muster-removed";
+        if let Some(version) = &listed.version {
+            let patch = json!({ "metadata": { "resourceVersion": version }, "data": data });
+            return self.put(WriteMode::Merge, &format!("{CONFIG_MAPS}/{NAME}"), &patch, what).await;
+        }
+        let metadata = json!({ "name": NAME, "namespace": "kube-system" });
+        let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data });
+        self.put(WriteMode::Create, CONFIG_MAPS, &object, what).await
+    }
+}

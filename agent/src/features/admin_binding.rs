@@ -1,0 +1,90 @@
+//! Reads and writes the binding for administrators' kubeconfigs.
+
+use std::time::Duration;
+
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::admin_binding::{AdminBinding, BindingStep, Bound, is_tended_here};
+use muster_kube::KubeReader;
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+const NO_ADMIN: &str = "there is no admin certificate";
+
+async fn read_bound(api: &KubeReader<'_>) -> anyhow::Result<Bound> {
+    let Some(binding) = api.find_admin_binding().await? else { return Ok(Bound::Nobody) };
+    Ok(binding.group().map_or(Bound::Other, |group| Bound::Group(group.to_owned())))
+}
+
+struct Watch(Reader);
+
+impl Sensor for Watch {
+    type Reading = Bound;
+
+    async fn read(&mut self, output: &Output<Bound>) -> Duration {
+        let bound = async { read_bound(&self.0.kube().required(NO_ADMIN)?).await }.await;
+        // The last reading stays after a failure, because each step reads the binding again.
+        let Ok(bound) = bound else { return RETRY_DELAY };
+        output.publish(bound);
+        INTERVAL
+    }
+}
+
+pub(super) struct BindingDriver {
+    watch: Probe<Watch>,
+}
+
+impl Driver for BindingDriver {
+    type Feature = AdminBinding;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { watch: Probe::new(context.wake) }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> AdminBinding {
+        // During a rotation the claim is ahead of the settings.
+        let claimed = context.claim().and_then(|claim| claim.token.uses.clone());
+        let token = Some(claimed.unwrap_or_else(|| context.settings.token_id()));
+        AdminBinding { token, bound: self.watch.get(tick.now) }
+    }
+
+    fn steer(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
+        self.watch.run_if(is_tended_here(seen), || Watch(context.reader()));
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<BindingStep>,
+        _: View<'_, AdminBinding>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let writer = controls.reader().into_writer(&step)?;
+        let step = step.into_inner();
+        let work = async move {
+            let api = writer.kube().required(NO_ADMIN)?;
+            if let BindingStep::Replace { group } = &step {
+                api.delete_other_admin_binding(group).await?;
+            }
+            let (BindingStep::Create { group } | BindingStep::Replace { group }) = &step;
+            api.create_admin_binding(group).await?;
+            read_bound(&api).await
+        };
+
+        Ok(controls.begin_job(work, |driver: &mut Self, bound| driver.watch.output.publish(bound)))
+    }
+
+    fn supply(&self, seen: View<'_, AdminBinding>, supplies: &mut Supplies) {
+        if let Bound::Group(group) = &seen.own.bound {
+            supplies.bound_admins = Some(group.clone());
+        }
+    }
+}
+
+#[cfg(test)]
+mod stories;

@@ -1,0 +1,74 @@
+//! Node 5 was just removed. A restore has rewound the ConfigMap to before node 4 was removed, and before node 6 was
+//! let back.
+
+use muster_core::founding::testing::id;
+use muster_core::identity::removals::{Entry, Removals};
+use muster_core::ledger::Record;
+use muster_features::removals::RemovedMachines;
+use serde_json::json;
+
+use super::{FILE, Saved};
+use crate::engine::testing::Need::{Lease, Own};
+use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
+
+const CONFIG_MAP: &str = "/api/v1/namespaces/kube-system/configmaps/muster-removed";
+const WANTED: [Option<bool>; 3] = [Some(true), Some(true), Some(false)];
+
+struct World;
+
+fn build_entry(removed: bool, unix: i64) -> Entry {
+    Entry { unix, removed, name: "node".into() }
+}
+
+fn read_disk(outside: &Outside) -> [Option<bool>; 3] {
+    let saved = FILE.read(&outside.paths.state_dir).required("the file is gone").unwrap();
+    [4, 5, 6].map(|number| Some(saved.machines.0.get(&id(number))?.removed))
+}
+
+fn read_config_map(outside: &Outside) -> [Option<bool>; 3] {
+    let data = &outside.api.get(CONFIG_MAP)["data"];
+    [4, 5, 6]
+        .map(|number| Some(serde_json::from_str::<Entry>(data[id(number).as_str()].as_str()?).ok()?.removed))
+}
+
+impl Story for World {
+    type Driver = super::RemovalDriver;
+    const STEPS: &[Expected] = &[
+        Expected::new("Save", &[Own("listed")]).also_in_pause(),
+        Expected::new("Publish", &[Own("listed"), Lease]).also_in_pause(),
+    ];
+    const FACTS: &[OwnFact] = &[OwnFact {
+        name: "listed",
+        make_unknown: |readings| readings.features.get_mut::<RemovedMachines>().listed = None,
+    }];
+
+    fn list() -> Vec<Self> {
+        vec![Self]
+    }
+
+    fn prepare(&mut self, outside: &mut Outside, record: &mut Record) {
+        let machines = Removals([(id(4), build_entry(true, 20)), (id(6), build_entry(false, 20))].into());
+        let ca_hash = record.certificate.as_ref().unwrap().ca_hash.clone();
+        FILE.write(&outside.paths.state_dir, &Saved { ca_hash, machines }).unwrap();
+
+        let removed_at = |unix| json!(build_entry(true, unix)).to_string();
+        let data =
+            json!({ id(5).as_str(): removed_at(30), id(6).as_str(): removed_at(10), "note": "by hand" });
+        outside.api.put(CONFIG_MAP, json!({ "data": data }));
+    }
+
+    fn is_at_goal(&self, outside: &Outside) -> bool {
+        read_disk(outside) == WANTED && read_config_map(outside) == WANTED
+    }
+
+    /// No word of an administrator is lost.
+    fn is_safe(&self, outside: &Outside) -> bool {
+        let ([fourth, _, sixth], [_, fifth, _]) = (read_disk(outside), read_config_map(outside));
+        [fourth, fifth, sixth] == WANTED && outside.api.get(CONFIG_MAP)["data"]["note"] == "by hand"
+    }
+}
+
+#[test]
+fn the_driver_survives_every_fault() {
+    survives_every_fault::<World>();
+}

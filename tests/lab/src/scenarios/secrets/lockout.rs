@@ -1,0 +1,95 @@
+//! A rotation without options locks out whoever knows the old token, and nobody else.
+
+use anyhow::{Context as _, Result, bail, ensure};
+
+use super::leak::{answer, credentials, only_the_new_passwords_open};
+use crate::conf;
+use crate::host::Host;
+use crate::lab::Lab;
+use crate::scenarios::context::Context;
+
+fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
+    let worker = ctx.add_host(lab, index, &format!("node{index}"))?;
+    worker.write_mode(conf::TOKEN_FILE, token, 0o600)?;
+    worker.write(conf::DROP_IN, "role = \"agent\"\n")?;
+    worker.start()?;
+    Ok(worker)
+}
+
+fn read_agent_password(host: &Host) -> Result<String> {
+    host.shell("sed 's/.*://' /etc/rancher/k3s/muster-agent-token")
+}
+
+/// Whether the API lets a kubeconfig list Secrets. Any other answer than "forbidden" is an error.
+fn has_rights(server: &Host, kubeconfig: &str) -> Result<bool> {
+    let mut flags = String::new();
+    for (flag, field) in [("cert", "client-certificate-data"), ("key", "client-key-data")] {
+        server.shell(&format!("sed -n 's/.*{field}: //p' /root/{kubeconfig} | base64 -d >/root/{flag}"))?;
+        flags += &format!(" --{flag} /root/{flag}");
+    }
+
+    let url = "https://127.0.0.1:6443/api/v1/namespaces/kube-system/secrets";
+    match server.shell(&format!("curl -sk -m 5{flags} -o /dev/null -w '%{{http_code}}' {url}"))?.trim() {
+        "200" => Ok(true),
+        "403" => Ok(false),
+        other => bail!("the API answers {other} to {kubeconfig}"),
+    }
+}
+
+fn only_the_new_kubeconfig_has_rights(ctx: &Context, server: &Host, seconds: u64) -> Result<()> {
+    ctx.until("only the new kubeconfig has rights", seconds, || {
+        let rights = ["old.yaml", "new.yaml"].map(|file| has_rights(server, file).ok());
+        Ok((rights == [Some(false), Some(true)]).then_some(()))
+    })
+}
+
+pub(super) fn by_default(ctx: &mut Context) -> Result<()> {
+    let mut lab = ctx.cluster().default_waits().up()?;
+    let server = lab.hosts[0].clone();
+    let old_worker_token = server.shell("muster token worker")?;
+    let worker = add_worker(ctx, &mut lab, 2, &old_worker_token)?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let old = credentials(&server)?;
+    ensure!(
+        old.iter().all(|one| answer(&server, one) == "200"),
+        "the passwords do not open k3s to begin with"
+    );
+
+    server.shell("muster kubeconfig >/root/old.yaml")?;
+    ensure!(has_rights(&server, "old.yaml")?, "the kubeconfig has no rights to begin with");
+    let backup: serde_json::Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
+
+    let done = server.inside(&["muster", "token", "rotate"], ctx.limit(150))?;
+    ensure!(done.success(), "{}", done.stderr);
+    ctx.fact("said", &*done.stderr);
+    let by_token = format!("muster kubeconfig --server {} --token-file -", server.address());
+    server.shell(&format!("muster token show | {by_token} >/root/new.yaml"))?;
+    only_the_new_kubeconfig_has_rights(ctx, &server, 5)?;
+    only_the_new_passwords_open(ctx, std::slice::from_ref(&server), &old, 180)?;
+
+    server.shell("kubectl delete clusterrolebinding muster-admins")?;
+    only_the_new_kubeconfig_has_rights(ctx, &server, 30)?;
+
+    // A worker polls once a minute.
+    ctx.until("the worker has k3s's new password", 150, || {
+        Ok((read_agent_password(&worker)? == read_agent_password(&server)?).then_some(()))
+    })?;
+    let new_digits = done.stdout.split(['-', '.']).nth(2).context("the new token has no digits")?;
+    let saved = worker.shell("cat /var/lib/muster/*token*")?;
+    ensure!(!saved.contains(new_digits), "the worker got the cluster token");
+    worker.reboot()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+
+    let stranger = add_worker(ctx, &mut lab, 3, &old_worker_token)?;
+    ctx.says(&stranger, "token-retired", 60)?;
+    ensure!(stranger.certificate().is_none(), "the old worker token has joined a machine");
+    stranger.power_cut()?;
+
+    // The backup has the old binding and the old passwords.
+    let backup = backup["id"].as_str().context("the backup has no name")?;
+    let restored =
+        server.inside(&["muster", "recover", "--from", backup, "--yes", "--wait"], ctx.limit(300))?;
+    ensure!(restored.success(), "{}{}", restored.stdout, restored.stderr);
+    only_the_new_kubeconfig_has_rights(ctx, &server, 60)?;
+    only_the_new_passwords_open(ctx, std::slice::from_ref(&server), &old, 180)
+}
