@@ -169,7 +169,7 @@ fn maintain(ctx: &mut Context, user: &Workstation<'_>, agent: &Host) -> Result<(
 
     expect(ctx, user, &format!("{muster} support && tar -tf muster-support-*.tar.gz"), "status")?;
 
-    expect(ctx, user, &format!("{muster} token rotate > new-token"), "")?;
+    expect(ctx, user, &format!("{muster} token rotate --wait > new-token"), "")?;
     user.run(ctx, &format!("{KUBECONFIG} --token-file new-token > admin.yaml")).map(drop)
 }
 

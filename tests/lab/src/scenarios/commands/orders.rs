@@ -108,7 +108,7 @@ fn power_off_with_new_token(ctx: &mut Context) -> Result<()> {
     spare.write("/etc/systemd/system/k3s.service.d/hold.conf", HOLD_START)?;
     leaving.shell("systemctl enable --now muster-leave.service")?;
 
-    leaving.shell("muster token rotate >/dev/null && systemctl poweroff")?;
+    leaving.shell("muster token rotate --keep-passwords >/dev/null && systemctl poweroff")?;
     ctx.until("the next server restarts Muster", 90, || Ok(has_restarted(next).then_some(())))?;
     ensure!(pid(leaving, "muster")? != "0", "Muster has stopped on the server that must still leave");
     ensure!(!has_restarted(leaving), "a restart has interrupted the hand-over");
@@ -129,7 +129,7 @@ fn power_off_during_restart(ctx: &mut Context) -> Result<()> {
 
     leaving.shell("systemctl enable --now muster-leave.service")?;
     leaving.shell(&format!("systemd-run sh -c \"{AT_RESTART}\""))?;
-    staying[0].shell("muster token rotate >/dev/null")?;
+    staying[0].shell("muster token rotate --keep-passwords >/dev/null")?;
 
     let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&leaving.name);
     voters(ctx, staying, &is_replaced, "the spare votes, and the server has left", 150)?;
@@ -175,7 +175,8 @@ fn receipts(ctx: &mut Context) -> Result<()> {
     let last = give_order(ctx, server, "leave --wait")?;
     ensure!(last["state"] == "waiting" && last["blocker"]["hazard"] == "needed", "{last}");
     server.shell("muster leave --cancel")?;
-    agent.shell("muster leave --cancel")?;
+    server.shell(&format!("muster remove {} --cancel", agent.name))?;
+    ctx.until("the agent may return", 20, || Ok(agent.shell("muster leave --cancel").ok()))?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
 
     server.shell("muster pause --for 1h")?;

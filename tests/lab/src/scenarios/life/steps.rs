@@ -228,7 +228,7 @@ impl Life<'_> {
     }
 
     fn change_token(&mut self, server: &Host) -> Result<()> {
-        let token = self.server_command(server, "muster token rotate")?;
+        let token = self.server_command(server, "muster token rotate --keep-passwords")?;
         self.until("every machine has the new token", ROLLOUT_TIMEOUT, |life| {
             life.machines()
                 .iter()

@@ -103,7 +103,7 @@ impl Group<'_> {
 
     fn rotate_token(&mut self) -> Result<()> {
         let server = self.pick_servers(1)?.remove(0);
-        self.fleet.template.token = Some(server.host.shell("muster token rotate")?);
+        self.fleet.template.token = Some(server.host.shell("muster token rotate --keep-passwords")?);
         self.say("  the cluster and the template have a new token");
         Ok(())
     }
