@@ -19,6 +19,8 @@ pub struct Condition {
     pub is_etcd_full: bool,
     /// Whether its pods must stay away after a drain.
     pub needs_drain: bool,
+    /// Whether an order on a Node would be ignored, so that no spare can be promoted.
+    pub are_orders_ignored: bool,
     pub revision: RevisionSeen,
     /// The ID of k3s's newest server password, if there is more than one.
     pub newest_password: Option<String>,

@@ -5,7 +5,7 @@
 mod step;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Feature, Situation, View, Work};
+use muster_core::feature::{Condition, Feature, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::types::{Rule, Why};
 
@@ -27,6 +27,10 @@ impl Feature for NodeProtection {
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Protect> {
         let is_due = keeps_policy(seen) && seen.own.is_in_doubt;
         Work::of(is_due.then_some(Protect)).explained(report_ignored_orders(seen))
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        condition.are_orders_ignored = self.is_in_doubt;
     }
 }
 

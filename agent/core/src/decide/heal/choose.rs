@@ -319,14 +319,20 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
         // is a replacement or a surplus.
         let asks = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
+        let has_spare = !healer.spares().is_empty();
         // etcd's strict check admits no new member while one is silent. So a newcomer needs all dead members
         // removed.
         let replaceable = healer.voters() > healer.wanted_servers()
             || asks
-            || !healer.spares().is_empty()
+            || (has_spare && !healer.seen.condition.are_orders_ignored)
             || !healer.coming(|peer| peer.live).is_empty();
         if !replaceable {
-            let next = "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh";
+            let next = if has_spare {
+                "it remains a member, because no spare can be promoted until the admission policy is in force: \
+                 docs/security.md#orders-on-nodes"
+            } else {
+                "it remains a member until a machine can take its place. To add one: muster invite | ssh root@ADDRESS sh"
+            };
             waiting.push(Why::new(Rule::NoSpare, diagnosis, next).about(name));
             continue;
         }

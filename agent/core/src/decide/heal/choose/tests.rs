@@ -17,6 +17,7 @@ struct World {
     target: usize,
     mode: HealingMode,
     with_local_volumes: Vec<u8>,
+    are_orders_ignored: bool,
 }
 
 fn address(n: u8) -> IpAddr {
@@ -75,6 +76,7 @@ fn world(servers: u8, agents: u8) -> World {
         target: 3,
         mode: HealingMode::Auto,
         with_local_volumes: Vec::new(),
+        are_orders_ignored: false,
     };
     for n in 2..=servers {
         world.hears(claim(n, Role::Server), true);
@@ -133,6 +135,7 @@ impl World {
         seen.heal = self.seen.clone().into();
         let claims = self.with_local_volumes.iter().map(|n| (name(*n), vec!["default/db".to_owned()]));
         seen.condition.local_claims = Some(claims.collect());
+        seen.condition.are_orders_ignored = self.are_orders_ignored;
         view(&mut seen).peers = self.peers.clone();
         record(&mut seen).certificate = Some(certificate(1));
         let (certificate, members) = (&certificate(1), &self.members);
@@ -173,6 +176,9 @@ fn a_dead_server_is_removed_after_the_grace_when_another_can_take_its_place() {
     assert_eq!(world.advice_after(299), waits("server-silent"));
     assert_eq!(world.advice_after(300), acts("server-removed", 3));
     // Without a replacement, its member is kept.
+    world.are_orders_ignored = true;
+    assert_eq!(world.advice_after(3000), waits("no-spare"), "the spare would ignore its order");
+    world.are_orders_ignored = false;
     world.peers.remove(&id(4));
     assert_eq!(world.advice_after(3000), waits("no-spare"));
 }
