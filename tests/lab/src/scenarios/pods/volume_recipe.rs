@@ -162,6 +162,10 @@ fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, agent: &Host)
     server.shell("kubectl scale statefulset/db deployment/uploads --replicas 0")?;
     wait_for(ctx, server, "test -z \"$(kubectl get pods -o name)\"", 90)?;
     copy_directory(server, agent, STORAGE)?;
+    // The command takes over a second, so each of these dies at some step.
+    for seconds in ["0.2", "0.5", "1"] {
+        run(agent, &format!("timeout -s KILL {seconds} {}; true", rebind(CLAIMS[0])))?;
+    }
     for claim in CLAIMS {
         ctx.fact(&format!("rebind {claim}"), run(agent, &rebind(claim))?);
     }
