@@ -187,13 +187,10 @@ fn order_remote_leave(
     submit: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<u8> {
     eprintln!("If you stop watching, run this command again to delete the Node.");
-    let began = clock::since_boot();
     let mut order = LeaveOrder::new(request);
     let follow = Follow { prints_receipt: false, ..Follow::default() };
 
-    let answer = submit_and_follow(ctx, follow, submit, |status| {
-        order.read_remotely(status, target, clock::since_boot().saturating_sub(began))
-    })?;
+    let answer = submit_and_follow(ctx, follow, submit, |status| order.read_remotely(status, target))?;
     if !answer.is_done() {
         ctx.print(&answer.receipt, String::new)?;
     }

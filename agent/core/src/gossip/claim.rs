@@ -435,7 +435,7 @@ pub struct Claim {
     /// Set from the first sign that the machine will leave.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub departure: Option<Departure>,
-    /// Whether its Muster takes part in a hand-over, as the healer or as a successor.
+    /// Always set. Only 0.7.0 reads it, and would otherwise hand no place over to this machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub hands_over: bool,
     #[serde(default, skip_serializing_if = "TrafficClaim::is_nothing")]

@@ -1,7 +1,5 @@
 //! The receipts of `muster leave` and `muster remove`.
 
-use std::time::Duration;
-
 use super::blockers::{attribute, describe_silence, find_parked_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
 use crate::decide::heal::LeaveRequest;
@@ -39,7 +37,7 @@ impl LeaveOrder {
     }
 
     /// The receipt in any server's status. `target` is the machine as it was when the order was given.
-    pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer, _waited: Duration) -> Receipt {
+    pub fn read_remotely(&mut self, status: &Status, target: &StatusPeer) -> Receipt {
         let own = status.own();
         let name = &target.name;
         let state = match status.peers.iter().chain([&own]).find(|one| one.id == target.id) {

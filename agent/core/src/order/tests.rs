@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use serde_json::json;
 
 use super::leave::LeaveOrder;
@@ -34,8 +32,8 @@ fn cause(receipt: &Receipt) -> Option<Cause> {
     receipt.state.blocker().map(|blocker| blocker.cause)
 }
 
-fn read_removal(order: &mut LeaveOrder, status: &Status, seconds: u64) -> Receipt {
-    order.read_remotely(status, &status.peers[AGENT], Duration::from_secs(seconds))
+fn read_removal(order: &mut LeaveOrder, status: &Status) -> Receipt {
+    order.read_remotely(status, &status.peers[AGENT])
 }
 
 #[test]
@@ -43,10 +41,10 @@ fn the_answer_to_an_earlier_order_does_not_count() {
     let mut status = testing::cluster();
     let mut order = LeaveOrder::new(&request_at(20));
     status.peers[AGENT].receipts = vec![held_by_budget(request_at(10).id(), Rule::LeaveRefused)];
-    assert_eq!(cause(&read_removal(&mut order, &status, 600)), Some(Cause::Undelivered));
+    assert_eq!(cause(&read_removal(&mut order, &status)), Some(Cause::Undelivered));
 
     status.peers[AGENT].receipts[0].id = request_at(20).id();
-    let text = read_removal(&mut order, &status, 0).state.blocker().unwrap().to_string();
+    let text = read_removal(&mut order, &status).state.blocker().unwrap().to_string();
     assert!(text.starts_with("node4 reports leave-refused: db-0 stays"), "{text}");
     assert!(text.ends_with("muster remove node4 --ignore-budgets"), "{text}");
 }
@@ -70,10 +68,10 @@ fn a_silent_machine_is_removed_only_if_it_had_left() {
     let mut order = LeaveOrder::new(&request_at(20));
     status.peers[AGENT].live = false;
     status.peers[AGENT].receipts = vec![Receipt::new(request_at(20).id(), State::Running)];
-    assert_eq!(cause(&read_removal(&mut order, &status, 0)), Some(Cause::Silent));
+    assert_eq!(cause(&read_removal(&mut order, &status)), Some(Cause::Silent));
 
     status.peers[AGENT].receipts[0].state = State::Done;
-    assert_eq!(read_removal(&mut order, &status, 0).state, State::Done);
+    assert_eq!(read_removal(&mut order, &status).state, State::Done);
 }
 
 fn ordered_to_reboot() -> RebootNode {

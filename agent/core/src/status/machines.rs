@@ -50,7 +50,6 @@ impl Status {
             reboots: false,
             muster: self.wanted.muster.clone().map(Box::new),
             version: known(&self.version),
-            ignores_remove: false,
             adoption: self.node.adoption.clone(),
             receipts: self.receipts.clone(),
         }

@@ -370,9 +370,6 @@ pub struct StatusPeer {
     /// Its version of Muster, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// Whether its Muster is too old for `muster remove` on another machine.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub ignores_remove: bool,
     /// Set if another tool installed its k3s.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Box<AdoptionClaim>>,

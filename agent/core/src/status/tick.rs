@@ -93,7 +93,6 @@ pub fn status(
                 reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
                 version: peer.claim.muster_version.as_deref().map(brief),
-                ignores_remove: peer.claim.muster_version.is_none(),
                 adoption: peer.claim.adoption.clone(),
                 receipts: peer.claim.receipts.clone(),
             })

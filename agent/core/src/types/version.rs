@@ -44,6 +44,3 @@ pub fn too_old(subject: &str) -> Why {
     let next = format!("upgrade every machine to Muster {oldest} first, and only then to {own}");
     Why::new(Rule::MusterTooOld, detail, next)
 }
-
-/// The version that can neither change the token nor upgrade itself.
-pub const FIRST_VERSION: &str = "0.1.0";

@@ -349,7 +349,7 @@ fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     }
 
     let next = format!(
-        "{then}. The servers need Muster 0.5.0 and an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
+        "{then}. The servers need an answer to kubectl get pv. To let it go: muster remove {} --ignore-budgets",
         seen.node.name
     );
     Some(Why::new(Rule::LeaveRefused, detail, next))

@@ -18,7 +18,7 @@ pub(super) fn hindered(looked: &ClusterHealth) -> Option<String> {
         problems: problems.map(|finding| &finding.why).collect(),
         not_serving: looked.unsure.first().map(String::as_str),
     };
-    health.check(false).err()
+    health.check().err()
 }
 
 impl Drill<'_> {

@@ -213,7 +213,7 @@ impl World {
             Order::Remove(order) => {
                 let name = &self.machine(followed.target).name;
                 let target = status.peers.iter().find(|peer| peer.live && peer.name == *name)?;
-                order.read_remotely(status, target, Duration::ZERO)
+                order.read_remotely(status, target)
             }
             Order::Reboot => reboot::read_receipt(status, &self.list_reboot_nodes()),
             Order::UpgradeK3s(order) => rollout::read_k3s_upgrade(status, order),

@@ -90,7 +90,7 @@ fn advise(error: &FetchError, expired_on: Option<time::Date>) -> String {
         }
         FetchError::NotReady(_) => "k3s does that while it starts. If it lasts, check the address.",
         FetchError::NotOffered => {
-            "A server offers one once it has joined the cluster, and while Muster 0.4.0 or later runs there."
+            "A server offers one once it has joined the cluster, and while Muster runs there."
         }
         FetchError::NotBound => {
             "A server creates the binding muster-admins within seconds. If it lasts, ask that server: muster why \

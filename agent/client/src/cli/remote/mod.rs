@@ -186,7 +186,7 @@ impl Remote {
             }
         }
         bail!(
-            "the API at {} answers, but no server has published a status. That needs Muster 0.4.0 or later on a server",
+            "the API at {} answers, but no server has published a status. Check that Muster runs on a server",
             self.config.server
         )
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::decide::heal::Off;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
-use crate::types::{CaHash, MusterStage, Rule, Why};
+use crate::types::{CaHash, MusterStage, Why};
 
 /// Shortest time for which a drill stops k3s.
 const MIN_OUTAGE_SECONDS: u64 = 5;
@@ -21,13 +21,11 @@ pub struct DrillHealth<'a> {
 }
 
 impl DrillHealth<'_> {
-    /// A drill that restores a backup in a sandbox stops no server, and some findings ask for exactly that drill.
-    pub fn check(&self, in_sandbox: bool) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), String> {
         if self.is_agent_silent {
             return Err("Muster does not run on this machine, or hangs: systemctl status muster".into());
         }
-        let counts = |why: &&&Why| !(in_sandbox && why.is_any(&[Rule::BackupUntried, Rule::DrillFailed]));
-        let mut problems = self.problems.iter().filter(counts);
+        let mut problems = self.problems.iter();
         if let Some(Why { rule, detail, .. }) = problems.next() {
             let more = problems.count();
             let more = if more == 0 { String::new() } else { format!(", and {more} more") };
@@ -35,7 +33,7 @@ impl DrillHealth<'_> {
                 "The cluster is not healthy: {rule}: {detail}{more}. See muster health --all"
             ));
         }
-        self.not_serving.filter(|_| !in_sandbox).map_or(Ok(()), |name| {
+        self.not_serving.map_or(Ok(()), |name| {
             Err(format!("{name} does not say that its API takes requests. Nothing else is wrong; try again."))
         })
     }
@@ -221,12 +219,11 @@ mod tests {
         let [untried, silent] = ["backup-untried", "server-silent"].map(|rule| Why::named(rule, "", ""));
         let with = |why| DrillHealth { problems: vec![why], ..DrillHealth::default() };
         let unsure = DrillHealth { not_serving: Some("node2"), ..DrillHealth::default() };
-        assert_eq!(DrillHealth::default().check(false), Ok(()));
-        refuses(DrillHealth { is_agent_silent: true, ..DrillHealth::default() }.check(true), "hangs");
-        refuses(with(&silent).check(true), "server-silent");
-        refuses(with(&untried).check(false), "backup-untried");
-        refuses(unsure.check(false), "node2");
-        assert_eq!((with(&untried).check(true), unsure.check(true)), (Ok(()), Ok(())));
+        assert_eq!(DrillHealth::default().check(), Ok(()));
+        refuses(DrillHealth { is_agent_silent: true, ..DrillHealth::default() }.check(), "hangs");
+        refuses(with(&silent).check(), "server-silent");
+        refuses(with(&untried).check(), "backup-untried");
+        refuses(unsure.check(), "node2");
     }
 
     #[test]

@@ -86,7 +86,7 @@ pub(super) fn list_staying_servers(seen: &Observed) -> impl Iterator<Item = &Cla
 fn find_successor(seen: &Observed) -> Option<&Claim> {
     let is_joining = |claim: &Claim| claim.phase == Phase::Joining && claim.may_become_server();
 
-    seen.live_in_own().find(|claim| claim.hands_over && (claim.is_spare() || is_joining(claim)))
+    seen.live_in_own().find(|claim| claim.is_spare() || is_joining(claim))
 }
 
 /// A machine that was meant to become a server, and is none: its promotion has failed, or its host is unfit.
@@ -94,7 +94,7 @@ fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
     let was_meant = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
     let mut outsiders = seen.live_in_own().filter(|claim| claim.role != Role::Server || !claim.serves());
 
-    outsiders.find(|claim| claim.hands_over && was_meant(claim) && !claim.balances && !claim.is_departing())
+    outsiders.find(|claim| was_meant(claim) && !claim.balances && !claim.is_departing())
 }
 
 /// Whether a machine without a notice could keep the cluster.
@@ -190,10 +190,9 @@ fn expects_successor(case: &Case<'_>) -> bool {
     is_in_sight || (is_unattended(seen) && seen.age(timer.began) < patience)
 }
 
-/// Whether the healer orders successors. Any server may be the healer, also one with an older Muster.
+/// Whether the healer orders successors.
 fn can_promote(case: &Case<'_>) -> bool {
     case.settings.healing.mode != HealingMode::Off
-        && case.seen.other_servers().all(|claim| claim.hands_over)
         && admit_now(case.seen, replacement_operation(case.seen)).is_ok()
 }
 

@@ -36,17 +36,15 @@ fn a_server_whose_kubelet_shuts_down_still_orders_its_successor() {
 fn a_server_leaves_when_its_successor_serves() {
     let mut cluster = Cluster::powering_off().with_spare();
     let born = cluster.seen.record.certificate.clone().unwrap();
-    *cluster.peer(4) = Claim { hands_over: true, ..server(4, &born, &cluster.settings) };
+    *cluster.peer(4) = server(4, &born, &cluster.settings);
 
     assert!(matches!(cluster.plan_after(1)[..], [Remedy::Leave { .. }]));
 }
 
 #[test]
 fn a_server_does_not_wait_for_a_successor_that_cannot_come() {
-    let obstacles: [fn(&mut Cluster); 4] = [
+    let obstacles: [fn(&mut Cluster); 2] = [
         |cluster| cluster.peer(4).departure = Some(Departure::Ending),
-        |cluster| cluster.peer(4).hands_over = false,
-        |cluster| cluster.peer(2).hands_over = false,
         |cluster| cluster.settings.healing.mode = HealingMode::Off,
     ];
 

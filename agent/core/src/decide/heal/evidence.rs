@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 
-use crate::gossip::{Claim, NoVote};
+use crate::gossip::Claim;
 use crate::types::{Known, NodeReady};
 
 /// The result of probing a server's address.
@@ -102,9 +102,8 @@ impl OwnReport {
         if claim.serves() {
             return Self::Serves;
         }
-        // Before 0.7.0, a server gives up its place by itself, unless it cannot write.
-        let is_excused = claim.is_excused.unwrap_or(claim.no_vote != Some(NoVote::ReadOnly));
-        if is_excused { Self::Excused } else { Self::Fails }
+        // A server that has not reported either way is left alone.
+        if claim.is_excused == Some(false) { Self::Fails } else { Self::Excused }
     }
 }
 

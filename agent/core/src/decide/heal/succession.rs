@@ -31,7 +31,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
         return None;
     }
 
-    let spare = healer.spares().into_iter().find(|claim| claim.hands_over)?;
+    let spare = healer.spares().into_iter().next()?;
     Some(promote(spare, &format!("{staying} of {} servers stay", healer.wanted_servers())))
 }
 

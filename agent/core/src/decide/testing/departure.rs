@@ -46,9 +46,6 @@ impl Cluster {
     pub fn leaving(request: LeaveRequest) -> Self {
         let settings = settings(&[]);
         let (mut seen, _) = healer(&settings);
-        for peer in view(&mut seen).peers.values_mut() {
-            peer.claim_mut().hands_over = true;
-        }
         heal_of(&mut seen).requests.leave = Some(request);
 
         Self { seen, settings }
@@ -69,7 +66,7 @@ impl Cluster {
 
     pub fn with_successor(mut self) -> Self {
         let born = self.seen.record.certificate.clone().unwrap();
-        hears(&mut self.seen, Claim { hands_over: true, ..server(4, &born, &self.settings) }, &self.settings);
+        hears(&mut self.seen, server(4, &born, &self.settings), &self.settings);
         self.seen.k3s.members = Known::Yes((1..=4).map(etcd_voter).collect());
         heal_of(&mut self.seen).nodes = Known::Yes((1..=4).map(node).collect());
         self
@@ -92,7 +89,6 @@ impl Cluster {
             phase: Phase::Serving,
             ready: Some(true),
             eligible: true,
-            hands_over: true,
             certificate: self.seen.record.certificate.clone(),
             ..claim(4, &self.settings)
         };

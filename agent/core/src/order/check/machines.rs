@@ -6,28 +6,7 @@ use crate::decide::change::turn_waits::too_few_servers;
 use crate::gossip::Role;
 use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
-use crate::types::version::FIRST_VERSION;
-use crate::types::{MusterProgress, MusterStage, Upgrade, listed};
-
-/// Refuses a change that cannot be finished while one of these machines has the first version of Muster.
-pub fn refuse_old(machines: &[StatusPeer], cannot: &str) -> Result<(), String> {
-    let with = |version| {
-        Vec::from_iter(
-            machines.iter().filter(|one| one.live && one.version.as_deref() == version).map(|one| &*one.name),
-        )
-    };
-    let (old, unknown) = (with(Some(FIRST_VERSION)), with(None));
-    if old.is_empty() {
-        return Ok(());
-    }
-    let perhaps = if unknown.is_empty() { String::new() } else { format!(" So may {}.", listed(&unknown)) };
-    Err(format!(
-        "{} {} Muster {FIRST_VERSION}, which cannot {cannot}.{perhaps} Nothing was changed. Copy the new program to each such machine, \
-         one at a time, and run there: ./muster up",
-        listed(&old),
-        if old.len() == 1 { "runs" } else { "run" }
-    ))
-}
+use crate::types::{MusterProgress, MusterStage, Upgrade};
 
 /// `muster reboot` for these Nodes, each with its boot id. With `all`, it returns those that are left out, and why.
 pub fn reboots(

@@ -57,9 +57,6 @@ pub fn plan(
             one.address
         )),
         Some(one) if one.has_left() && !node.is_voter && has_node(one.address) => Ok(Removal::DeleteNode),
-        Some(one) if one.live && one.ignores_remove => Err(format!(
-            "the Muster on {name} or on this server is too old for this. First, on {name}: muster leave --yes"
-        )),
         Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
             "{name} is {}, and may not see the request. First, on {name}: muster leave --yes",
             one.phase

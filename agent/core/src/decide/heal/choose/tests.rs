@@ -479,7 +479,7 @@ fn a_live_servers_hanging_deletion_holds_a_repair_for_only_a_minute() {
     assert_eq!(dead.advice_after(10_000), waits("removing"), "silence is not enough");
     dead.seen.terminated.insert(address(3), "aws".into());
     ending.hears(Claim { departure: Some(Departure::Requested), ..claim(3, Role::Server) }, true);
-    ending.hears(Claim { hands_over: true, ..claim(4, Role::Agent) }, true);
+    ending.hears(claim(4, Role::Agent), true);
 
     for (world, repair) in [
         (&mut dead, acts("server-removed", 3)),
@@ -928,10 +928,14 @@ fn a_server_that_does_not_serve_is_replaced_whatever_its_muster_does() {
 }
 
 #[test]
-fn a_server_with_an_excuse_or_an_older_muster_is_left_alone() {
+fn a_server_with_an_excuse_or_without_a_report_is_left_alone() {
     let read_only = Some(crate::gossip::NoVote::ReadOnly);
-    let cases =
-        [(Some(false), None, true), (Some(true), None, false), (None, None, false), (None, read_only, true)];
+    let cases = [
+        (Some(false), None, true),
+        (Some(true), None, false),
+        (None, None, false),
+        (Some(false), read_only, true),
+    ];
     for (is_excused, no_vote, is_replaced) in cases {
         let mut world = half_alive(1);
         world.hears(Claim { api: Some(false), is_excused, no_vote, ..claim(3, Role::Server) }, true);
