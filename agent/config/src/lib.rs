@@ -55,7 +55,9 @@ pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::nearest_row;
 pub use explicit::{ExplicitSetting, explicit_settings_with};
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
-pub use keys::group_keys::{Unsettled, is_for_group, is_permanent, networks, texts, unsettled};
+pub use keys::group_keys::{
+    ConflictingKey, is_for_group, is_permanent, list_conflicting_keys, networks, texts,
+};
 #[cfg(test)]
 use load::load;
 pub use load::{Loaded, TokenSource, load_making_token_with, load_with, load_without_token_with};

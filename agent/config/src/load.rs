@@ -21,7 +21,7 @@ use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
 use super::sources::inherited::{self, Inherited};
 use super::sources::k3s_files::{DatabaseMissing, K3sFiles};
-use super::sources::trust::Loose;
+use super::sources::trust::InsecurePermissions;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
 use super::token::token_file::{self, TokenUnread, around};
@@ -456,9 +456,9 @@ impl Tokens<'_> {
         };
         let beneath = self.places.beneath(path);
         self.fingerprint.watch(&beneath);
-        if let Ok((_, Some(loose))) = token_file::read(&beneath, self.places.trusted()) {
+        if let Ok((_, Some(insecure))) = token_file::read(&beneath, self.places.trusted()) {
             let what = format!("the token in {} ({})", path.display(), key.name());
-            self.doubts.push(open_to_others(what, path, &beneath, loose));
+            self.doubts.push(open_to_others(what, path, &beneath, insecure));
         }
     }
 
@@ -472,12 +472,15 @@ impl Tokens<'_> {
         let beneath = self.places.beneath(path);
         self.fingerprint.watch(&beneath);
         match token_file::read(&beneath, self.places.trusted()) {
-            Ok((text, loose)) => {
-                self.doubts.extend(loose.map(|loose| open_to_others(what.clone(), path, &beneath, loose)));
+            Ok((text, insecure)) => {
+                self.doubts
+                    .extend(insecure.map(|insecure| open_to_others(what.clone(), path, &beneath, insecure)));
                 Some(self.parse(&text, what, parse))
             }
             Err(TokenUnread::Absent) => None,
-            Err(TokenUnread::Loose(loose)) => Some(Err(open_to_others(what, path, &beneath, loose))),
+            Err(TokenUnread::InsecurePermissions(insecure)) => {
+                Some(Err(open_to_others(what, path, &beneath, insecure)))
+            }
             Err(TokenUnread::Failed(source)) => Some(Err(ConfigError::TokenUnreadable { what, source })),
         }
     }
@@ -510,9 +513,9 @@ impl Tokens<'_> {
 }
 
 /// The error for a secret file that others can read or change.
-fn open_to_others(what: String, path: &Path, beneath: &Path, loose: Loose) -> ConfigError {
+fn open_to_others(what: String, path: &Path, beneath: &Path, insecure: InsecurePermissions) -> ConfigError {
     let mode = fs::known_metadata(beneath).assume_absent("the mode is only shown").map_or(0, |at| at.mode());
-    ConfigError::Loose { what, path: path.to_owned(), mode, wanted: 0o600, loose }
+    ConfigError::InsecurePermissions { what, path: path.to_owned(), mode, wanted: 0o600, insecure }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use super::keys::Key;
 use super::merge::{Merged, SetBy};
 use super::show::{ShownSetting, escaped};
 use super::sources::fingerprint::SourceStamps;
-use super::sources::trust::Loose;
+use super::sources::trust::InsecurePermissions;
 use super::token::token_file::Around;
 
 /// A message about one setting.
@@ -52,15 +52,15 @@ pub enum ConfigError {
     #[error("{} is a link to {}, which is not there. Restore that file, or remove the link", path.display(), target.display())]
     DeadLink { path: PathBuf, target: PathBuf },
     /// A user other than root can change the configuration, or read a secret.
-    #[error("{what} {loose} (mode {:04o}). Run: {}", mode & 0o7777, loose.remedy(path, *wanted))]
-    Loose {
+    #[error("{what} {insecure} (mode {:04o}). Run: {}", mode & 0o7777, insecure.remedy(path, *wanted))]
+    InsecurePermissions {
         /// The file or directory.
         what: String,
         path: PathBuf,
         mode: u32,
         /// The mode that it should have.
         wanted: u32,
-        loose: Loose,
+        insecure: InsecurePermissions,
     },
     /// A key that does not exist.
     #[error("{place}: unknown key `{key}`; {hint}")]
@@ -139,14 +139,14 @@ impl ConfigError {
     /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
     /// control root.
     pub(super) fn only_if_ran_before(&self) -> bool {
-        matches!(self, Self::Loose { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
+        matches!(self, Self::InsecurePermissions { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
 
     /// The problem with a file's owner or mode, and the command that fixes it.
     pub(super) fn unprotected(&self) -> Option<(String, String)> {
         match self {
-            Self::Loose { what, path, wanted, loose, .. } => {
-                Some((escaped(&format!("{what} {loose}")), escaped(&loose.remedy(path, *wanted))))
+            Self::InsecurePermissions { what, path, wanted, insecure, .. } => {
+                Some((escaped(&format!("{what} {insecure}")), escaped(&insecure.remedy(path, *wanted))))
             }
             _ => None,
         }

@@ -8,10 +8,10 @@ use muster_core::k3s::K3sRole;
 use muster_core::k3s::facts::ForeignKind;
 use muster_core::types::{Known, Secret, brief};
 use muster_k3s::Paths;
+use muster_k3s::config::conflicts;
 use muster_k3s::config::extra_files::{extra_config_files, text_for_k3s};
 use muster_k3s::config::own::operators_files;
 use muster_k3s::config::render::{WantedFile, is_musters_service, unit_path};
-use muster_k3s::config::unsettled;
 use muster_k3s::facts::variables_of;
 use muster_sys::edge::fs;
 use x509_parser::pem::Pem;
@@ -132,7 +132,7 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
 pub fn data_dir(paths: &Paths, role: K3sRole) -> Option<PathBuf> {
     let in_unit = foreign_unit(paths, role)
         .assume_absent("the adoption refuses an unreadable unit")
-        .and_then(|unit| unsettled::flags(&unit).remove("data-dir"));
+        .and_then(|unit| conflicts::flags(&unit).remove("data-dir"));
     let in_files =
         || operators_files(paths).into_iter().rev().find_map(|mut file| file.keys.remove("data-dir"));
     texts(&in_unit.or_else(in_files)?).pop().map(PathBuf::from)

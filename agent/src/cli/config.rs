@@ -9,9 +9,9 @@ use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Why, url_host};
 use muster_host::{Obstacles, before_start};
+use muster_k3s::config::conflicts::blocks_founding;
 use muster_k3s::config::own::with_users_keys;
 use muster_k3s::config::permanent::Permanent;
-use muster_k3s::config::unsettled::blocks_founding;
 use muster_k3s::config::{held, unreadable};
 use muster_k3s::secrets::encryption;
 use muster_k3s::settings::{load, load_without_token};
@@ -91,14 +91,14 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let unreadable = if is_root() { unreadable } else { Vec::new() };
     let conflicts = here.iter().filter_map(|here| check_floating_address(here, &Paths::of(here), None).err());
     let conflicts: Vec<String> = conflicts.map(|cause| cause.to_string()).collect();
-    let unsettled = here.as_ref().and_then(unsettled);
-    if unsettled.is_none() {
+    let conflict = here.as_ref().and_then(find_conflict);
+    if conflict.is_none() {
         remarks.extend(here.iter().flat_map(without_effect));
     }
     let found = here.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
     let Obstacles { permanent: mut host, others } = found.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
-    host.extend(unsettled.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
+    host.extend(conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
     host.extend(unreadable);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
@@ -164,7 +164,7 @@ fn self_verified(settings: &Settings) -> Option<String> {
 
 /// Reports a value in k3s's own files that the settings lack, while a cluster could still be created without
 /// it.
-fn unsettled(settings: &Settings) -> Option<Why> {
+fn find_conflict(settings: &Settings) -> Option<Why> {
     let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use anyhow::{Context as _, Result};
 use muster_core::types::lock;
-use muster_sys::edge::address::neighbour::{self, Hardware, ICMPV6, NEXT, SOLICITATION, TYPE};
+use muster_sys::edge::address::neighbour::{self, ICMPV6, MacAddress, NEXT, SOLICITATION, TYPE};
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, sockopt};
 use nix::sys::time::TimeVal;
 
@@ -16,7 +16,7 @@ use crate::wire::on_switch;
 use crate::worker::Worker;
 
 /// The card of the switch, which is also the hosts' router.
-const ROUTER: Hardware = [2, 0, 0, 0, 0, 0xfe];
+const ROUTER: MacAddress = [2, 0, 0, 0, 0, 0xfe];
 const DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -178,7 +178,7 @@ fn open_socket() -> Result<OwnedFd> {
 struct Responder {
     socket: OwnedFd,
     behaviour: Arc<Mutex<Behaviour>>,
-    cache: HashMap<IpAddr, Option<Hardware>>,
+    cache: HashMap<IpAddr, Option<MacAddress>>,
 }
 
 impl Responder {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::Observed;
 use muster_features::address;
 use muster_features::address::election::{
-    ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Hardware, Heard, Identity, Output,
+    ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Heard, Identity, MacAddress, Output,
 };
 use muster_features::address::{Address, AddressSeen, TrafficSeen};
 
@@ -17,7 +17,7 @@ use crate::world::World;
 
 /// Two holders settle with the first adverts after a lost one.
 const SETTLING_TIME: Duration = Duration::from_secs(2);
-const ROUTER: Hardware = [4; 6];
+const ROUTER: MacAddress = [4; 6];
 
 /// What the switch does with ARP for the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,7 +64,7 @@ impl Floating {
     }
 }
 
-fn card(number: u8) -> Hardware {
+fn card(number: u8) -> MacAddress {
     [2, 0, 0, 0, 0, number]
 }
 

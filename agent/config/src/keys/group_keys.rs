@@ -15,7 +15,7 @@ use crate::check::names;
 
 /// A k3s key that Muster's settings lack, or have with another value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unsettled {
+pub struct ConflictingKey {
     /// The key, as k3s calls it.
     pub key: String,
     /// The TOML line for the `k3s` section, or the reason why Muster has no equivalent.
@@ -33,7 +33,7 @@ pub fn is_permanent(key: &str) -> bool {
 }
 
 /// The keys of a k3s file that the settings do not match.
-pub fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<Unsettled> {
+pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<ConflictingKey> {
     let mut found = Vec::new();
     for (key, value) in keys {
         let given = texts(value);
@@ -63,7 +63,7 @@ pub fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<
             _ if given == ["etcd"] && settings.datastore.is_none() => None,
             _ => match EndpointParts::of(&given.join(","), keys) {
                 Err(reason) => {
-                    found.push(Unsettled { key: key.clone(), line: Err(reason) });
+                    found.push(ConflictingKey { key: key.clone(), line: Err(reason) });
                     None
                 }
                 Ok(place) => {
@@ -71,7 +71,7 @@ pub fn unsettled(keys: &BTreeMap<String, Value>, settings: &K3sSettings) -> Vec<
                 }
             },
         };
-        found.extend(line.map(|line| Unsettled { key: key.clone(), line: Ok(line) }));
+        found.extend(line.map(|line| ConflictingKey { key: key.clone(), line: Ok(line) }));
     }
     found
 }
@@ -212,8 +212,8 @@ mod tests {
 
     fn lines(keys: Value) -> Vec<String> {
         let keys = keys.as_object().unwrap().clone().into_iter().collect();
-        let line = |one: Unsettled| one.line.unwrap_or_else(|reason| format!("{}: {reason}", one.key));
-        unsettled(&keys, &settings(&[]).k3s).into_iter().map(line).collect()
+        let line = |one: ConflictingKey| one.line.unwrap_or_else(|reason| format!("{}: {reason}", one.key));
+        list_conflicting_keys(&keys, &settings(&[]).k3s).into_iter().map(line).collect()
     }
 
     #[test]

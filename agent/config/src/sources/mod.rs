@@ -261,10 +261,16 @@ impl Places {
             if os::is_read_only(&beneath) {
                 continue;
             }
-            if let Some(loose) = self.trusted.fault(&at, false) {
+            if let Some(insecure) = self.trusted.fault(&at, false) {
                 watched.watch(&beneath);
                 let what = format!("the directory {}", path.display());
-                doubts.push(ConfigError::Loose { what, path, mode: at.mode(), wanted: 0o755, loose });
+                doubts.push(ConfigError::InsecurePermissions {
+                    what,
+                    path,
+                    mode: at.mode(),
+                    wanted: 0o755,
+                    insecure,
+                });
             }
         }
         doubts
@@ -360,16 +366,19 @@ impl Places {
         doubts.extend(self.misnamed(watched));
         for path in self.files(problems) {
             let beneath = self.beneath(&path);
-            let mut loose = None;
+            let mut insecure = None;
             // A link to /dev/null reads as an empty file, which sets nothing: the file it replaces is gone.
             let read = text::read_if(&beneath, text::MOST, |at| {
-                loose =
-                    self.trusted.fault(at, false).filter(|_| at.is_file()).map(|loose| (loose, at.mode()));
+                insecure = self
+                    .trusted
+                    .fault(at, false)
+                    .filter(|_| at.is_file())
+                    .map(|insecure| (insecure, at.mode()));
                 true
             });
-            if let Some((loose, mode)) = loose {
+            if let Some((insecure, mode)) = insecure {
                 let (what, path) = (format!("the configuration {}", path.display()), path.clone());
-                doubts.push(ConfigError::Loose { what, path, mode, wanted: 0o644, loose });
+                doubts.push(ConfigError::InsecurePermissions { what, path, mode, wanted: 0o644, insecure });
             }
             match read {
                 Ok(None) => {

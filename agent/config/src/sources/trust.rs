@@ -29,7 +29,7 @@ pub struct Trusted {
 
 /// A problem with a file's owner or mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Loose {
+pub enum InsecurePermissions {
     /// It belongs to this user.
     Owner(u32),
     /// This group can change it.
@@ -54,26 +54,26 @@ impl Trusted {
     }
 
     /// The problem with this file or directory, if any.
-    pub fn fault(self, at: &Metadata, secret: bool) -> Option<Loose> {
+    pub fn fault(self, at: &Metadata, secret: bool) -> Option<InsecurePermissions> {
         // In a directory with the sticky bit, users cannot remove or replace other users' files.
         let sticky = at.is_dir() && at.mode() & 0o1000 != 0;
         self.judge((at.uid(), at.gid()), if sticky { at.mode() & !0o022 } else { at.mode() }, secret)
     }
 
-    fn judge(self, (owner, group): (u32, u32), mode: u32, secret: bool) -> Option<Loose> {
+    fn judge(self, (owner, group): (u32, u32), mode: u32, secret: bool) -> Option<InsecurePermissions> {
         let known = |id: u32, own: u32, named: u32| {
             id == 0 || id == own || id == named || self.outside && id == FROM_OUTSIDE
         };
         if !known(owner, self.owner, self.named.0) {
-            return Some(Loose::Owner(owner));
+            return Some(InsecurePermissions::Owner(owner));
         }
         if mode & 0o002 != 0 {
-            return Some(Loose::Writable);
+            return Some(InsecurePermissions::Writable);
         }
         if mode & 0o020 != 0 && !known(group, self.group, self.named.1) {
-            return Some(Loose::Group(group));
+            return Some(InsecurePermissions::Group(group));
         }
-        (secret && mode & 0o004 != 0).then_some(Loose::Readable)
+        (secret && mode & 0o004 != 0).then_some(InsecurePermissions::Readable)
     }
 }
 
@@ -82,30 +82,32 @@ fn is_whole(map: &str) -> bool {
     map.trim().is_empty() || map.split_whitespace().eq(["0", "0", "4294967295"])
 }
 
-impl Loose {
+impl InsecurePermissions {
     /// The command that fixes the problem.
     pub fn remedy(self, path: &Path, mode: u32) -> String {
         let path = path.display();
         match self {
-            Loose::Owner(_) => format!("chown root:root {path} && chmod {mode:o} {path}"),
-            Loose::Group(_) | Loose::Writable | Loose::Readable => format!("chmod {mode:o} {path}"),
+            InsecurePermissions::Owner(_) => format!("chown root:root {path} && chmod {mode:o} {path}"),
+            InsecurePermissions::Group(_) | InsecurePermissions::Writable | InsecurePermissions::Readable => {
+                format!("chmod {mode:o} {path}")
+            }
         }
     }
 }
 
-impl fmt::Display for Loose {
+impl fmt::Display for InsecurePermissions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Loose::Owner(id) => {
+            InsecurePermissions::Owner(id) => {
                 let user = os::user_name(*id).unwrap_or_else(|| id.to_string());
                 write!(f, "belongs to user {user}, who can change it")
             }
-            Loose::Group(id) => {
+            InsecurePermissions::Group(id) => {
                 let group = os::group_name(*id).unwrap_or_else(|| id.to_string());
                 write!(f, "can be changed by group {group}")
             }
-            Loose::Writable => f.write_str("can be changed by every user"),
-            Loose::Readable => f.write_str("can be read by every user"),
+            InsecurePermissions::Writable => f.write_str("can be changed by every user"),
+            InsecurePermissions::Readable => f.write_str("can be read by every user"),
         }
     }
 }
@@ -125,19 +127,19 @@ mod tests {
             (host, (0, 0), 0o664, false, None),
             (host, (0, 4), 0o640, true, None),
             (host, (0, 0), 0o660, true, None),
-            (host, (0, 4), 0o660, true, Some(Loose::Group(4))),
-            (host, (0, 4), 0o664, false, Some(Loose::Group(4))),
-            (host, (0, 0), 0o666, false, Some(Loose::Writable)),
-            (host, (0, 0), 0o644, true, Some(Loose::Readable)),
-            (host, (1000, 1000), 0o400, true, Some(Loose::Owner(1000))),
-            (host, (FROM_OUTSIDE, 0), 0o644, false, Some(Loose::Owner(FROM_OUTSIDE))),
+            (host, (0, 4), 0o660, true, Some(InsecurePermissions::Group(4))),
+            (host, (0, 4), 0o664, false, Some(InsecurePermissions::Group(4))),
+            (host, (0, 0), 0o666, false, Some(InsecurePermissions::Writable)),
+            (host, (0, 0), 0o644, true, Some(InsecurePermissions::Readable)),
+            (host, (1000, 1000), 0o400, true, Some(InsecurePermissions::Owner(1000))),
+            (host, (FROM_OUTSIDE, 0), 0o644, false, Some(InsecurePermissions::Owner(FROM_OUTSIDE))),
             (container, (FROM_OUTSIDE, FROM_OUTSIDE), 0o664, false, None),
-            (container, (1000, 0), 0o644, false, Some(Loose::Owner(1000))),
+            (container, (1000, 0), 0o644, false, Some(InsecurePermissions::Owner(1000))),
             (image, (1000, 100), 0o664, false, None),
             (image, (0, 0), 0o644, false, None),
             (checkout, (1000, 100), 0o664, false, None),
-            (checkout, (1001, 100), 0o644, false, Some(Loose::Owner(1001))),
-            (image, (1001, 100), 0o644, false, Some(Loose::Owner(1001))),
+            (checkout, (1001, 100), 0o644, false, Some(InsecurePermissions::Owner(1001))),
+            (image, (1001, 100), 0o644, false, Some(InsecurePermissions::Owner(1001))),
         ] {
             assert_eq!(who.judge(owner, mode, secret), wanted, "{who:?} {owner:?} {mode:o} {secret}");
         }
@@ -149,10 +151,13 @@ mod tests {
     fn the_way_out_is_a_command() {
         let path = Path::new("/etc/muster/token");
         assert_eq!(
-            Loose::Owner(5).remedy(path, 0o600),
+            InsecurePermissions::Owner(5).remedy(path, 0o600),
             "chown root:root /etc/muster/token && chmod 600 /etc/muster/token"
         );
-        assert_eq!(Loose::Writable.remedy(path, 0o644), "chmod 644 /etc/muster/token");
-        assert_eq!(Loose::Owner(4_000_000_001).to_string(), "belongs to user 4000000001, who can change it");
+        assert_eq!(InsecurePermissions::Writable.remedy(path, 0o644), "chmod 644 /etc/muster/token");
+        assert_eq!(
+            InsecurePermissions::Owner(4_000_000_001).to_string(),
+            "belongs to user 4000000001, who can change it"
+        );
     }
 }

@@ -11,7 +11,7 @@ use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::os::{self, MetadataExt, OpenOptionsExt};
 use zeroize::Zeroizing;
 
-use crate::sources::trust::{Loose, Trusted};
+use crate::sources::trust::{InsecurePermissions, Trusted};
 
 /// The content of a token file.
 pub enum TokenText {
@@ -25,7 +25,7 @@ pub enum TokenText {
 /// Why the text of a token was not read.
 pub enum TokenUnread {
     Absent,
-    Loose(Loose),
+    InsecurePermissions(InsecurePermissions),
     Failed(io::Error),
 }
 
@@ -35,7 +35,7 @@ pub fn read_token(path: &Path) -> TokenText {
         Ok((text, _)) => TokenText::Text(text),
         Err(TokenUnread::Absent) => TokenText::Absent,
         Err(TokenUnread::Failed(error)) => TokenText::Unreadable(error),
-        Err(TokenUnread::Loose(_)) => TokenText::Open(
+        Err(TokenUnread::InsecurePermissions(_)) => TokenText::Open(
             fs::known_metadata(path).assume_absent("it is only shown").map_or(0, |at| at.mode() & 0o7777),
         ),
     }
@@ -43,7 +43,10 @@ pub fn read_token(path: &Path) -> TokenText {
 
 /// Reads a secret from a regular file that is neither world-readable nor world-writable, checked on the open
 /// descriptor. Also returns who else can change it.
-pub fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<Loose>), TokenUnread> {
+pub fn read(
+    path: &Path,
+    trusted: Trusted,
+) -> Result<(Zeroizing<String>, Option<InsecurePermissions>), TokenUnread> {
     // Without O_NONBLOCK a pipe in the place of the file would hold the agent forever.
     let opened = OpenOptions::new().read(true).custom_flags(os::O_NONBLOCK).open(path);
     let file = opened.map_err(|error| match error.kind() {
@@ -54,16 +57,16 @@ pub fn read(path: &Path, trusted: Trusted) -> Result<(Zeroizing<String>, Option<
     if !at.is_file() {
         return Err(TokenUnread::Failed(io::Error::other("it is not a regular file")));
     }
-    let loose = trusted.fault(&at, true);
-    if let (Some(loose), true) = (loose, at.mode() & 0o006 != 0) {
-        return Err(TokenUnread::Loose(loose));
+    let insecure = trusted.fault(&at, true);
+    if let (Some(insecure), true) = (insecure, at.mode() & 0o006 != 0) {
+        return Err(TokenUnread::InsecurePermissions(insecure));
     }
     // Room for the longest token in UTF-16 with its newline, plus one byte to detect a longer file.
     let limit = 2 * (token::LONGEST + 16);
     let mut bytes = Zeroizing::new(Vec::with_capacity(limit));
     file.take(limit as u64).read_to_end(&mut bytes).map_err(TokenUnread::Failed)?;
     match text::decode(&bytes) {
-        Ok(text) => Ok((Zeroizing::new(text), loose)),
+        Ok(text) => Ok((Zeroizing::new(text), insecure)),
         Err(error) => Err(TokenUnread::Failed(error.into())),
     }
 }

@@ -9,7 +9,7 @@
 //! All input is [`Heard`], and all output is [`Output`], so the same code runs in virtual time.
 
 mod advert;
-mod lookout;
+mod holder_monitor;
 mod neighbours;
 mod peers;
 mod rank;
@@ -19,9 +19,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-pub use self::advert::{Advert, Hardware, Identity, Verdict};
-use self::lookout::Lookout;
-pub use self::lookout::{Answer, CHECK_TIMEOUT, Check, Holder};
+pub use self::advert::{Advert, Identity, MacAddress, Verdict};
+use self::holder_monitor::HolderMonitor;
+pub use self::holder_monitor::{Answer, CHECK_TIMEOUT, Check, Holder};
 use self::neighbours::Neighbours;
 use self::peers::Peers;
 use self::rank::Ranking;
@@ -61,9 +61,9 @@ pub enum Heard {
     /// The result of the last [`Check`].
     Checked(Answer),
     /// ARP or neighbour discovery shows the address on this card. The frame may come from a switch's cache.
-    InUse(Hardware),
+    InUse(MacAddress),
     /// The default gateway has this card.
-    Router(Hardware),
+    Router(MacAddress),
     /// Any other frame of ARP or neighbour discovery. It proves that this machine receives.
     Noise,
 }
@@ -124,7 +124,7 @@ pub struct Election {
     received_at: Option<Duration>,
     ranking: Ranking,
     peers: Peers,
-    lookout: Lookout,
+    monitor: HolderMonitor,
     neighbours: Neighbours,
     last_advert: Option<Advert>,
     advert_at: Duration,
@@ -144,7 +144,7 @@ impl Election {
             received_at: None,
             ranking: Ranking::new(now, is_held),
             peers: Peers::new(own.node),
-            lookout: Lookout::new(now),
+            monitor: HolderMonitor::new(now),
             neighbours: Neighbours::new(now),
             last_advert: None,
             advert_at: now,
@@ -168,7 +168,7 @@ impl Election {
         for one in heard {
             self.hear(one);
         }
-        self.lookout.follow(self.peers.holder());
+        self.monitor.follow(self.peers.holder());
 
         if self.is_held {
             self.ranking.judge(now, self.peers.is_reached());
@@ -188,8 +188,8 @@ impl Election {
         }
         if was_held && !is_held {
             self.released_at = now;
-            self.lookout = Lookout::new(now);
-            self.lookout.follow(self.peers.holder());
+            self.monitor = HolderMonitor::new(now);
+            self.monitor.follow(self.peers.holder());
         }
 
         self.is_unreachable = self.judge_unreachable();
@@ -205,7 +205,7 @@ impl Election {
         Output {
             advert: is_due.then_some(advert),
             // The holder's own kernel would answer.
-            check: if is_held { None } else { self.lookout.take_check(now, self.peers.is_judge()) },
+            check: if is_held { None } else { self.monitor.take_check(now, self.peers.is_judge()) },
             probes: self.neighbours.take_probe(now, self.probe_interval()),
             announces: is_held && self.state == State::Active && self.neighbours.take_announcement(now),
         }
@@ -220,7 +220,7 @@ impl Election {
             State::HandingOver { .. } => Some(self.released_at + HANDOVER_TIMEOUT),
             State::Backup | State::Isolated | State::Active | State::Deferring { .. } => None,
         };
-        let deadlines = self.lookout.deadlines().into_iter().chain(of_state).chain(self.peers.next_expiry());
+        let deadlines = self.monitor.deadlines().into_iter().chain(of_state).chain(self.peers.next_expiry());
 
         deadlines.filter(|at| *at > self.now).fold(self.advert_at, Duration::min)
     }
@@ -229,7 +229,7 @@ impl Election {
         match self.state {
             _ if self.is_held => Some(Holder::This),
             State::Deferring { .. } => Some(Holder::Mute(self.neighbours.rival())),
-            _ => self.lookout.holder(self.now),
+            _ => self.monitor.holder(self.now),
         }
     }
 
@@ -287,11 +287,11 @@ impl Election {
     fn vouches_for_holder(&self) -> bool {
         self.is_held
             || matches!(self.state, State::Deferring { .. })
-            || self.now < self.lookout.vouches_until()
+            || self.now < self.monitor.vouches_until()
     }
 
     fn verdict(&self) -> Option<Verdict> {
-        if self.is_held || !self.peers.is_judge() { None } else { self.lookout.verdict() }
+        if self.is_held || !self.peers.is_judge() { None } else { self.monitor.verdict() }
     }
 
     fn judge_unreachable(&self) -> bool {
@@ -315,7 +315,7 @@ impl Election {
                 let holds = advert.holds;
                 let held = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
                 if held && !holds {
-                    self.lookout = Lookout::new(now);
+                    self.monitor = HolderMonitor::new(now);
                 }
                 // The other holder may have drawn the clients away. A machine that was cut off is about to give way.
                 let is_challenged = holds && !held && !self.peers.was_alone(now);
@@ -323,15 +323,15 @@ impl Election {
                     self.neighbours.announce_from(now);
                 }
             }
-            Heard::Checked(answer) => self.lookout.note_answer(now, answer),
+            Heard::Checked(answer) => self.monitor.note_answer(now, answer),
             // Its adverts say whether it has the address.
             Heard::InUse(card) if self.peers.has_card(card) => {}
             // A router with proxy ARP answers for any address.
-            Heard::InUse(card) if self.neighbours.is_router(card) => self.lookout.suggest_card(card),
+            Heard::InUse(card) if self.neighbours.is_router(card) => self.monitor.suggest_card(card),
             Heard::InUse(card) if self.is_held || matches!(self.state, State::Deferring { .. }) => {
                 self.neighbours.note_rival(now, card);
             }
-            Heard::InUse(card) => self.lookout.note_card(now, card),
+            Heard::InUse(card) => self.monitor.note_card(now, card),
             Heard::Router(card) => self.neighbours.note_router(card),
             Heard::Noise => {}
         }

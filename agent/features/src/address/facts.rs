@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::election::Hardware;
+use super::election::MacAddress;
 use super::step::{Duty, Program};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,9 +27,9 @@ pub struct AddressSeen {
     /// Whether it takes part in the election of the holder.
     pub works: bool,
     /// The network card on which it does.
-    pub card: Option<Hardware>,
+    pub card: Option<MacAddress>,
     /// The card of another machine that has the address.
-    pub holder: Option<Hardware>,
+    pub holder: Option<MacAddress>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

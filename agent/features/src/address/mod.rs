@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use election::{Conditions, Fitness, Hardware};
+use election::{Conditions, Fitness, MacAddress};
 pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
@@ -132,7 +132,7 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
 }
 
 /// After a restart, Muster does not know the cards of the servers that it cannot reach.
-fn may_be_member(seen: View<'_, Address>, card: Hardware) -> bool {
+fn may_be_member(seen: View<'_, Address>, card: MacAddress) -> bool {
     let has_known_card =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.card.is_some());
 

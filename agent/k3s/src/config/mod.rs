@@ -2,6 +2,7 @@
 
 pub mod cluster_files;
 pub mod config_file;
+pub mod conflicts;
 pub mod containerd;
 pub mod extra_files;
 pub mod held;
@@ -16,4 +17,3 @@ pub mod shutdown;
 pub mod spec;
 pub mod started;
 pub mod unreadable;
-pub mod unsettled;

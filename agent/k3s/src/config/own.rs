@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use muster_config::{OperatorsFile, is_for_group, is_permanent, items, refused_k3s_keys, texts, unsettled};
+use muster_config::{
+    OperatorsFile, is_for_group, is_permanent, items, list_conflicting_keys, refused_k3s_keys, texts,
+};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::{is_for_agents, plain_key};
 use muster_core::decide::K3sFileFault;
@@ -59,7 +61,7 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
     for (flag, ours) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
         // Once k3s is set up, its flags are compared with the values that it runs with.
-        if own.is_empty() && unsettled(&file.keys, settings).iter().any(|one| one.key == flag) {
+        if own.is_empty() && list_conflicting_keys(&file.keys, settings).iter().any(|one| one.key == flag) {
             let theirs = brief(&texts(&file.keys[flag]).join(","));
             let (file, ours) = (file.path.clone(), ours.to_owned());
             notes.push(K3sFileFault::SettingOverridden { file, flag, theirs, ours });
@@ -90,7 +92,7 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K
     }
     let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_for_group(key));
-    for key in unsettled(&for_group, settings).into_iter().map(|one| one.key) {
+    for key in list_conflicting_keys(&for_group, settings).into_iter().map(|one| one.key) {
         let theirs = brief(&texts(&for_group[&key]).join(","));
         let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == key);
         let ours = match &*key {

@@ -35,7 +35,7 @@ use muster_k3s::config::last_good::LastGood;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::config::started::Started;
-use muster_k3s::config::{own, unreadable, unsettled};
+use muster_k3s::config::{conflicts, own, unreadable};
 use muster_k3s::data::damage::Scope;
 use muster_k3s::data::data_mounts;
 use muster_k3s::data::discard::Discarder;
@@ -362,7 +362,7 @@ impl K3s {
         record: &Record,
         is_ours: &dyn Fn(&str) -> bool,
     ) -> Option<Obstacle> {
-        unsettled::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
+        conflicts::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.

@@ -14,7 +14,7 @@ use muster_k3s::config::permanent::Permanent;
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::address::floating::NetworkCard;
 use muster_sys::edge::address::lan::Lan;
-use muster_sys::edge::address::neighbour::Hardware;
+use muster_sys::edge::address::neighbour::MacAddress;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::net::netif;
@@ -172,7 +172,7 @@ impl Supervisors {
 }
 
 /// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
-async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<Hardware>> {
+async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<MacAddress>> {
     let mut lan = Lan::open(NetworkCard::of(address, node)?, address)?;
     Ok(lan.find_card().await?.map(|found| found.card))
 }

@@ -11,7 +11,7 @@ use muster_core::config::Engine;
 use muster_core::decide::Fault;
 use muster_core::types::lock;
 use muster_features::address::election::{
-    ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Hardware, Holder, Identity,
+    ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
 };
 use muster_gossip::Mailbox;
 use muster_sys::edge::address::floating::NetworkCard;
@@ -55,7 +55,7 @@ pub(super) enum Ending {
 /// What the task tells the loop.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Reading {
-    pub(super) card: Option<Hardware>,
+    pub(super) card: Option<MacAddress>,
     /// The holder, and since when it is known.
     pub(super) holder: Option<(Holder, Duration)>,
     pub(super) fault: Option<Fault>,
@@ -279,7 +279,7 @@ impl Candidate {
         }
     }
 
-    fn publish(&self, card: Hardware, holder: Option<Holder>) {
+    fn publish(&self, card: MacAddress, holder: Option<Holder>) {
         self.update(|reading| {
             let since = match (reading.holder, holder) {
                 (Some((old, since)), Some(new)) if old.card() == new.card() => since,

@@ -26,7 +26,7 @@ use muster_core::gossip::{Ask, Claim, Role, WantedRole};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use muster_core::ledger::Data;
 use muster_core::status::{Status, StatusFloating};
-use muster_features::address::election::{Hardware, Holder};
+use muster_features::address::election::{Holder, MacAddress};
 use muster_features::address::traffic::judge_web_traffic;
 use muster_features::address::{
     Address, AddressStep, Duty, TrafficSeen, is_alone, judge_conditions, list_peers,
@@ -243,7 +243,7 @@ fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> 
     }
 }
 
-fn name_card(card: Hardware, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
+fn name_card(card: MacAddress, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
     let hash = settings.token.cluster().and_then(|token| {
         let key = IdentityHashKey::derive(&settings.cluster, token);
         IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(card))).mac

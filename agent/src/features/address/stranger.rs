@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use muster_core::config::Settings;
 use muster_core::types::{CaHash, server_url};
-use muster_features::address::election::{Answer, Hardware};
+use muster_features::address::election::{Answer, MacAddress};
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::address::floating::NetworkCard;
 use muster_sys::edge::address::lan::Lan;
@@ -16,7 +16,7 @@ use super::leftover;
 
 /// Another machine that has the floating address.
 pub(crate) struct Occupant {
-    pub(crate) card: Option<Hardware>,
+    pub(crate) card: Option<MacAddress>,
     /// The hash of its cluster's CA, if k3s answers there.
     pub(crate) ca_hash: Option<CaHash>,
 }

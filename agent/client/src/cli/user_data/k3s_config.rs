@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use muster_config::files::yaml::read_flags;
 use muster_config::{
-    DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, deciding_argument, is_for_group, refused_k3s_keys,
-    unsettled,
+    DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, deciding_argument, is_for_group,
+    list_conflicting_keys, refused_k3s_keys,
 };
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::config::{FoundingMode, K3sSettings, Settings};
@@ -60,7 +60,7 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
     let creates_cluster = settings.founding != FoundingMode::Never && settings.role != WantedRole::Agent;
     let mut warnings = Vec::new();
 
-    for key in unsettled(&file.keys, &settings.k3s).into_iter().map(|one| one.key) {
+    for key in list_conflicting_keys(&file.keys, &settings.k3s).into_iter().map(|one| one.key) {
         let place = place(file, &key);
         if key == "datastore-endpoint" && settings.k3s.datastore.is_none() && creates_cluster {
             bail!(

@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::Rank;
 
 /// The address of a network card.
-pub type Hardware = [u8; 6];
+pub type MacAddress = [u8; 6];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: IpAddr,
-    pub card: Hardware,
+    pub card: MacAddress,
     /// Whether Keepalived changes its card.
     pub is_delegated: bool,
 }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::Hardware;
+use super::MacAddress;
 
 pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -25,14 +25,14 @@ const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs
 /// A machine outside the election that has the address, too.
 #[derive(Debug, Clone, Copy)]
 struct Rival {
-    card: Hardware,
+    card: MacAddress,
     since: Duration,
     heard_at: Duration,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
-    router: Option<Hardware>,
+    router: Option<MacAddress>,
     rival: Option<Rival>,
     /// The last sign of a rival that is gone.
     rival_left_at: Duration,
@@ -54,7 +54,7 @@ impl Neighbours {
         Self { next_probe: Some(first), probed_at: now, next_announcement: first, ..Self::default() }
     }
 
-    pub(super) fn note_router(&mut self, card: Hardware) {
+    pub(super) fn note_router(&mut self, card: MacAddress) {
         self.router = Some(card);
         self.rival.take_if(|rival| rival.card == card);
     }
@@ -63,11 +63,11 @@ impl Neighbours {
         self.router.is_some()
     }
 
-    pub(super) fn is_router(&self, card: Hardware) -> bool {
+    pub(super) fn is_router(&self, card: MacAddress) -> bool {
         self.router == Some(card)
     }
 
-    pub(super) fn note_rival(&mut self, now: Duration, card: Hardware) {
+    pub(super) fn note_rival(&mut self, now: Duration, card: MacAddress) {
         if let Some(rival) = &mut self.rival {
             rival.heard_at = now;
         } else {
@@ -87,7 +87,7 @@ impl Neighbours {
         }
     }
 
-    pub(super) fn rival(&self) -> Option<Hardware> {
+    pub(super) fn rival(&self) -> Option<MacAddress> {
         self.rival.map(|rival| rival.card)
     }
 
@@ -95,7 +95,7 @@ impl Neighbours {
         self.rival_left_at
     }
 
-    pub(super) fn is_outlasted(&self, own: Hardware, is_alone: bool) -> bool {
+    pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.card);
 

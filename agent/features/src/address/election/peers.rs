@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::{Advert, DOWN_INTERVAL, Hardware};
+use super::{Advert, DOWN_INTERVAL, MacAddress};
 
 /// More machines than this take no part, so that an advert stays small.
 const MAX_PEERS: usize = 32;
@@ -71,7 +71,7 @@ impl Peers {
         indirect.chain(self.list_heard()).filter(|node| *node != self.own).collect()
     }
 
-    pub(super) fn has_card(&self, card: Hardware) -> bool {
+    pub(super) fn has_card(&self, card: MacAddress) -> bool {
         self.adverts().any(|peer| peer.from.card == card)
     }
 

@@ -6,7 +6,7 @@ use super::*;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
-const ROUTER: Hardware = [4; 6];
+const ROUTER: MacAddress = [4; 6];
 pub const SERVING: Fitness =
     Fitness { balances: false, is_web_open: Some(true), stays: true, runs_k3s: true, has_api: true };
 

@@ -59,7 +59,7 @@ impl Election {
     }
 
     fn is_vacant(&self) -> bool {
-        self.lookout.holder(self.now).is_none() && !self.peers.see_holder()
+        self.monitor.holder(self.now).is_none() && !self.peers.see_holder()
     }
 
     fn deferral(&self) -> Duration {
@@ -68,7 +68,7 @@ impl Election {
 
     /// Whether a rival answers ARP, but no connection.
     fn has_silent_rival(&self) -> bool {
-        self.neighbours.rival().is_some() && self.lookout.holder(self.now).is_none()
+        self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
     }
 
     /// Keepalived needs seconds to add the address, so it does that before a worse holder removes it.
@@ -82,18 +82,18 @@ impl Election {
             return State::Waiting { since, skew };
         }
         self.neighbours.probe_at(self.now);
-        self.lookout.check_now();
+        self.monitor.check_now();
         State::Probing { since: self.now }
     }
 
     fn finish_probe(&self, since: Duration) -> State {
-        let has_checked = self.is_held || self.lookout.has_checked_since(since);
+        let has_checked = self.is_held || self.monitor.has_checked_since(since);
         if self.now < since + CHECK_TIMEOUT || !has_checked {
             return self.state;
         }
 
         // If everything fell silent together with the holder, the fault is here.
-        let silent_since = self.lookout.silent_since().max(self.neighbours.rival_left_at());
+        let silent_since = self.monitor.silent_since().max(self.neighbours.rival_left_at());
         let receives = self.received_at > Some(silent_since + 2 * ADVERT_INTERVAL);
         let has_partner = self.peers.partners().next().is_some();
         if receives || has_partner || !self.conditions.has_peers { State::Active } else { State::Isolated }
@@ -127,7 +127,7 @@ impl Election {
         }
 
         self.peers.remove(to);
-        let is_free = self.lookout.holder(self.now).is_none();
+        let is_free = self.monitor.holder(self.now).is_none();
         if is_free && self.competes() && !self.own.is_delegated { State::Active } else { State::Backup }
     }
 }

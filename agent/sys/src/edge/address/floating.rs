@@ -14,13 +14,13 @@ use netlink_packet_route::neighbour::{NeighbourAddress, NeighbourAttribute, Neig
 use nix::sys::socket::{LinkAddr, bind};
 
 use super::neighbour;
-use super::neighbour::Hardware;
+use super::neighbour::MacAddress;
 use crate::edge::fs;
 use crate::edge::net::netif;
 use crate::edge::net::netlink::{ask, encode};
 
 /// The message and the advice for an address that a machine outside the cluster has.
-pub fn address_in_use(address: IpAddr, by: Option<Hardware>) -> (String, &'static str) {
+pub fn address_in_use(address: IpAddr, by: Option<MacAddress>) -> (String, &'static str) {
     let by = by.map_or_else(|| "unknown".to_owned(), neighbour::written);
     (
         format!("another machine answers at {address} (api.floating-address); its hardware address is {by}"),
@@ -34,7 +34,7 @@ pub fn address_in_use(address: IpAddr, by: Option<Hardware>) -> (String, &'stati
 pub struct NetworkCard {
     pub name: String,
     link: LinkAddr,
-    pub hardware: Hardware,
+    pub hardware: MacAddress,
 }
 
 impl NetworkCard {
@@ -55,7 +55,8 @@ impl NetworkCard {
         crate::edge::seam::refuse_network()?;
         let links = nix::ifaddrs::getifaddrs()?.filter(|one| one.interface_name == name);
         let link = links.filter_map(|one| one.address?.as_link_addr().copied()).next();
-        let hardware = link.and_then(|link| link.addr()).filter(|hardware| *hardware != Hardware::default());
+        let hardware =
+            link.and_then(|link| link.addr()).filter(|hardware| *hardware != MacAddress::default());
         let (link, hardware) =
             link.zip(hardware).ok_or_else(|| io::Error::other(format!("{name} has no hardware address")))?;
         Ok(Self { name, link, hardware })

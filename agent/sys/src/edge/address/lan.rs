@@ -10,7 +10,7 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::unix::AsyncFd;
 
 use super::floating::NetworkCard;
-use super::neighbour::{self, Hardware};
+use super::neighbour::{self, MacAddress};
 use crate::edge::fs;
 use crate::edge::net::netif;
 use crate::edge::net::netif::routes::RouteTable;
@@ -24,15 +24,15 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// This card has the address.
-    InUse(Hardware),
+    InUse(MacAddress),
     /// The default gateway has this card.
-    Router(Hardware),
+    Router(MacAddress),
     Other(Vec<u8>),
 }
 
 /// A card that has answered a probe.
 pub struct FoundCard {
-    pub card: Hardware,
+    pub card: MacAddress,
     /// Whether it is a router's, which may answer for any address.
     pub may_be_proxy: bool,
 }
@@ -43,7 +43,7 @@ pub struct Lan {
     gateway: Option<IpAddr>,
     socket: AsyncFd<File>,
     /// All cards of this machine. A second one in the same network answers for the address, too.
-    own: Vec<Hardware>,
+    own: Vec<MacAddress>,
     /// Makes the card and the switches deliver the questions for an IPv6 address.
     _membership: Option<UdpSocket>,
 }
@@ -173,7 +173,7 @@ impl Lan {
             return Some(Frame::Router(card));
         }
 
-        let sender: &Hardware = bytes.get(6..)?.first_chunk()?;
+        let sender: &MacAddress = bytes.get(6..)?.first_chunk()?;
         (!self.own.contains(sender)).then(|| Frame::Other(bytes.to_vec()))
     }
 }

@@ -4,9 +4,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// The address of a network card.
-pub type Hardware = [u8; 6];
+pub type MacAddress = [u8; 6];
 
-const BROADCAST: Hardware = [0xff; 6];
+const BROADCAST: MacAddress = [0xff; 6];
 const ARP: u16 = 0x0806;
 const IPV6: u16 = 0x86dd;
 pub const REQUEST: u16 = 1;
@@ -30,7 +30,7 @@ pub fn ether_type(address: IpAddr) -> u16 {
 
 /// Builds a probe for the address. It has no sender address, so that no neighbour links the address to this
 /// machine.
-pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
+pub fn question(own: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
         IpAddr::V6(address) => {
@@ -40,7 +40,7 @@ pub fn question(own: Hardware, address: IpAddr) -> Vec<u8> {
 }
 
 /// Builds an ordinary request for a neighbour's card. `None` if the addresses are of different families.
-pub fn lookup(own: Hardware, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
+pub fn lookup(own: MacAddress, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
     match (from, about) {
         (IpAddr::V4(from), IpAddr::V4(about)) => Some(arp(own, REQUEST, from, [0; 6], about)),
         (IpAddr::V6(from), IpAddr::V6(about)) => {
@@ -59,7 +59,7 @@ pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
 
 /// Announces to all neighbours that the address is here now. For IPv4 it sends a request and a reply, because
 /// devices differ in which one they accept.
-pub fn announcement(own: Hardware, address: IpAddr) -> Vec<Vec<u8>> {
+pub fn announcement(own: MacAddress, address: IpAddr) -> Vec<Vec<u8>> {
     match address {
         IpAddr::V4(address) => {
             vec![arp(own, REQUEST, address, [0; 6], address), arp(own, REPLY, address, own, address)]
@@ -73,8 +73,8 @@ pub fn announcement(own: Hardware, address: IpAddr) -> Vec<Vec<u8>> {
 }
 
 /// The hardware address of another machine, if this frame shows that it has the address.
-pub fn holder(frame: &[u8], own: Hardware, address: IpAddr) -> Option<Hardware> {
-    let hardware = |at: usize| frame.get(at..at + 6).and_then(|bytes| Hardware::try_from(bytes).ok());
+pub fn holder(frame: &[u8], own: MacAddress, address: IpAddr) -> Option<MacAddress> {
+    let hardware = |at: usize| frame.get(at..at + 6).and_then(|bytes| MacAddress::try_from(bytes).ok());
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
         return None;
     }
@@ -103,15 +103,15 @@ pub fn is_between_neighbours(frame: &[u8]) -> bool {
 }
 
 /// Formats a hardware address in the usual notation.
-pub fn written(hardware: Hardware) -> String {
+pub fn written(hardware: MacAddress) -> String {
     hardware.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-fn ethernet(to: Hardware, own: Hardware, kind: u16) -> Vec<u8> {
+fn ethernet(to: MacAddress, own: MacAddress, kind: u16) -> Vec<u8> {
     [&to[..], &own, &kind.to_be_bytes()].concat()
 }
 
-fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) -> Vec<u8> {
+fn arp(own: MacAddress, kind: u16, from: Ipv4Addr, to: MacAddress, about: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, own, ARP);
     // Ethernet and IPv4, with addresses of 6 and 4 bytes.
     frame.extend([0, 1, 8, 0, 6, 4]);
@@ -124,7 +124,7 @@ fn arp(own: Hardware, kind: u16, from: Ipv4Addr, to: Hardware, about: Ipv4Addr) 
 }
 
 fn discovery(
-    own: Hardware,
+    own: MacAddress,
     from: Ipv6Addr,
     to: Ipv6Addr,
     kind: u8,
@@ -166,8 +166,8 @@ fn checksum<'a>(bytes: impl Iterator<Item = &'a u8>) -> u16 {
 mod tests {
     use super::*;
 
-    const OWN: Hardware = [2, 0, 0, 0, 0, 1];
-    const OTHER: Hardware = [2, 0, 0, 0, 0, 2];
+    const OWN: MacAddress = [2, 0, 0, 0, 0, 1];
+    const OTHER: MacAddress = [2, 0, 0, 0, 0, 2];
 
     #[test]
     fn frames_are_those_that_other_programs_read() {

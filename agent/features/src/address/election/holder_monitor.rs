@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::peers::Peer;
-use super::{ADVERT_INTERVAL, DOWN_INTERVAL, Hardware, Verdict};
+use super::{ADVERT_INTERVAL, DOWN_INTERVAL, MacAddress, Verdict};
 
 pub const CHECK_TIMEOUT: Duration = Duration::from_millis(400);
 /// The time between checks while adverts arrive and the checks pass.
@@ -45,14 +45,14 @@ pub enum Answer {
 pub enum Holder {
     This,
     /// A machine that takes part in the election.
-    Peer(Hardware),
+    Peer(MacAddress),
     /// A machine that only answers at the address: its Muster is stopped or older, or it is a stranger.
-    Mute(Option<Hardware>),
+    Mute(Option<MacAddress>),
 }
 
 impl Holder {
     /// The card of another machine, if it is known.
-    pub fn card(self) -> Option<Hardware> {
+    pub fn card(self) -> Option<MacAddress> {
         match self {
             Self::This => None,
             Self::Peer(card) => Some(card),
@@ -62,7 +62,7 @@ impl Holder {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Lookout {
+pub(super) struct HolderMonitor {
     began: Duration,
     /// The last sign of a living holder.
     alive_at: Option<Duration>,
@@ -71,7 +71,7 @@ pub(super) struct Lookout {
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
     /// The card that had the address last, and when ARP showed that.
-    card: Option<Hardware>,
+    card: Option<MacAddress>,
     card_shown_at: Option<Duration>,
     checked_at: Option<Duration>,
     answer: Option<(Duration, Answer)>,
@@ -85,7 +85,7 @@ pub(super) struct Lookout {
     is_reached: Option<bool>,
 }
 
-impl Lookout {
+impl HolderMonitor {
     pub(super) fn new(now: Duration) -> Self {
         // A check in the middle of a hand-over would only fail.
         Self { began: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
@@ -128,7 +128,7 @@ impl Lookout {
     }
 
     /// A new card gets the time to answer a check. The same card again proves nothing, because caches repeat it.
-    pub(super) fn note_card(&mut self, now: Duration, card: Hardware) {
+    pub(super) fn note_card(&mut self, now: Duration, card: MacAddress) {
         if self.card != Some(card) {
             if self.peer.is_some() || self.card_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
                 return;
@@ -145,7 +145,7 @@ impl Lookout {
     }
 
     /// Names the holder by this card, unless another one is known.
-    pub(super) fn suggest_card(&mut self, card: Hardware) {
+    pub(super) fn suggest_card(&mut self, card: MacAddress) {
         self.card.get_or_insert(card);
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use muster_config::{Unsettled, is_permanent, items, refused_k3s_keys, unsettled};
+use muster_config::{ConflictingKey, is_permanent, items, list_conflicting_keys, refused_k3s_keys};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::decide::Obstacle;
@@ -66,7 +66,7 @@ fn find_conflicts(
 ) -> Result<Vec<Conflict>, String> {
     let check = |file: &Path, keys: &BTreeMap<String, Value>, counts: fn(&str) -> bool| {
         let mut conflicts = Vec::new();
-        for one in unsettled(keys, settings).into_iter().chain(joins_others(keys, is_ours)) {
+        for one in list_conflicting_keys(keys, settings).into_iter().chain(joins_others(keys, is_ours)) {
             if counts(&one.key) {
                 let fix = one.line.map_or_else(Fix::TakeOut, Fix::AddSetting);
                 conflicts.push(Conflict { file: file.to_owned(), keys: vec![one.key], fix });
@@ -188,12 +188,12 @@ fn names_server(key: &str) -> bool {
 }
 
 /// The server that k3s is configured to join, if it is outside this group.
-fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<Unsettled> {
+fn joins_others(keys: &BTreeMap<String, Value>, is_ours: &dyn Fn(&str) -> bool) -> Option<ConflictingKey> {
     let key = keys.keys().find(|key| names_server(plain_key(key)))?;
     let url = items(&keys[key]).filter_map(Value::as_str).map(str::trim).find(|url| !url.is_empty())?;
     let reason = "with it this machine would join the cluster of that server. For such a cluster, see muster adopt. Muster finds \
                   the servers of its own cluster by itself";
-    (!is_ours(url_host(url))).then(|| Unsettled { key: key.clone(), line: Err(reason) })
+    (!is_ours(url_host(url))).then(|| ConflictingKey { key: key.clone(), line: Err(reason) })
 }
 
 /// The flags with which another installer's service starts k3s, as keys.
