@@ -13,6 +13,7 @@ use muster_client::cli::user_data::new_machine::TOKEN_FILE;
 use muster_config::files::file_kinds::path_of;
 use muster_config::sources::revision;
 use muster_config::{Env, ExplicitSetting, Flags};
+use muster_core::config::discovery::is_public;
 use muster_core::config::k3s_flags::{describes_one_machine, is_kept_for_life};
 use muster_core::gossip::WantedRole;
 use muster_core::identity::token;
@@ -24,6 +25,7 @@ use muster_k3s::config::own::operators_files;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::settings::{explicit_settings, load_without_token};
 use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::net::netif;
 use serde_json::{Value as Json, json};
 
 use crate::cli::backup::WORKS_ONLY;
@@ -139,7 +141,8 @@ impl Setup {
         }
 
         // Seeds switch the default scan off, but only the scan finds a cluster that was restored at a new address.
-        if backup.has_scanned() && present.discovery.sweep.is_some() && !is_set(SCANNED_NETWORKS) {
+        let would_scan = present.discovery.sweep.is_some() && !is_set(SCANNED_NETWORKS);
+        if backup.has_scanned() && would_scan && !has_public_ipv4()? {
             setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
@@ -256,6 +259,11 @@ impl Setup {
         write_private(Path::new(&file), line.expose().as_bytes())?;
         Ok(file)
     }
+}
+
+/// Unlike the default scan, one that a setting asks for also covers a public network.
+fn has_public_ipv4() -> anyhow::Result<bool> {
+    Ok(netif::addresses()?.iter().any(|one| one.ip.is_ipv4() && is_public(one.ip)))
 }
 
 fn write_private(file: &Path, content: &[u8]) -> anyhow::Result<()> {
