@@ -90,11 +90,13 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
 fn find_prevailing<'a>(seen: &'a Observed, settings: &Settings) -> Option<&'a ClusterId> {
     let record = &*seen.record;
     let own = &record.certificate.as_ref()?.cluster_id;
+    let is_agent = record.role() == Some(Role::Agent);
     if let Some(server) = find_server(record, &seen.peers, Precedence::Theirs) {
-        return Some(&server.certificate.as_ref()?.cluster_id);
+        // An agent has no address to give up, and may move to that cluster at any time.
+        return server.certificate.as_ref().filter(|_| !is_agent).map(|theirs| &theirs.cluster_id);
     }
 
-    let is_agent_with_rival = record.role() == Some(Role::Agent)
+    let is_agent_with_rival = is_agent
         && seen.heard().any(|claim| claim.role == Role::Server && Precedence::of(record, claim).is_rival());
     let serves = |precedence| find_server(record, &seen.peers, precedence).is_some();
     if is_agent_with_rival && serves(Precedence::SameCluster) && serves(Precedence::Ours) {

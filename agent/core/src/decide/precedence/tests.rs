@@ -163,6 +163,7 @@ fn an_agent_returns_to_the_original_at_once_after_a_drill_and_after_the_grace_if
         (true, ours.healing.grace, true),
     ] {
         let mut seen = copy.member(Role::Agent);
+        seen.k3s.agent_data = Known::Yes(());
         seen.checks.insert(address(2), Known::Yes(original.certificate.ca_hash.clone()));
         hears(&mut seen, copy.server(4), &ours);
         if have_met {

@@ -110,13 +110,22 @@ fn original_returns(ctx: &mut Context) -> Result<()> {
 }
 
 fn restore_twice(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
-    let [original, first, second] = &lab.hosts[..] else { bail!("three hosts") };
+    let lab = ctx.cluster().agents(3).without_muster().unwatched().off()?;
+    let [one, other, first, second] = &lab.hosts[..] else { bail!("four hosts") };
     lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
-    original.write(conf::CONFIG_FILE, "servers = 3\nfounders = 1\n")?;
-    run(original, "muster up")?;
-    let saved = Saved::from(original)?;
-    original.power_cut()?;
+
+    // These two find each other by the scan.
+    let token = run(one, "muster token new")?;
+    for host in [one, other] {
+        host.write_mode("/etc/muster/token", &token, 0o600)?;
+        host.write(conf::CONFIG_FILE, "servers = 1\nfounders = 2\ntoken-file = \"/etc/muster/token\"\n")?;
+        run(host, "muster up --no-wait")?;
+    }
+    ctx.formed(&lab, &lab.hosts[..2], 1, 120)?;
+    let saved =
+        Saved::from(if one.path("/var/lib/rancher/k3s/server/db/etcd").exists() { one } else { other })?;
+    one.power_cut()?;
+    other.power_cut()?;
 
     restore(ctx, &saved, first)?;
     saved.put_on(second)?;
