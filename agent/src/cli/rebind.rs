@@ -128,7 +128,8 @@ fn describe(ClaimName { namespace, name }: &ClaimName, plan: &Rebind, target: &N
         );
     }
     if !target.taints.is_empty() {
-        paragraph!("The pod starts only if it tolerates this node's taints: {}.", target.taints.join(", "));
+        let keys = Vec::from_iter(target.taints.iter().map(|taint| taint.key.as_str()));
+        paragraph!("The pod must tolerate this node's taints: {}.", keys.join(", "));
     }
 }
 
