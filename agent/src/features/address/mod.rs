@@ -20,6 +20,7 @@ use std::time::Duration;
 use muster_core::config::Settings;
 use muster_core::decide::Fault;
 use muster_core::decide::admission::Admitted;
+use muster_core::decide::precedence::is_outranked;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Ask, Claim, Role, WantedRole};
@@ -142,7 +143,8 @@ impl Driver for AddressDriver {
 
     fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
         let (now, settings, role) = (clock::since_boot(), context.settings, status.node.role);
-        if role == Role::Server || settings.balances {
+        // A cluster that has left the election does not know the holder, and will not take a free address.
+        if (role == Role::Server || settings.balances) && !is_outranked(seen.record, seen.peers) {
             status.floating_address = self.address_status(now, seen, settings);
         }
 
