@@ -39,7 +39,7 @@ pub(super) fn gets_nothing(ctx: &mut Context) -> Result<()> {
     let is_server = |host: &&Host| host.status().is_some_and(|status| status.node.role == "server");
     let (servers, agents): (Vec<&Host>, Vec<&Host>) = lab.hosts.iter().partition(is_server);
     let (&[server], &[running, off]) = (&servers[..], &agents[..]) else { bail!("one server, two agents") };
-    server.shell("muster config set backup.every-min 120 --yes --wait")?;
+    server.shell("muster config set backup.every-min 120 --yes")?;
     let early = back_up(server)?;
     ctx.until("a member copies the backup", 90, || Ok(has_backup(running, &early).then_some(())))?;
     ensure!(ask_for_settings(running, server)? == "200", "a member gets no settings");
