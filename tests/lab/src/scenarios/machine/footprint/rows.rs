@@ -52,8 +52,6 @@ pub(super) const ROWS: &[Row] = &[
     row("One machine at a time heals", IN_USE),
     row("Commands with `--kubeconfig`", IN_USE),
     row("`kubectl` shows what Muster did", IN_USE),
-    row("It gives all rights to the administrators", IN_USE),
-    row("It lists the identities", IN_USE),
     row("They tell a machine from a later one", IN_USE),
     row("The cluster autoscaler", End::PlayedBy("heal-surplus")),
     row("A machine keeps its Node", End::PlayedBy("heal-surplus")),
@@ -80,6 +78,8 @@ pub(super) const ROWS: &[Row] = &[
     row("It marks a cluster that has fast failover", IN_USE),
     // Kubernetes undoes it, as `cargo lab bench failover` checks.
     row("A dead machine's pods", End::Stays),
+    row("It gives all rights to the administrators", IN_USE),
+    row("It lists the identities", IN_USE),
     removed(
         "They say which volumes",
         r#"patch $NODE '{"metadata":{"labels":{"muster.internal/local-claims":"true"},
