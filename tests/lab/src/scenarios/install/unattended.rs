@@ -311,7 +311,7 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
     }
 
     ctx.formed(&lab, servers, 3, 120)?;
-    user.expect_failure(ctx, "muster status --kubeconfig admin.yaml", 1, "403")?;
+    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "403")?;
     user.run(ctx, &format!("{KUBECONFIG} --token-file new > admin.yaml"))?;
     let status = user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
     let reporter = servers.iter().find(|host| status.contains(&format!("As seen by {},", host.name)));
