@@ -73,9 +73,16 @@ fn forge_orders(ctx: &mut Context) -> Result<()> {
     }
     forge_without_policy(ctx, server, agent)?;
 
-    server.shell(&format!("muster remove {} --yes", agent.name))?;
-    agent.shell("test -e /var/lib/muster/leave-order").context("an administrator's order was not obeyed")?;
-    Ok(())
+    Client::of_administrator(server).expect(200, "PATCH", &path_of(agent), &build_leave_order(agent)?)?;
+    ctx.until("the agent obeys the same order from an administrator", 90, || {
+        let has_left = "test -e /var/lib/muster/leave-order && ! systemctl -q is-active k3s-agent";
+        Ok(agent.shell(has_left).ok().map(drop))
+    })
+}
+
+fn build_leave_order(agent: &Host) -> Result<Value> {
+    let identity = agent.status().context("the agent has no status")?.node.id;
+    Ok(annotation(LEAVE, &format!("{identity} nobody 1,ignore-budgets")))
 }
 
 fn await_policy(ctx: &Context, server: &Host) -> Result<()> {
@@ -213,8 +220,7 @@ fn forge_without_policy(ctx: &Context, server: &Host, agent: &Host) -> Result<()
     let (administrator, controller) =
         (Client::of_administrator(server), Client::of_agent(agent, "k3s-controller"));
     let has_obeyed = || agent.shell("test -e /var/lib/muster/leave-order").is_ok();
-    let identity = agent.status().context("the agent has no status")?.node.id;
-    let order = annotation(LEAVE, &format!("{identity} nobody 1,ignore-budgets"));
+    let order = build_leave_order(agent)?;
 
     server.shell("systemctl stop muster")?;
     administrator.expect(200, "DELETE", &format!("{BINDINGS}/{POLICY}"), &Value::Null)?;
