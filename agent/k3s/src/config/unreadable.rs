@@ -97,19 +97,16 @@ mod tests {
 
     #[test]
     fn bytes_that_k3s_refuses_are_a_fault_only_where_k3s_reads_them() {
-        for content in [
-            &b"debug: true\n# caf\xe9\n"[..],
-            b"a\0:\0 \x001\0",
-            b"\0\0\0\0",
-            b"a:\n-\tb\n",
-            b"a:\n  \tb: 1\n",
-        ] {
+        for content in [&b"debug: true\n# caf\xe9\n"[..], b"\0\0\0\0", b"a:\n-\tb\n", b"a:\n  \tb: 1\n"] {
             assert!(with(DROP_IN, content).1, "{content:?}");
             assert_eq!(with("config.yaml", content), (vec![], false), "{content:?}");
         }
         for tabs in ["{\n\t\"a\": 1\n}\n", "a:\t1\n", "a: |\n  text\n  \tmore\n"] {
             assert!(!with(DROP_IN, tabs.as_bytes()).1, "{tabs:?}");
         }
+        // Neither k3s nor Muster guesses UTF-16 without a byte order mark.
+        assert!(with(DROP_IN, b"a\0:\0 \x001\0").1);
+        assert_eq!(with("config.yaml", b"a\0:\0 \x001\0").0[0].rule, "k3s-file-unreadable");
         assert!(!with(DROP_IN, b"\xff\xfea\0:\0 \x001\0").1);
     }
 
