@@ -70,11 +70,14 @@ fn a_disruption_budget_stops_a_leave_that_a_person_asked_for() {
             && refusal.contains("db-0")
             && refusal.contains("--ignore-budgets")
     );
-    for goes_on in [LeaveRequest::by_person("workshop", true, 0), LeaveRequest::unattended("spot")] {
+    let stays_with = |request| {
         let mut seen = seen.clone();
-        heal_of(&mut seen).requests.leave = Some(goes_on);
-        assert_eq!(stays(&seen), None);
-    }
+        heal_of(&mut seen).requests.leave = Some(request);
+        stays(&seen)
+    };
+    assert_eq!(stays_with(LeaveRequest::by_person("workshop", true, 0)), None);
+    let wait = stays_with(LeaveRequest::unattended("spot")).unwrap();
+    assert!(wait.starts_with("leaving-waits") && wait.contains("until a successor"), "{wait}");
     seen.now += Duration::from_secs(300);
     assert_eq!(hazard(&seen, Hazard::Budget), Known::Absent, "the drain is tried again");
     seen.k3s.ready = Known::unknown("the Node", "no answer");
