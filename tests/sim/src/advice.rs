@@ -54,6 +54,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::HostName, HOST),
     (Rule::NoDefaultRoute, HOST),
     (Rule::NoNodeAddress, HOST),
+    (Rule::VxlanPublic, Outside("all addresses are private in the simulator")),
     (Rule::NoInitSystem, HOST),
     (Rule::GossipPortTaken, HOST),
     (Rule::AlreadyRunning, HOST),
