@@ -115,6 +115,8 @@ pub struct NodeInfo {
     pub volumes: bool,
     /// Whether orders were left out of its labels and annotations, because an agent could have written them.
     pub has_ignored_orders: bool,
+    /// Whether one of them is the order to become a server.
+    pub has_ignored_promotion: bool,
 }
 
 impl NodeInfo {
@@ -175,6 +177,7 @@ impl From<Node> for NodeInfo {
             annotations: annotations.into_iter().filter(|(key, _)| kept(key)).collect(),
             labels,
             has_ignored_orders: false,
+            has_ignored_promotion: false,
         }
     }
 }
