@@ -286,7 +286,7 @@ pub(super) enum Command {
     #[command(subcommand)]
     Secrets(SecretsCommand),
     /// Upgrade k3s or Muster in the whole cluster. Without a release: show what runs, what is wanted, and what it waits for.
-    #[command(after_help = "Examples:\n  muster upgrade\n  muster upgrade k3s v1.37.1")]
+    #[command(after_help = "Examples:\n  muster upgrade\n  muster upgrade k3s v1.37.2")]
     Upgrade {
         #[command(subcommand)]
         command: Option<UpgradeCommand>,
@@ -638,7 +638,7 @@ mod tests {
             "muster log --verify --output json",
             "muster token new --founds-for 90d",
             "muster upgrade",
-            "muster upgrade k3s v1.37.1 --yes",
+            "muster upgrade k3s v1.37.2 --yes",
             "muster founding open --yes",
             "muster image seal --root / --this-machine --keep logs --keep temporary",
             "muster image verify --root /mnt --secret-file /root/token",

@@ -34,10 +34,10 @@ pub(super) enum UpgradeCommand {
     /// Every server downloads the release first. A server that does not become ready with it goes back to the previous release, and no
     /// other one begins.
     #[command(
-        after_help = "Example:\n  muster upgrade k3s v1.37.1\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+        after_help = "Example:\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
     )]
     K3s {
-        /// The release, such as v1.37.1 or v1.37.1+k3s1.
+        /// The release, such as v1.37.2 or v1.37.2+k3s1.
         #[arg(value_name = "RELEASE", value_parser = k3s_version)]
         release: String,
         /// With one or two servers: do it, although the API is down for a few seconds.
