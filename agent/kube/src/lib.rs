@@ -280,7 +280,7 @@ impl KubeReader<'_> {
     }
 
     /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list
-    /// them on every release. Their orders may be forged, so whoever obeys them uses [`Self::nodes`].
+    /// them on every release. Their orders may be forged, so code that obeys them uses [`Self::nodes`].
     ///
     /// # Errors
     /// When a page is missing. No partial list is returned.

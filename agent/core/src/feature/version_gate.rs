@@ -8,7 +8,7 @@ use crate::types::Rule;
 use crate::types::version::Version;
 
 /// After this time, an unreachable machine no longer keeps the gate shut.
-const PATIENCE: Duration = Duration::from_secs(3_600);
+const SILENCE_LIMIT: Duration = Duration::from_secs(3_600);
 /// Machines that do not gossip poll one server a minute, so a restarted server needs this long to know them all.
 const POLL_ROUND: Duration = Duration::from_secs(180);
 
@@ -34,7 +34,7 @@ impl<F> View<'_, F> {
             if among == Among::Servers && claim.role != Role::Server {
                 continue;
             }
-            let is_long_dead = !is_live && self.kernel.silent_for(claim) >= PATIENCE;
+            let is_long_dead = !is_live && self.kernel.silent_for(claim) >= SILENCE_LIMIT;
             if is_long_dead || claim.why == Rule::LeftCluster {
                 continue;
             }
@@ -46,7 +46,7 @@ impl<F> View<'_, F> {
         let running_for = self.kernel.running_for();
         for name in self.record.voters.keys() {
             let is_known = *name == self.node.name || self.heard().any(|claim| claim.name == *name);
-            if !is_known && running_for < PATIENCE {
+            if !is_known && running_for < SILENCE_LIMIT {
                 return Some(format!("{name} has not reported its version of Muster"));
             }
         }
@@ -102,7 +102,7 @@ mod tests {
         heal_of(&mut seen).since.silent.insert(id(3), now);
         assert_eq!(ask(&seen), [false, false]);
 
-        seen.now += PATIENCE;
+        seen.now += SILENCE_LIMIT;
         assert_eq!(ask(&seen), [true, true]);
     }
 
@@ -128,7 +128,7 @@ mod tests {
         record(&mut seen).voters.insert("node4".into(), address(4));
         assert_eq!(ask(&seen), [false, false], "a server has not been heard");
 
-        seen.now += PATIENCE;
+        seen.now += SILENCE_LIMIT;
         assert_eq!(ask(&seen), [true, true]);
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn judge(facts: &HostFacts) -> Option<RowResult> {
     })
 }
 
-/// Whoever skips this row has pods that need the service, so the rules must not stay until the next boot.
+/// An operator skips this row for pods that need the service, so the rules must not stay until the next boot.
 pub(super) fn plan_removal(facts: &HostFacts) -> Vec<HostAct> {
     match facts.live.as_ref().and_then(|live| live.metadata_block.yes()) {
         Some(MetadataBlock::Complete | MetadataBlock::Partial) => vec![HostAct::BlockMetadata(false)],
