@@ -86,6 +86,7 @@ fn working_web_ports_count_more_than_an_api_and_a_doubt_moves_nothing() {
 fn a_holder_keeps_the_address_without_muster_until_it_dies() {
     on_each_switch(|switch| {
         switch.machines[0].election = None;
+        assert!(expect(switch, &[0], 0).broadcasts < switch.machines.len());
         assert_eq!(expect(switch, &[0], 0).broadcasts, 0);
         switch.start(identity(1));
         expect(switch, &[0], 0);
