@@ -205,8 +205,8 @@ impl World {
                 self.deliver_frame(from, to, Heard::Advert(advert.clone()), is_news);
             }
         }
-        if output.announces {
-            self.announce_address(from);
+        if let Some([.., holder]) = output.announces {
+            self.announce_address(from, holder);
         }
 
         let mut answers = Vec::new();
@@ -230,16 +230,16 @@ impl World {
         }
     }
 
-    fn announce_address(&mut self, from: u8) {
+    fn announce_address(&mut self, from: u8, holder: u8) {
         if self.switch == Switch::Filters(from) || self.is_mute(from) {
             return;
         }
         if self.control != Control::MoveUnannounced || self.clients.target.is_none() {
-            self.clients.target = Some(from);
+            self.clients.target = Some(holder);
         }
         if self.switch != Switch::Suppresses {
-            for to in self.list_other_ports(from) {
-                self.deliver_frame(from, to, Heard::InUse(card(from)), true);
+            for to in self.list_other_ports(from).filter(|to| *to != holder) {
+                self.deliver_frame(from, to, Heard::InUse(card(holder)), true);
             }
         }
     }

@@ -5,6 +5,7 @@
 //! - The holder hands the address over to a better machine.
 //! - If the holder falls silent, the others connect to the address. Its kernel answers even if Muster is stopped.
 //! - If nothing answers any of them, the best machine probes for the address and takes it.
+//! - Every move is announced: by the new holder, or by the others if that takes no part in the election.
 //!
 //! All input is [`Heard`], and all output is [`Output`], so the same code runs in virtual time.
 
@@ -76,8 +77,8 @@ pub struct Output {
     pub check: Option<Check>,
     /// Whether it asks for the default gateway's card, and then probes for the address.
     pub probes: bool,
-    /// Whether it tells the neighbours that the address is here.
-    pub announces: bool,
+    /// It tells the neighbours that the address is on this card.
+    pub announces: Option<MacAddress>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -207,7 +208,7 @@ impl Election {
             // The holder's own kernel would answer.
             check: if is_held { None } else { self.monitor.take_check(now, self.peers.is_judge()) },
             probes: self.neighbours.take_probe(now, self.probe_interval()),
-            announces: is_held && self.state == State::Active && self.neighbours.take_announcement(now),
+            announces: self.take_announcement(),
         }
     }
 
@@ -284,6 +285,29 @@ impl Election {
         }
     }
 
+    fn take_announcement(&mut self) -> Option<MacAddress> {
+        match self.holder()? {
+            Holder::This => {
+                self.neighbours.note_holder(self.own.card);
+                let is_due = self.state == State::Active && self.neighbours.take_announcement(self.now);
+                is_due.then_some(self.own.card)
+            }
+            Holder::Peer(card) => {
+                self.neighbours.note_holder(card);
+                None
+            }
+            // It announces nothing itself. ARP alone may name a dead machine, so it must have answered a check.
+            Holder::Mute(card) => {
+                let card = self.neighbours.rival().or(card)?;
+                if !self.monitor.is_answered() || self.neighbours.is_router(card) {
+                    return None;
+                }
+                let previous = self.neighbours.note_holder(card)?;
+                (previous != card).then_some(card)
+            }
+        }
+    }
+
     fn vouches_for_holder(&self) -> bool {
         self.is_held
             || matches!(self.state, State::Deferring { .. })
@@ -350,10 +374,14 @@ impl Election {
 
     fn probe_interval(&self) -> Option<Duration> {
         let may_have_rival = self.is_held && self.conditions.misses_server;
+        let lacks_card = match self.holder() {
+            Some(Holder::Mute(card)) => card.is_none() || self.monitor.may_have_moved(),
+            Some(Holder::This | Holder::Peer(_)) | None => false,
+        };
 
         if self.is_isolated() || self.neighbours.rival().is_some() {
             Some(neighbours::FAST_PROBE_INTERVAL)
-        } else if may_have_rival || self.holder() == Some(Holder::Mute(None)) {
+        } else if may_have_rival || lacks_card {
             Some(neighbours::SLOW_PROBE_INTERVAL)
         } else {
             None

@@ -93,8 +93,8 @@ impl Link {
             }
         }
 
-        if output.announces {
-            self.lan.announce()?;
+        if let Some(holder) = output.announces {
+            self.lan.announce(holder)?;
         }
         if output.probes {
             self.lan.probe()?;

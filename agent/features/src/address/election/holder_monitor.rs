@@ -70,7 +70,7 @@ pub(super) struct HolderMonitor {
     proven_at: Option<Duration>,
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
-    /// The card that had the address last, and when ARP showed that.
+    /// The card that had the address last, and when ARP showed that after its last advert.
     card: Option<MacAddress>,
     card_shown_at: Option<Duration>,
     checked_at: Option<Duration>,
@@ -100,6 +100,7 @@ impl HolderMonitor {
         if let Some(peer) = holder {
             self.has_moved |= self.card != Some(peer.advert.from.card);
             self.card = Some(peer.advert.from.card);
+            self.card_shown_at = None;
             self.alive_at = self.alive_at.max(Some(peer.heard_at));
             self.proven_at = self.proven_at.max(Some(peer.heard_at));
         }
@@ -172,6 +173,15 @@ impl HolderMonitor {
 
     pub(super) fn has_checked_since(&self, since: Duration) -> bool {
         self.answer.is_some_and(|(at, _)| at >= since)
+    }
+
+    pub(super) fn is_answered(&self) -> bool {
+        matches!(self.answer, Some((_, Answer::Given)))
+    }
+
+    /// Whether the checks pass, and nothing shows which card answers them. It may be that of a second holder.
+    pub(super) fn may_have_moved(&self) -> bool {
+        self.is_answered() && self.card_shown_at.is_none()
     }
 
     pub(super) fn check_now(&mut self) {

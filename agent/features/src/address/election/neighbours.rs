@@ -33,6 +33,8 @@ struct Rival {
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
     router: Option<MacAddress>,
+    /// The card to which clients send, as far as this machine knows.
+    holder: Option<MacAddress>,
     rival: Option<Rival>,
     /// The last sign of a rival that is gone.
     rival_left_at: Duration,
@@ -65,6 +67,11 @@ impl Neighbours {
 
     pub(super) fn is_router(&self, card: MacAddress) -> bool {
         self.router == Some(card)
+    }
+
+    /// Returns the previous holder.
+    pub(super) fn note_holder(&mut self, card: MacAddress) -> Option<MacAddress> {
+        self.holder.replace(card)
     }
 
     pub(super) fn note_rival(&mut self, now: Duration, card: MacAddress) {

@@ -49,7 +49,7 @@ pub struct Machine {
     last_round: Duration,
     inbox: Vec<Heard>,
     answer: Option<(Duration, Answer)>,
-    cache: Option<usize>,
+    pub cache: Option<usize>,
     looked_up_at: Duration,
     /// When it sent ARP in the last second.
     frames: VecDeque<Duration>,
@@ -181,8 +181,8 @@ impl Switch {
         if let Some(advert) = output.advert {
             self.advertise(index, &advert);
         }
-        if output.announces {
-            self.announce(index);
+        if let Some(card) = output.announces {
+            self.announce(index, usize::from(card[5]));
         }
         if output.probes {
             self.probe(index);
@@ -225,18 +225,18 @@ impl Switch {
         }
     }
 
-    pub fn announce(&mut self, from: usize) {
+    pub fn announce(&mut self, from: usize, holder: usize) {
         self.count(from, 2);
         self.watched.broadcasts += 1;
         if !self.sends(from) || self.machines[from].port == Port::Filters {
             return;
         }
 
-        self.announced = Some(from);
+        self.announced = Some(holder);
         for to in 0..self.machines.len() {
-            if self.arp != Arp::Suppresses && self.passes_arp(from, to) {
-                self.machines[to].inbox.push(Heard::InUse(identity(from).card));
-                self.machines[to].cache.iter_mut().for_each(|cached| *cached = from);
+            if self.arp != Arp::Suppresses && to != holder && self.passes_arp(from, to) {
+                self.machines[to].inbox.push(Heard::InUse(identity(holder).card));
+                self.machines[to].cache.iter_mut().for_each(|cached| *cached = holder);
             }
         }
     }

@@ -295,7 +295,7 @@ fn the_side_of_a_split_that_has_an_api_announces_last() {
         switch.machines[2].port = Port::Split;
         switch.machines.iter_mut().for_each(|machine| machine.fitness.has_api = has_api);
         switch.run(12);
-        switch.announce(2);
+        switch.announce(2, 2);
         switch.run(10);
         assert_eq!(switch.announced == Some(0), has_api);
     }
@@ -341,6 +341,43 @@ fn a_holder_gives_way_to_a_machine_that_keeps_the_address_even_behind_a_firewall
         assert_eq!(switch.election(0).holder(), Some(Holder::Mute(Some(identity(2).card))));
         switch.cut_power(2);
         expect(switch, &[0], 5_000);
+    }
+}
+
+/// The last machine has kept the address through a split, and its Muster has stopped.
+fn add_second_holder(arp: Arp) -> Switch {
+    let mut switch = Switch::new(arp, 3);
+    switch.machines[2].election = None;
+    switch.machines[2].is_held = true;
+    switch
+}
+
+#[test]
+fn clients_follow_when_the_holder_gives_way_to_a_machine_without_muster() {
+    for arp in [Arp::Floods, Arp::Proxies] {
+        for is_alone in [false, true] {
+            let switch = &mut add_second_holder(arp);
+            if is_alone {
+                switch.cut_power(1);
+            }
+            expect(switch, &[2], 1_000);
+            assert_eq!(expect(switch, &[2], 0).broadcasts, 0, "{arp:?}");
+        }
+    }
+}
+
+#[test]
+fn clients_follow_when_the_holder_dies_next_to_a_machine_without_muster() {
+    for arp in SWITCHES {
+        for cached in [0, 2] {
+            let switch = &mut add_second_holder(arp);
+            if arp != Arp::Suppresses {
+                switch.machines[1].cache = Some(cached);
+            }
+            switch.cut_power(0);
+            let watched = switch.run(35);
+            assert!(watched.outage.as_secs() < 3, "{arp:?}, {cached}: {watched:?}");
+        }
     }
 }
 

@@ -131,11 +131,14 @@ impl Lan {
         routes.iter().find(|route| route.is_default() && route.interface == self.card.name)?.gateway
     }
 
-    /// Tells the neighbours that the address is here.
-    pub fn announce(&self) -> io::Result<()> {
-        neighbour::announcement(self.card.hardware, self.address)
-            .iter()
-            .try_for_each(|frame| self.send(frame))
+    /// Tells the neighbours that the address is on this card, which may be another machine's.
+    pub fn announce(&self, holder: MacAddress) -> io::Result<()> {
+        for mut frame in neighbour::announcement(holder, self.address) {
+            // A switch learns a card's port from the frame's source, so that must be this machine.
+            frame[6..12].copy_from_slice(&self.card.hardware);
+            self.send(&frame)?;
+        }
+        Ok(())
     }
 
     /// A frame that does not fit into the card's queue is lost like any other.
