@@ -1,8 +1,9 @@
 //! The ConfigMap in which `muster remove` records the identities that it revokes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_core::identity::removals::Removals;
+use muster_core::types::NodeId;
 use muster_sys::edge::http::WriteMode;
 use serde::Deserialize;
 use serde_json::json;
@@ -24,23 +25,29 @@ struct ConfigMap {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListedRemovals {
     pub removals: Removals,
+    /// The identities whose entry cannot be parsed. They may have been removed.
+    pub unreadable: BTreeSet<NodeId>,
     /// The ConfigMap's `resourceVersion`, if it exists.
     version: Option<String>,
 }
 
 impl KubeReader<'_> {
-    /// An entry that cannot be read is skipped, so that it does not hide the others.
     pub async fn read_removals(&self) -> Result<ListedRemovals, KubeError> {
         let found: Option<ConfigMap> = self.find_object(&format!("{CONFIG_MAPS}/{NAME}")).await?;
         let Some(found) = found else { return Ok(ListedRemovals::default()) };
 
-        let mut removals = Removals::default();
-        for (id, entry) in &found.data {
-            if let (Ok(id), Ok(entry)) = (id.parse(), serde_json::from_str(entry)) {
-                removals.0.insert(id, entry);
+        let mut listed =
+            ListedRemovals { version: Some(found.metadata.resource_version), ..Default::default() };
+        for (key, text) in &found.data {
+            // Any other key refers to no machine.
+            let Ok(id) = key.parse::<NodeId>() else { continue };
+            if let Ok(entry) = serde_json::from_str(text) {
+                listed.removals.0.insert(id, entry);
+            } else {
+                listed.unreadable.insert(id);
             }
         }
-        Ok(ListedRemovals { removals, version: Some(found.metadata.resource_version) })
+        Ok(listed)
     }
 }
 

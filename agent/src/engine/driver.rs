@@ -109,8 +109,8 @@ pub(crate) struct Supplies {
     pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
     /// The group that the binding for administrators names.
     pub(crate) bound_admins: Option<String>,
-    /// The other machines that this server's own record has as removed.
-    pub(crate) removed: BTreeSet<NodeId>,
+    /// The other machines that this server's own record has as removed, if it knows that record.
+    pub(crate) removed: Option<BTreeSet<NodeId>>,
     /// The release whose images this machine fetches, until the first attempt ends.
     pub(crate) fetched_images: Option<String>,
     /// The claims whose pods could start on no other machine.

@@ -13,7 +13,8 @@
 //! GET /backups/ID  a backup                             features::backups
 //! ```
 //!
-//! A removed machine gets only the answers for load balancers.
+//! A removed machine gets only the answers for load balancers. So does everybody while the record of removals is
+//! unknown.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -50,7 +51,7 @@ pub(crate) fn route(
 pub(crate) struct Listener {
     server: Option<HttpServer>,
     pub(crate) ready: Arc<Ready>,
-    refused: Arc<Mutex<BTreeSet<IpAddr>>>,
+    refused: Arc<Mutex<Option<BTreeSet<IpAddr>>>>,
     reboot_began: Option<Duration>,
     wake: Arc<Notify>,
 }
@@ -78,18 +79,14 @@ impl Listener {
         let (ready, refused) = (Arc::clone(&self.ready), Arc::clone(&self.refused));
         let answers: Handler = Arc::new(move |request| {
             let answer = ready.answer(request).map(now).or_else(|| ready.answer_for_web(request, own));
-            let caller =
-                request.extensions().get::<CallerAddress>().map(|caller| caller.0.ip().to_canonical());
-            if answer.is_none() && caller.is_some_and(|caller| lock(&refused).contains(&caller)) {
-                return now(response(StatusCode::FORBIDDEN, "this machine was removed from the cluster\n"));
-            }
+            let answer = answer.or_else(|| refuse_caller(request, lock(&refused).as_ref()).map(now));
             let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
             answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
         self.server = Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST));
     }
 
-    pub(super) fn refuse(&self, addresses: BTreeSet<IpAddr>) {
+    pub(super) fn refuse(&self, addresses: Option<BTreeSet<IpAddr>>) {
         *lock(&self.refused) = addresses;
     }
 
@@ -117,6 +114,17 @@ impl Listener {
     pub(crate) fn is_rebooting(&self) -> bool {
         self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN_TIMEOUT)
     }
+}
+
+fn refuse_caller(request: &Request<Incoming>, removed: Option<&BTreeSet<IpAddr>>) -> Option<Response<Body>> {
+    let Some(removed) = removed else {
+        let text = "this machine has not read the record of removed machines. If that lasts, run there: muster why\n";
+        return Some(response(StatusCode::SERVICE_UNAVAILABLE, text));
+    };
+    let caller = request.extensions().get::<CallerAddress>()?.0.ip().to_canonical();
+    removed
+        .contains(&caller)
+        .then(|| response(StatusCode::FORBIDDEN, "this machine was removed from the cluster\n"))
 }
 
 pub(crate) fn any_address(own: IpAddr) -> IpAddr {

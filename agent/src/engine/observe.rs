@@ -24,7 +24,7 @@ impl Real {
         let mut peers = (**self.peers.view.borrow_and_update()).clone();
         peers.counters = self.peers.gossip.counters();
         if let Some(certificate) = &record.certificate {
-            peers.revoke(&certificate.cluster_id, &self.drivers.supplies.removed);
+            peers.revoke(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
         }
         // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are
         // random bytes.

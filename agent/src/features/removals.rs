@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::identity::removals::Removals;
-use muster_core::types::CaHash;
-use muster_features::removals::{RemovalStep, RemovedMachines, merge_record};
+use muster_core::types::{CaHash, Known};
+use muster_features::removals::{RemovalStep, RemovedMachines, list_refused, merge_record};
 use muster_kube::removals::ListedRemovals;
-use muster_sys::edge::fs::state::{AnyStateFile, LEARNED_AGAIN, StateFile};
+use muster_sys::edge::fs::state::{AnyStateFile, StateFile};
 use serde::{Deserialize, Serialize};
 
 use crate::engine::client::Reader;
@@ -18,7 +18,11 @@ use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
-const FILE: StateFile<Saved> = StateFile::json("removed-machines.json", LEARNED_AGAIN);
+const FILE: StateFile<Saved> = StateFile::json(
+    "removed-machines.json",
+    "a server copies it from the cluster again, and until then gives other machines no token, backup or setting. \
+     Without the file, it also gives them to removed machines while the API is down",
+);
 const INTERVAL: Duration = Duration::from_secs(5);
 const NO_ADMIN: &str = "there is no admin certificate";
 
@@ -31,13 +35,22 @@ struct Saved {
 
 struct Watch(Reader);
 
+impl Watch {
+    /// Without the admission policy, anybody who may write ConfigMaps could have written the record.
+    async fn read_protected(&mut self) -> anyhow::Result<ListedRemovals> {
+        let api = self.0.kube().required(NO_ADMIN)?;
+        ensure!(api.is_policy_installed().await?, "the admission policy is not in force");
+        Ok(api.read_removals().await?)
+    }
+}
+
 impl Sensor for Watch {
     type Reading = Option<ListedRemovals>;
     const MAX_AGE: Duration = Duration::from_secs(20);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let listed = async { anyhow::Ok(self.0.kube().required(NO_ADMIN)?.read_removals().await?) }.await;
-        if let Ok(listed) = listed {
+        // Other features report an API that is down, and a missing policy.
+        if let Ok(listed) = self.read_protected().await {
             output.publish(Some(listed));
         }
         INTERVAL
@@ -45,7 +58,7 @@ impl Sensor for Watch {
 }
 
 pub(super) struct RemovalDriver {
-    saved: Option<Saved>,
+    saved: Known<Saved>,
     watch: Probe<Watch>,
     /// The reading that this tick decides on.
     listed: Option<ListedRemovals>,
@@ -56,19 +69,23 @@ impl Driver for RemovalDriver {
     const STATE_FILES: &[&dyn AnyStateFile] = &[&FILE];
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        let saved = FILE.read(&context.settings.state_dir).assume_absent("the ConfigMap has the record, too");
-        Self { saved, watch: Probe::new(context.wake), listed: None }
+        Self { saved: FILE.read(&context.settings.state_dir), watch: Probe::new(context.wake), listed: None }
     }
 
-    async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> RemovedMachines {
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> RemovedMachines {
+        if self.saved.is_unknown() {
+            self.saved = FILE.read(&context.settings.state_dir);
+        }
         // A former server does not learn that a removal was cancelled, so it ignores its file.
         let certificate = tick.record.certificate.as_ref().filter(|_| tick.record.is_member_server());
         let saved =
-            self.saved.as_ref().filter(|saved| certificate.is_some_and(|own| own.ca_hash == saved.ca_hash));
+            self.saved.yes().filter(|saved| certificate.is_some_and(|own| own.ca_hash == saved.ca_hash));
         self.listed = self.watch.get(tick.now);
         RemovedMachines {
             saved: saved.map(|saved| saved.machines.clone()).unwrap_or_default(),
+            is_file_unreadable: certificate.is_some() && self.saved.is_unknown(),
             listed: self.listed.as_ref().map(|listed| listed.removals.clone()),
+            unreadable: self.listed.as_ref().map(|listed| listed.unreadable.clone()).unwrap_or_default(),
         }
     }
 
@@ -87,7 +104,7 @@ impl Driver for RemovalDriver {
             let certificate = seen.record.certificate.as_ref().context("this machine knows no cluster")?;
             let saved = Saved { ca_hash: certificate.ca_hash.clone(), machines };
             FILE.replace(&controls.settings.state_dir, &saved)?;
-            self.saved = Some(saved);
+            self.saved = Known::Yes(saved);
             return Ok(Outcome::Done);
         }
 
@@ -102,9 +119,7 @@ impl Driver for RemovalDriver {
     }
 
     fn supply(&self, seen: View<'_, RemovedMachines>, supplies: &mut Supplies) {
-        supplies.removed = merge_record(seen).list_removed().into_iter().cloned().collect();
-        // Only another server's announcement makes this machine leave.
-        supplies.removed.remove(&seen.node.id);
+        supplies.removed = list_refused(seen);
     }
 }
 

@@ -11,7 +11,9 @@ use crate::types::{ClusterId, NodeId};
 impl PeerView {
     /// Notes the identities in this server's own record, and those that the cluster's live servers announce. Their
     /// backups count as no copies.
-    pub fn revoke(&mut self, cluster: &ClusterId, recorded: &BTreeSet<NodeId>) {
+    pub fn revoke(&mut self, cluster: &ClusterId, recorded: Option<&BTreeSet<NodeId>>) {
+        self.are_removals_unknown = recorded.is_none();
+        let recorded = recorded.cloned().unwrap_or_default();
         let mut removed = recorded.clone();
         for claim in self.live_in(cluster) {
             if claim.role == Role::Server && !recorded.contains(&claim.owner) {
@@ -27,14 +29,17 @@ impl PeerView {
         self.removed = removed;
     }
 
-    /// The addresses at which only removed machines run.
-    pub fn list_removed_addresses(&self) -> BTreeSet<IpAddr> {
+    /// The addresses at which only removed machines run. `None` if any machine may be a removed one.
+    pub fn list_removed_addresses(&self) -> Option<BTreeSet<IpAddr>> {
+        if self.are_removals_unknown {
+            return None;
+        }
         let (mut removed, mut others) = (BTreeSet::new(), BTreeSet::new());
         for (id, peer) in self.peers.iter().filter(|(_, peer)| peer.live) {
             let addresses = if self.removed.contains(id) { &mut removed } else { &mut others };
             addresses.extend([peer.claim.address, peer.gossip_address.ip()]);
         }
-        &removed - &others
+        Some(&removed - &others)
     }
 }
 
@@ -72,10 +77,10 @@ mod tests {
             (Role::Agent, false, Some(id(4)), true),
         ] {
             let mut view = view(role, is_live);
-            view.revoke(&certificate(1).cluster_id, &recorded.into_iter().collect());
+            view.revoke(&certificate(1).cluster_id, Some(&recorded.into_iter().collect()));
 
             assert_eq!(view.peers[&id(4)].claim.backup.is_none(), is_revoked);
-            assert_eq!(view.list_removed_addresses().contains(&[10, 0, 0, 4].into()), is_revoked);
+            assert_eq!(view.list_removed_addresses().unwrap().contains(&[10, 0, 0, 4].into()), is_revoked);
         }
     }
 
@@ -83,7 +88,15 @@ mod tests {
     fn a_new_machine_at_the_address_of_a_removed_one_is_not_refused() {
         let mut view = view(Role::Server, true);
         view.peers.insert(id(5), view.peers[&id(4)].clone());
-        view.revoke(&certificate(1).cluster_id, &BTreeSet::new());
-        assert!(view.list_removed_addresses().is_empty());
+        view.revoke(&certificate(1).cluster_id, Some(&BTreeSet::new()));
+        assert_eq!(view.list_removed_addresses(), Some(BTreeSet::new()));
+    }
+
+    #[test]
+    fn an_unknown_record_is_not_an_empty_one() {
+        let mut view = view(Role::Server, true);
+        view.revoke(&certificate(1).cluster_id, None);
+        assert_eq!(view.list_removed_addresses(), None);
+        assert!(view.removed.contains(&id(4)), "another server's announcement still counts");
     }
 }

@@ -101,6 +101,8 @@ pub struct PeerView {
     pub retired: bool,
     /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
     pub removed: BTreeSet<NodeId>,
+    /// Whether this machine has not read its own record of removals, so that `removed` may lack some.
+    pub are_removals_unknown: bool,
     /// Counters at the moment of the last change of anything else.
     pub counters: GossipCounters,
 }

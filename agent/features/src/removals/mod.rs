@@ -7,6 +7,8 @@
 //! A restore rewinds the ConfigMap, and the servers' disks then complete it again. What a revoked identity loses
 //! follows from [`muster_core::gossip::PeerView::removed`].
 
+use std::collections::BTreeSet;
+
 use muster_core::config::Settings;
 use muster_core::feature::{ClaimPart, Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::footprint::Verb::{Create, Patch};
@@ -34,8 +36,12 @@ const WRITES: &[Write] = &[Write {
 pub struct RemovedMachines {
     /// The record on this server's disk.
     pub saved: Removals,
+    /// Whether that file is there and cannot be read. `saved` is empty then.
+    pub is_file_unreadable: bool,
     /// The record in the ConfigMap, if that was read lately.
     pub listed: Option<Removals>,
+    /// The identities whose entry in the ConfigMap cannot be parsed.
+    pub unreadable: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,8 +76,12 @@ impl Feature for RemovedMachines {
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RemovalStep> {
         let Some(listed) = &seen.own.listed else { return Work::default() };
         let record = merge_record(seen);
-        if record != seen.own.saved {
+        if record != seen.own.saved || seen.own.is_file_unreadable {
             return Work::of([RemovalStep::Save]);
+        }
+        // The entry may be later than the saved one, so no server overwrites it.
+        if let Some(id) = seen.own.unreadable.first() {
+            return Work::default().explained([report_unreadable_entry(id)]);
         }
         Work::of((record != *listed && seen.tends_objects()).then_some(RemovalStep::Publish))
     }
@@ -103,6 +113,28 @@ pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
     record
 }
 
+/// The other machines that get nothing from this server. `None` if that is unknown, so that none gets anything.
+pub fn list_refused(seen: View<'_, RemovedMachines>) -> Option<BTreeSet<NodeId>> {
+    if seen.own.is_file_unreadable && seen.own.listed.is_none() {
+        return None;
+    }
+    let mut refused = seen.own.unreadable.clone();
+    refused.extend(merge_record(seen).list_removed().into_iter().cloned());
+    // Only another server's announcement makes this machine leave.
+    refused.remove(&seen.node.id);
+    Some(refused)
+}
+
+fn report_unreadable_entry(id: &NodeId) -> Why {
+    let detail = format!(
+        "the entry {id} of the ConfigMap muster-removed cannot be read, so the servers give that machine no token, \
+         backup or setting"
+    );
+    let next = "delete the entry, and the servers restore the one that they have saved: \
+                kubectl -n kube-system edit configmap muster-removed";
+    Why::new(Rule::AccessNotUpdated, detail, next)
+}
+
 fn is_live(seen: View<'_, RemovedMachines>, id: &NodeId) -> bool {
     seen.peers.peers.get(id).is_some_and(|peer| peer.live)
 }
@@ -125,7 +157,7 @@ mod tests {
     use muster_core::founding::testing::id;
 
     use super::*;
-    use crate::testing::{facts_of, healer, settings, view_of};
+    use crate::testing::{decide, facts_of, find_step, healer, settings, view_of};
 
     #[test]
     fn a_claim_has_the_latest_removals_and_the_machines_that_still_run() {
@@ -142,5 +174,35 @@ mod tests {
         let announced = list_announced(view_of(&seen));
         assert_eq!(announced.len(), MAX_ANNOUNCED);
         assert!(announced.contains(&id(2)) && announced.contains(&id(199)), "{announced:?}");
+    }
+
+    #[test]
+    fn an_unreadable_file_refuses_everybody_until_the_config_map_replaces_it() {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        assert_eq!(list_refused(view_of(&seen)), Some(BTreeSet::new()));
+
+        facts_of::<RemovedMachines>(&mut seen).is_file_unreadable = true;
+        assert_eq!(list_refused(view_of(&seen)), None);
+
+        facts_of::<RemovedMachines>(&mut seen).listed = Some(Removals::default());
+        assert_eq!(list_refused(view_of(&seen)), Some(BTreeSet::new()));
+        assert_eq!(find_step(&decide(&seen, &ours)), Some(RemovalStep::Save));
+    }
+
+    #[test]
+    fn an_unreadable_entry_is_refused_and_reported_but_makes_no_machine_leave() {
+        let ours = settings(&[]);
+        let (mut seen, _) = healer(&ours);
+        let facts = facts_of::<RemovedMachines>(&mut seen);
+        facts.saved.set(id(2), "node2", false, 10);
+        facts.listed = Some(Removals::default());
+        facts.unreadable = [id(2)].into();
+
+        assert_eq!(list_refused(view_of(&seen)), Some([id(2)].into()));
+        assert!(list_announced(view_of(&seen)).is_empty());
+        let plan = decide(&seen, &ours);
+        assert_eq!(find_step::<RemovalStep>(&plan), None, "the entry is overwritten");
+        assert!(plan.why.iter().any(|why| why.rule == Rule::AccessNotUpdated), "{:?}", plan.why);
     }
 }

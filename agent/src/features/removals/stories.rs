@@ -5,11 +5,13 @@ use muster_core::founding::testing::id;
 use muster_core::identity::removals::{Entry, Removals};
 use muster_core::ledger::Record;
 use muster_features::removals::RemovedMachines;
+use muster_kube::protection::policy::{NAME, Stage, build_binding, build_policy};
+use muster_kube::protection::{BINDINGS, POLICIES};
 use serde_json::json;
 
 use super::{FILE, Saved};
 use crate::engine::testing::Need::{Lease, Own};
-use crate::engine::testing::{Expected, Outside, OwnFact, Story, survives_every_fault};
+use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, survives_every_fault};
 
 const CONFIG_MAP: &str = "/api/v1/namespaces/kube-system/configmaps/muster-removed";
 const WANTED: [Option<bool>; 3] = [Some(true), Some(true), Some(false)];
@@ -55,6 +57,8 @@ impl Story for World {
         let data =
             json!({ id(5).as_str(): removed_at(30), id(6).as_str(): removed_at(10), "note": "by hand" });
         outside.api.put(CONFIG_MAP, json!({ "data": data }));
+        outside.api.put(&format!("{POLICIES}/{NAME}"), build_policy(Stage::InForce));
+        outside.api.put(&format!("{BINDINGS}/{NAME}"), build_binding());
     }
 
     fn is_at_goal(&self, outside: &Outside) -> bool {
@@ -71,4 +75,26 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+#[test]
+fn the_config_map_counts_only_while_the_policy_is_in_force() {
+    let mut machine = Machine::new(World);
+    let policy = format!("{POLICIES}/{NAME}");
+    machine.with_story(|_, outside| outside.api.put(&policy, build_policy(Stage::Pending)));
+    for _ in 0..20 {
+        machine.tick();
+    }
+    assert!(!machine.has_tried("Save"));
+
+    machine.with_story(|_, outside| outside.api.put(&policy, build_policy(Stage::InForce)));
+    machine.run_until("the record is saved", Machine::is_at_goal);
+}
+
+#[test]
+fn an_entry_that_cannot_be_parsed_is_reported() {
+    let mut machine = Machine::new(World);
+    let damage = json!({ "data": { id(7).as_str(): "removed" } });
+    machine.with_story(|_, outside| outside.api.merge(CONFIG_MAP, &damage));
+    machine.run_until("it is reported", |machine| machine.shows("access-not-updated"));
 }
