@@ -12,7 +12,7 @@ use crate::objects::Metadata;
 use crate::{KubeApi, KubeError, KubeReader};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-const NAME: &str = "muster-removed";
+pub(crate) const NAME: &str = "muster-removed";
 
 #[derive(Deserialize)]
 struct ConfigMap {

@@ -2,7 +2,7 @@
 
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::footprint::Field::{Annotation, Label};
-use muster_core::footprint::Verb::{Create, Update};
+use muster_core::footprint::Verb::{Create, Patch, Update};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::Rule;
 use muster_core::types::labels::{DESTROYED, ORDER};
@@ -21,18 +21,21 @@ pub(super) const WRITES: &[Write] = &[
         },
     },
     Write {
-        requests: &[patch(
-            "nodes",
-            "*",
-            &[
-                Label(ORDER),
-                Label(DESTROYED),
-                Annotation("muster.internal/leave"),
-                Annotation("muster.internal/reboot"),
-                Annotation("etcd.k3s.cattle.io/remove"),
-                Annotation("etcd.k3s.cattle.io/node-name"),
-            ],
-        )],
+        requests: &[
+            patch(
+                "nodes",
+                "*",
+                &[
+                    Label(ORDER),
+                    Label(DESTROYED),
+                    Annotation("muster.internal/leave"),
+                    Annotation("muster.internal/reboot"),
+                    Annotation("etcd.k3s.cattle.io/remove"),
+                    Annotation("etcd.k3s.cattle.io/node-name"),
+                ],
+            ),
+            whole(&[Patch], "configmaps", "kube-system/muster-removed"),
+        ],
         purpose: Purpose {
             why: "Orders from a time without that policy are removed, and so is the name of another Node's etcd member",
             stopped_by: "",

@@ -7,11 +7,13 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use muster_core::identity::removals::Removals;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
 use super::policy::{NAME, Stage, build_binding, build_policy, contains};
 use super::{Orders, POLL_INTERVAL};
+use crate::removals::ListedRemovals;
 use crate::{ETCD_NAME, ETCD_REMOVAL, KubeApi, KubeError, KubeReader, NodeInfo};
 
 pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
@@ -71,8 +73,9 @@ impl KubeApi<'_> {
         }
         self.await_enforcement(own_node).await?;
 
-        // If the policy is still pending after the list was read, no order in the list has ever counted.
+        // If the policy is still pending after these were read, none of their orders has ever counted.
         let nodes = self.nodes_as_written("").await?;
+        let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;
         match stored.stage() {
             Some(Stage::Pending) => {}
@@ -84,6 +87,7 @@ impl KubeApi<'_> {
         for node in &nodes {
             self.remove_unprotected_orders(node).await?;
         }
+        self.clear_unprotected_removals(&removals).await?;
         self.store(POLICIES, build_policy(Stage::InForce), stored.policy.as_ref()).await?;
         Ok(())
     }
@@ -122,6 +126,17 @@ impl KubeApi<'_> {
             "the API server does not enforce the admission policy {NAME}. Check that kube-apiserver-arg does not \
              disable the plugin ValidatingAdmissionPolicy"
         )
+    }
+
+    /// The servers then restore the entries that they have saved.
+    async fn clear_unprotected_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
+        if listed.removals.0.is_empty() {
+            return Ok(());
+        }
+        tracing::warn!(
+            "the ConfigMap muster-removed is emptied, because the admission policy did not protect it"
+        );
+        self.write_removals(listed, &Removals::default()).await
     }
 
     async fn remove_unprotected_orders(&self, node: &NodeInfo) -> Result<(), KubeError> {

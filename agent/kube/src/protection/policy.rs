@@ -1,5 +1,5 @@
 //! The ValidatingAdmissionPolicy that keeps an agent's credentials away from everything that Muster and k3s
-//! obey on a Node. `docs/development/threats.md` has the reason for each rule.
+//! obey on a Node, and from the record of removed machines. `docs/development/threats.md` has the reason for each rule.
 
 use serde_json::{Value, json};
 
@@ -27,8 +27,9 @@ impl Stage {
     }
 }
 
-/// An administrator's real requests are never evaluated, so no fault in the policy can lock one out.
+/// An administrator's real requests for Nodes are never evaluated, so no fault in the policy can lock one out.
 const SUBJECTS: &str = "request.dryRun
+  || request.resource.resource == 'configmaps'
   || request.userInfo.username == 'system:k3s-controller'
   || request.userInfo.username.startsWith('system:node:')
   || request.userInfo.username.startsWith('system:serviceaccount:')";
@@ -59,6 +60,10 @@ const SERVICE_ACCOUNT_RULE: &str = "!request.userInfo.username.startsWith('syste
   variables.reservedLabels.size() == 0
   && variables.reservedAnnotations.size() == 0
   && !('ownerReferences' in variables.changedMetadata))
+  || authorizer.group('').resource('nodes').check('delete').allowed()";
+
+/// Add-ons often may create or write any ConfigMap in `kube-system`, and their tokens are on the workers.
+const REMOVALS_RULE: &str = "request.resource.resource != 'configmaps' || request.namespace != 'kube-system'
   || authorizer.group('').resource('nodes').check('delete').allowed()";
 
 const RESERVED_LABELS: &str = "variables.changedLabels.filter(k, k.startsWith('muster.internal/')
@@ -114,6 +119,7 @@ pub fn build_policy(stage: Stage) -> Value {
             SERVICE_ACCOUNT_RULE,
             "only a service account that may delete Nodes may change what Muster or k3s obeys",
         ),
+        (REMOVALS_RULE, "only a user who may delete Nodes may change the record of removed machines"),
     ];
     let validations =
         rules.map(|(rule, message)| json!({ "expression": rule, "message": message, "reason": "Forbidden" }));
@@ -123,10 +129,17 @@ pub fn build_policy(stage: Stage) -> Value {
         "operations": ["CREATE", "UPDATE"],
         "resources": ["nodes", "nodes/status"],
     });
+    let removals = json!({
+        "apiGroups": [""],
+        "apiVersions": ["v1"],
+        "operations": ["CREATE", "UPDATE"],
+        "resources": ["configmaps"],
+        "resourceNames": [crate::removals::NAME],
+    });
 
     let spec = json!({
         "failurePolicy": "Fail",
-        "matchConstraints": { "resourceRules": [nodes] },
+        "matchConstraints": { "resourceRules": [nodes, removals] },
         "matchConditions": [{ "name": "subjects", "expression": SUBJECTS }],
         "variables": list_variables(),
         "validations": validations,

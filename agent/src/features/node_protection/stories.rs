@@ -1,6 +1,8 @@
-//! An agent has written orders on node 2 while the policy was not in force. Node 3 was rightly declared destroyed.
+//! While the policy was not in force, an agent has written orders on node 2, and an add-on has revoked it. Node 3 was
+//! rightly declared destroyed.
 
 use muster_core::decide::Observed;
+use muster_core::founding::testing::id;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Record;
 use muster_core::types::labels::{DESTROYED, ORDER, OUT_OF_SERVICE};
@@ -15,6 +17,7 @@ use crate::engine::testing::{Expected, Idle, Machine, Outside, Request, Story, r
 
 const FORGED: &str = "/api/v1/nodes/node2";
 const FREED: &str = "/api/v1/nodes/node3";
+const REMOVALS: &str = "/api/v1/namespaces/kube-system/configmaps/muster-removed";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum World {
@@ -42,7 +45,8 @@ fn find_refusal(outside: &Outside) -> Option<&str> {
 
 fn has_forged_orders(outside: &Outside) -> bool {
     let metadata = &outside.api.get(FORGED)["metadata"];
-    metadata["labels"] != json!({ "tier": "gold" }) || metadata["annotations"] != json!({})
+    let is_revoked = outside.api.get(REMOVALS)["data"][id(2).as_str()].is_string();
+    is_revoked || metadata["labels"] != json!({ "tier": "gold" }) || metadata["annotations"] != json!({})
 }
 
 fn is_in_force(outside: &Outside) -> bool {
@@ -63,6 +67,8 @@ impl Story for World {
         let annotations =
             json!({ LEAVE: "a b 1", REBOOT: "boot", ETCD_REMOVAL: "true", ETCD_NAME: "node1-0123abcd" });
         api.put(FORGED, json!({ "metadata": { "labels": labels, "annotations": annotations } }));
+        let entry = json!({ "unix": 1, "removed": true, "name": "node2" }).to_string();
+        api.put(REMOVALS, json!({ "data": { id(2).as_str(): entry } }));
 
         let metadata =
             json!({ "labels": { DESTROYED: "true" }, "annotations": { ETCD_NAME: "node3-0123abcd" } });
