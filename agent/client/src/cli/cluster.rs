@@ -3,6 +3,7 @@
 use anyhow::Context;
 use muster_core::ledger::Record;
 use muster_core::status::Status;
+use muster_core::types::version::Version;
 use muster_kube::KubeApi;
 use muster_sys::edge::http::Http;
 use muster_sys::edge::task::Runtime;
@@ -27,8 +28,8 @@ impl<'a> Cluster<'a> {
 
 /// Waits until an order on this Node would count. The servers remove one that is written earlier.
 pub(super) async fn await_protection(status: &Status, api: &KubeApi<'_>, node: &str) -> anyhow::Result<()> {
-    // A cluster of that version has no policy, and obeys without one.
-    if status.version.starts_with("0.7.") {
+    // Such a cluster has no policy, and obeys without one.
+    if status.servers_predate(Version::V0_8) {
         return Ok(());
     }
     api.await_protection(node).await.context("nothing was changed")

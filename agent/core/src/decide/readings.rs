@@ -21,6 +21,7 @@ use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::labels::Labelled;
+use crate::types::version::Version;
 use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Known, LogEnd, MemberSeen,
 };
@@ -58,6 +59,8 @@ pub struct HealReadings {
     pub drains: Drains,
     pub mute: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
+    /// Whether that Node has an order to become a server which the admission policy does not protect.
+    pub has_unprotected_promotion: bool,
     pub wal: Known<()>,
     pub tombstone: Known<()>,
     /// The end of etcd's log, and whether the log lists this member as a voter. Read only while
@@ -275,6 +278,13 @@ impl HealReadings {
                 node.identity.as_ref().and_then(|text| text.parse().ok()).map_or(Known::Absent, Known::Yes)
             }),
         };
+        // Older servers write no admission policy. A spare must accept their promotion, or an instance refresh would
+        // never produce the first server that writes it.
+        let order = if self.has_unprotected_promotion && seen.view().servers_predate(Version::V0_8) {
+            Some(Order::Server)
+        } else {
+            self.node.yes().and_then(|node| node.order)
+        };
         HealSeen {
             lease: survey.lease,
             turn: survey.turn,
@@ -292,7 +302,7 @@ impl HealReadings {
             drained: self.drains.drained,
             held: self.drains.held,
             own: OwnSeen {
-                order: self.node.yes().and_then(|node| node.order),
+                order,
                 instance: self.node.yes().and_then(|node| node.instance.clone()),
                 node: self.node.map(|_| ()),
                 marked,
@@ -310,6 +320,26 @@ impl HealReadings {
             since: Since::default(),
             judged: None,
             pause: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::decide::testing::{certified, settings, view};
+    use crate::founding::testing::id;
+
+    #[test]
+    fn an_unprotected_promotion_counts_only_from_servers_that_are_known_to_be_older() {
+        let ours = settings(&[]);
+        for (version, order) in [(Some("0.7.0"), Some(Order::Server)), (Some("0.8.0"), None), (None, None)] {
+            let (mut seen, _) = certified(&ours);
+            view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().muster_version =
+                version.map(Into::into);
+
+            let readings = HealReadings { has_unprotected_promotion: true, ..HealReadings::default() };
+            assert_eq!(readings.interpret(&seen).own.order, order, "{version:?}");
         }
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::View;
 use crate::gossip::Role;
+use crate::status::Status;
 use crate::types::Rule;
 use crate::types::version::Version;
 
@@ -57,6 +58,33 @@ impl<F> View<'_, F> {
         }
         None
     }
+
+    /// Whether the other live servers are all known to be older than this version. See [`are_all_older`].
+    pub fn servers_predate(&self, version: Version) -> bool {
+        are_all_older(version, self.other_servers().map(|claim| claim.muster_version.as_deref()))
+    }
+}
+
+impl Status {
+    /// As [`View::servers_predate`], for a command. It includes the machine that wrote the status.
+    pub fn servers_predate(&self, version: Version) -> bool {
+        let mut servers = self.machines();
+        servers.retain(|machine| machine.live && machine.role == Role::Server);
+        are_all_older(version, servers.iter().map(|server| server.version.as_deref()))
+    }
+}
+
+/// A protection may be waived only where no server can provide it. So this is not the opposite of [`View::all_run`]:
+/// an unknown version, or no server at all, makes both false.
+fn are_all_older<'a>(version: Version, reported: impl Iterator<Item = Option<&'a str>>) -> bool {
+    let mut has_server = false;
+    for text in reported {
+        if text.and_then(Version::parse).is_none_or(|known| known >= version) {
+            return false;
+        }
+        has_server = true;
+    }
+    has_server
 }
 
 #[cfg(test)]
@@ -92,6 +120,35 @@ mod tests {
         ] {
             assert_eq!(ask(&with_peer(role, version)), expected, "{role:?} {version:?}");
         }
+    }
+
+    #[test]
+    fn servers_predate_a_version_only_if_each_is_known_to() {
+        let (old, new) = (Some("0.7.0"), Some("0.8.0"));
+        for (reported, expected) in [
+            (&[old, old][..], true),
+            (&[old, new][..], false),
+            (&[old, None][..], false),
+            (&[old, Some("nonsense")][..], false),
+            (&[][..], false),
+        ] {
+            assert_eq!(are_all_older(Version::V0_8, reported.iter().copied()), expected, "{reported:?}");
+        }
+    }
+
+    #[test]
+    fn a_command_asks_about_every_live_server() {
+        let text = include_str!("../../../testdata/released/4b81c0c/status.json");
+        let mut status: Status = serde_json::from_str(text).unwrap();
+        let find = |status: &Status, role| status.peers.iter().position(|peer| peer.role == role).unwrap();
+        let (agent, server) = (find(&status, Role::Agent), find(&status, Role::Server));
+
+        status.peers[agent].version = Some("0.8.0".into());
+        assert!(status.servers_predate(Version::V0_8));
+        status.peers[server].version = Some("0.8.0".into());
+        assert!(!status.servers_predate(Version::V0_8));
+        status.peers[server].live = false;
+        assert!(status.servers_predate(Version::V0_8));
     }
 
     #[test]

@@ -14,26 +14,17 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Order, Requests};
 use muster_core::decide::{HealReadings, K3sSeen, OwnNode};
-use muster_core::gossip::{PeerView, Role};
+use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::status::StatusVitals;
 use muster_core::types::Known;
 use muster_core::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
-use muster_core::types::version::Version;
 use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
 
 use self::survey::Surveyor;
 use super::Real;
-
-/// Servers of 0.7.0 write no admission policy, and obey every order themselves. A spare must accept their
-/// promotion, or an instance refresh would never produce the first server that writes the policy.
-fn has_only_previous_servers(peers: &PeerView) -> bool {
-    let mut servers = peers.live().filter(|claim| claim.role == Role::Server).peekable();
-    servers.peek().is_some()
-        && servers.all(|claim| !Version::V0_8.is_reached_by(claim.muster_version.as_deref()))
-}
 
 impl Real {
     pub(super) fn surveyor(&self) -> Surveyor {
@@ -73,12 +64,9 @@ impl Real {
                     .and(node.annotations.get(IDENTITY))
                     .cloned(),
                 instance: node.annotations.get(INSTANCE).map(|text| text.as_str().into()),
-                order: if node.has_ignored_promotion && has_only_previous_servers(peers) {
-                    Some(Order::Server)
-                } else {
-                    node.labels.get(ORDER).and_then(|word| Order::read(word))
-                },
+                order: node.labels.get(ORDER).and_then(|word| Order::read(word)),
             }),
+            has_unprotected_promotion: self.k3s.node().yes().is_some_and(|node| node.has_ignored_promotion),
             wal: facts.map(K3sFacts::kept).unwrap_or_default(),
             tombstone: facts.map_or_else(Known::default, |facts| facts.disk.tombstone.clone()),
             mute: peers.live().map(|claim| claim.address).filter(|at| !senders.contains(at)).collect(),

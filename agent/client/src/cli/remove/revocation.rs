@@ -6,6 +6,7 @@ use anyhow::{Context, bail};
 use muster_core::identity::removals::Removals;
 use muster_core::status::{Status, StatusPeer};
 use muster_core::types::NodeId;
+use muster_core::types::version::Version;
 use muster_kube::KubeError;
 use muster_sys::edge::clock;
 
@@ -69,6 +70,10 @@ impl Revocation {
             if ctx.remote.is_some() {
                 paragraph!("A server may remember it. Run this there, too: muster remove {name}");
             }
+        } else if cluster.status.servers_predate(Version::V0_8) {
+            paragraph!(
+                "{name} is not revoked, because the servers are too old. Run this again after their upgrade."
+            );
         } else if let Some(cause) = &cluster.status.awaited_upgrade {
             paragraph!("The removal is recorded, but not every server may honour it yet: {cause}.");
         } else if wait_for_status(ctx, cluster, is_refused) {
