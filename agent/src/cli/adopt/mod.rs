@@ -25,6 +25,9 @@ pub(super) struct AdoptArgs {
     /// Remove Muster from this machine, and put k3s's files back as they were. k3s keeps running.
     #[arg(long, conflicts_with_all = ["take_over", "accept_outage"])]
     undo: bool,
+    /// With --undo: also delete this machine's backups, and its copy of the token that decrypts them.
+    #[arg(long, requires = "undo")]
+    purge: bool,
     /// For an invitation: prepare to follow the cluster with this CA, if another tool runs k3s here.
     #[arg(long, hide = true, value_name = "CA")]
     invited: Option<CaHash>,
@@ -43,7 +46,7 @@ pub(super) fn adopt(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8> {
     require_root("this command reads k3s's certificates")?;
     match &args.invited {
         Some(ca) => begin::invited(ctx, ca, args.worker),
-        None if args.undo => undo::undo(ctx),
+        None if args.undo => undo::undo(ctx, args.purge),
         None if args.take_over => take_over::take_over(ctx, args),
         None if args.yes => begin::first(ctx, args.accept_outage),
         None => report::report(ctx),

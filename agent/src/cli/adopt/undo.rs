@@ -30,7 +30,9 @@ use crate::adopt::originals::{BEFORE, Before, Originals};
 use crate::adopt::service;
 use crate::cli::local_k3s::LocalK3s;
 use crate::cli::remove::reset::stop_installed;
+use crate::cli::uninstall::delete;
 use crate::cli::uninstall::installed::of_muster;
+use crate::cli::uninstall::kept::{self, Kept};
 
 /// The suffix under which an invitation keeps a file that it replaces.
 const KEPT_BY_INVITATION: &str = ".before-invite";
@@ -64,10 +66,12 @@ pub(super) fn note_existing(paths: &Paths) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
+pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let paths = ctx.local_k3s().0.with_muster_run_from(std::env::current_exe().ok().as_deref());
     let before: Before = required(BEFORE.read(&paths.state_dir), "Muster has not adopted this machine")?;
+    // A machine without backups is left exactly as it was before the adoption.
+    let to_keep = if !purges && kept::has_backups(&paths)? { Some(Kept::find(ctx, &paths)?) } else { None };
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.into_result()?.is_some_and(|unit| unit.is_up());
         // A stopped or parked agent knows no peers.
@@ -106,7 +110,7 @@ pub(super) fn undo(ctx: &Invocation) -> anyhow::Result<u8> {
         if let Some(handover) = handover {
             handover.write().await.context(UNFINISHED)?;
         }
-        remove(&*init, &paths, &before.existing, admitted).await.context(UNFINISHED)
+        remove(&*init, &paths, &before.existing, to_keep, admitted).await.context(UNFINISHED)
     })?;
     println!("Muster is gone from this machine, and k3s has its own files again. It was not restarted.");
     Ok(DONE)
@@ -231,8 +235,13 @@ async fn remove(
     init: &dyn Init,
     paths: &Paths,
     existing: &BTreeSet<PathBuf>,
+    to_keep: Option<Kept>,
     _: Admitted<to::UndoAdoption>,
 ) -> anyhow::Result<()> {
+    let kept = match to_keep {
+        Some(to_keep) => to_keep.put_aside(paths)?,
+        None => Vec::new(),
+    };
     Originals::read(paths).into_result()?.map_or(Ok(()), |saved| saved.put_back(paths))?;
     [K3sRole::Server, K3sRole::Agent].into_iter().try_for_each(|role| service::remove_gate(paths, role))?;
     muster_k3s::data::damage::forget_password(paths)?;
@@ -243,9 +252,10 @@ async fn remove(
     if !reports.is_empty() {
         eprintln!("These changes to the host were not undone:\n{}", muster_host::render_reports(&reports));
     }
-    for path in
-        musters_files(paths)?.into_iter().filter(|path| !existing.contains(path) && *path != paths.muster)
-    {
+    for path in musters_files(paths)? {
+        if existing.contains(&path) || path == paths.muster || kept.iter().any(|one| path.starts_with(one)) {
+            continue;
+        }
         let replaced = path.to_str().and_then(|name| name.strip_suffix(KEPT_BY_INVITATION)).map(Path::new);
         match replaced {
             Some(original) => fs::rename(&path, original)?,
@@ -258,7 +268,7 @@ async fn remove(
     init.reload().await?;
     // A directory of another name may be shared with other programs.
     match of_muster(paths).contains(&paths.state_dir) {
-        true => fs::remove_tree(&paths.state_dir)?,
+        true => delete(std::slice::from_ref(&paths.state_dir), &kept)?,
         false => ["ledger.json", "adopt.json"]
             .iter()
             .try_for_each(|name| fs::remove(&paths.state_dir.join(name)))?,
@@ -267,6 +277,7 @@ async fn remove(
     if !existing.contains(&paths.muster) && paths.muster != Path::new(muster_k3s::PACKAGED) {
         fs::remove(&paths.muster)?;
     }
+    kept::report(&kept);
     Ok(())
 }
 

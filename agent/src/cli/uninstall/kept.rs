@@ -2,7 +2,7 @@
 //! was moved aside.
 //!
 //! The backups and the token move to a directory of their own, so that a later installation does not take them for
-//! its own. The Debian package's purge does the same.
+//! its own. `muster adopt --undo` and the Debian package's purge do the same.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ use muster_sys::edge::{clock, fs};
 const PREFIX: &str = "uninstalled-";
 const BACKUPS: &str = "backups";
 
-pub(super) struct Kept {
+pub(crate) struct Kept {
     /// Absent on a worker, whose token decrypts nothing.
     token: Known<Secret>,
     /// Listed before the machine leaves, which moves aside the data that the uninstall is meant to delete.
@@ -25,7 +25,7 @@ pub(super) struct Kept {
 }
 
 impl Kept {
-    pub(super) fn find(ctx: &Invocation, paths: &Paths) -> anyhow::Result<Self> {
+    pub(crate) fn find(ctx: &Invocation, paths: &Paths) -> anyhow::Result<Self> {
         let token = match ctx.settings() {
             Ok(settings) => settings.token.cluster().cloned().map_or(Known::Absent, Known::Yes),
             Err(_) => Known::unknown("the token", "the settings cannot be used"),
@@ -58,7 +58,7 @@ impl Kept {
     }
 
     /// Returns all paths that must stay, with those of earlier uninstalls.
-    pub(super) fn put_aside(&self, paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
+    pub(crate) fn put_aside(&self, paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
         if let Known::Yes(token) = &self.token {
             fs::create_directory(&self.directory, 0o700)?;
             let line = Secret::new(format!("{}\n", token.expose()));
@@ -81,6 +81,23 @@ impl Kept {
         );
         kept.retain(|path| !fs::known_there(path).is_absent());
         Ok(kept)
+    }
+}
+
+/// Also counts the backups that an interrupted command has already put aside.
+pub(crate) fn has_backups(paths: &Paths) -> anyhow::Result<bool> {
+    let has_earlier = list_names(&paths.state_dir)?.iter().any(|name| name.starts_with(PREFIX));
+    Ok(has_earlier || !list_names(&paths.state_dir.join(BACKUPS))?.is_empty())
+}
+
+pub(crate) fn report(kept: &[PathBuf]) {
+    if !kept.is_empty() {
+        paragraph!(
+            "These stay, and hold secrets of the cluster. Delete them before you give the machine away:"
+        );
+    }
+    for path in kept {
+        println!("  {}", path.display());
     }
 }
 

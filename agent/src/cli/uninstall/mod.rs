@@ -9,7 +9,7 @@
 //! interruption.
 
 pub(super) mod installed;
-mod kept;
+pub(super) mod kept;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -268,12 +268,7 @@ impl Uninstall {
             println!("[x] Undo the changes to this host");
         }
         delete(&installed::of_muster(paths), &kept)?;
-        if !kept.is_empty() {
-            paragraph!(
-                "These stay, and hold secrets of the cluster. Delete them before you give the machine away:"
-            );
-            kept.iter().for_each(|path| println!("  {}", path.display()));
-        }
+        kept::report(&kept);
         if !fs::known_there(&paths.state_dir).is_absent()
             && !paths.state_dir.to_string_lossy().contains("muster")
         {
@@ -290,7 +285,7 @@ fn is_of_module(report: &StepReport) -> bool {
     profile::row(&report.row).is_some_and(|row| matches!(row.kind, RowKind::Module(..)))
 }
 
-fn delete(files: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> {
+pub(super) fn delete(files: &[PathBuf], kept: &[PathBuf]) -> anyhow::Result<()> {
     let Known::Yes(mounts) = Mounts::now() else { bail!("the mounted file systems cannot be listed") };
     files.iter().try_for_each(|file| installed::delete_except(file, kept, &mounts))
 }
