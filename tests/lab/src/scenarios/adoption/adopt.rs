@@ -48,6 +48,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("adopt-early-restore", "a restore stops no k3s while another server is only watched", early_restore).long(),
 ];
 
+const KEPT: &str = "/var/lib/muster/uninstalled-";
 const TOKEN: &str = "a-password-that-nobody-may-print";
 const LEDGER: &str = "/var/lib/muster/ledger.json";
 const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
@@ -263,8 +264,22 @@ fn files(host: &Host) -> Result<String> {
     )
 }
 
+/// Only the backups and their token may stay.
 fn undo_on(host: &Host, before: &str) -> Result<()> {
-    run(host, "muster adopt --undo")?;
+    let backups = host.shell("ls /var/lib/muster/backups/*.muster-backup 2>/dev/null; true")?;
+    let token = host.shell("muster token show 2>/dev/null; true")?;
+    let said = run(host, "muster adopt --undo")?;
+    if let Some(backup) = backups.lines().last() {
+        ensure!(said.contains(KEPT), "{} does not say where its backups are: {said}", host.name);
+        let kept = format!("{KEPT}*");
+        ensure!(host.shell(&format!("cat {kept}/token"))? == token, "{} has lost the token", host.name);
+        host.shell(&format!("test -s {}", backup.replace("/var/lib/muster", &kept)))?;
+    }
+    // It may also have received its first backup just before the command.
+    if said.contains(KEPT) {
+        host.shell(&format!("ls {KEPT}*/backups/* && rm -r {KEPT}* && rmdir /var/lib/muster"))?;
+    }
+
     let now = files(host)?;
     let only = |one: &str, other: &str| -> Vec<String> {
         one.lines().filter(|line| !other.lines().any(|same| same == *line)).map(str::to_owned).collect()
@@ -475,6 +490,7 @@ fn undo(ctx: &mut Context) -> Result<()> {
     ensure!(refusal.to_string().contains(&format!("has begun on {}", first.name)), "{refusal}");
     take_over(ctx, &lab, first, &running)?;
 
+    first.shell("ls /var/lib/muster/backups/*.muster-backup").context("the take-over has made no backup")?;
     lab.hosts.iter().zip(&before).rev().try_for_each(|(host, before)| undo_on(host, before))?;
     lab.hosts[0].shell("systemctl restart k3s")?;
     lab.hosts[3].shell("systemctl restart k3s-agent")?;
