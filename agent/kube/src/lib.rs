@@ -313,6 +313,7 @@ impl KubeApi<'_> {
     /// When the API refused (409: another node has the name now), or when it is not known whether it accepted
     /// the request.
     pub async fn delete_node(&self, name: &str, uid: &str) -> Result<bool, KubeError> {
+        self.require_directories(name).await;
         self.delete(&format!("/api/v1/nodes/{name}"), uid, &format!("the deletion of node {name}")).await
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use muster_core::types::labels::INSTANCE;
-use muster_core::types::{Known, NodeReady, brief};
+use muster_core::types::{Known, NodeReady, brief, chain};
 use muster_features::local_volumes::rebind::{NodeState, OldNode};
 use muster_features::local_volumes::{InterruptedRebind, REPLACEMENT};
 use muster_sys::edge::clock;
@@ -24,7 +24,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::mounts::{has_mounted, waits_for_directory};
-use super::{HOSTNAME, LIST_BYTES, VOLUMES, find_machine};
+use super::{HOSTNAME, LIST_BYTES, PROVISIONER, VOLUMES, find_machine, list_pins};
 use crate::objects::volume::{Volume, VolumeClaim};
 use crate::objects::{DataObject, List, Object};
 use crate::{KubeApi, KubeError, KubeReader, NodeInfo};
@@ -159,11 +159,8 @@ impl KubeReader<'_> {
 impl KubeApi<'_> {
     /// The caller has found the directory on `target`, and has called [`KubeReader::refuse_writers`].
     pub async fn rebind(&self, plan: &Rebind, target: &NodeInfo, live: &[String]) -> anyhow::Result<()> {
-        let volume_path = format!("{VOLUMES}/{}", plan.volume_name);
         self.save_volume(plan).await?;
-        if let Some(uid) = &plan.volume_uid {
-            self.delete_volume_and_keep_data(&volume_path, uid).await?;
-        }
+        self.delete_volume_and_keep_data(plan).await?;
 
         // No pod can start without the volume, but one may have started since the first check.
         self.refuse_writers(plan, &target.name, live).await?;
@@ -172,8 +169,46 @@ impl KubeApi<'_> {
 
         self.await_binding(plan).await?;
         let policy = json!({ "spec": { POLICY: plan.volume["spec"][POLICY] } });
+        let volume_path = format!("{VOLUMES}/{}", plan.volume_name);
         self.put(WriteMode::Merge, &volume_path, &policy, "the volume's reclaim policy").await?;
+        self.delete_saved_volume(plan).await
+    }
 
+    /// Makes the pods of a node's `hostPath` volumes wait for a missing directory, as those of `local` volumes do.
+    /// Otherwise they would start on empty directories when another machine takes the node's name.
+    ///
+    /// A failure must not keep a dead server in etcd, so it is only logged. The servers report that claim later.
+    pub(crate) async fn require_directories(&self, node: &str) {
+        let volumes: List<Volume> = match self.read(VOLUMES, LIST_BYTES, "the volumes").await {
+            Ok(volumes) => volumes,
+            Err(error) => return tracing::warn!(node, error = %chain(&error), "the volumes were not listed"),
+        };
+        for volume in &volumes.items {
+            if let Err(error) = self.require_directory(volume, node).await {
+                let name = &volume.metadata.name;
+                tracing::warn!(volume = name, "its pod may start on an empty directory: {error:#}");
+            }
+        }
+    }
+
+    async fn require_directory(&self, volume: &Volume, node: &str) -> anyhow::Result<()> {
+        // An operator who has created a volume by hand has chosen its type.
+        let is_provisioned =
+            volume.metadata.annotation(PROVISIONER).is_some_and(|by| by.contains("local-path"));
+        let Some((namespace, claim)) = volume.claim() else { return Ok(()) };
+        let is_here = list_pins(volume).any(|pin| pin.value == node);
+        if !is_provisioned || !is_here || !volume.creates_directory() || !volume.status.is_bound() {
+            return Ok(());
+        }
+
+        let plan = self.plan_rebind(namespace, claim).await?;
+        self.save_volume(&plan).await?;
+        self.delete_volume_and_keep_data(&plan).await?;
+        self.put(WriteMode::Create, VOLUMES, &copy_volume(&plan.volume), "the new volume").await?;
+        self.delete_saved_volume(&plan).await
+    }
+
+    async fn delete_saved_volume(&self, plan: &Rebind) -> anyhow::Result<()> {
         let saved_path = format!("{CONFIG_MAPS}/{}", name_config_map(&plan.volume_name));
         if let Some(saved) = self.find_object::<Object>(&saved_path).await? {
             self.delete(&saved_path, &saved.metadata.uid, "the deletion of the ConfigMap").await?;
@@ -200,7 +235,9 @@ impl KubeApi<'_> {
         }
     }
 
-    async fn delete_volume_and_keep_data(&self, path: &str, uid: &str) -> Result<(), KubeError> {
+    async fn delete_volume_and_keep_data(&self, plan: &Rebind) -> Result<(), KubeError> {
+        let Some(uid) = &plan.volume_uid else { return Ok(()) };
+        let path = &format!("{VOLUMES}/{}", plan.volume_name);
         let what = "the deletion of the old volume";
         let retain = json!({ "metadata": { "uid": uid }, "spec": { POLICY: "Retain" } });
         self.put(WriteMode::Merge, path, &retain, what).await?;
@@ -240,11 +277,20 @@ impl KubeApi<'_> {
     }
 }
 
-fn build_volume(old: &Value, node: &NodeInfo) -> Value {
+fn copy_volume(old: &Value) -> Value {
     let mut volume = json!({ "apiVersion": "v1", "kind": "PersistentVolume", "spec": old["spec"] });
     for field in ["name", "labels", "annotations", "ownerReferences"] {
         volume["metadata"][field] = old["metadata"][field].clone();
     }
+    if let Some(host_path) = volume["spec"].get_mut("hostPath") {
+        // Otherwise the kubelet would create an empty directory after the next loss.
+        host_path["type"] = json!("Directory");
+    }
+    volume
+}
+
+fn build_volume(old: &Value, node: &NodeInfo) -> Value {
+    let mut volume = copy_volume(old);
     if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
         // The servers write the new holder.
         annotations.remove(INSTANCE);
@@ -258,9 +304,5 @@ fn build_volume(old: &Value, node: &NodeInfo) -> Value {
     let spec = &mut volume["spec"];
     spec["nodeAffinity"] = json!({ "required": { "nodeSelectorTerms": [term] } });
     spec[POLICY] = json!("Retain");
-    if let Some(host_path) = spec.get_mut("hostPath") {
-        // Otherwise the kubelet would create an empty directory after the next loss.
-        host_path["type"] = json!("Directory");
-    }
     volume
 }

@@ -220,3 +220,47 @@ fn a_claim_has_a_namespace_and_a_name() {
         assert!(parse_claim(text).is_err(), "{text}");
     }
 }
+
+/// Deletes a Node, after local-path or an operator has created the volume.
+async fn delete_node(cluster: &Cluster, node: &str, provisioner: Option<&str>) -> bool {
+    let annotations = json!({ "pv.kubernetes.io/provisioned-by": provisioner, "holder": "node2" });
+    let bound = json!({ "metadata": { "annotations": annotations }, "status": { "phase": "Bound" } });
+    lock(&cluster.state).api.merge(VOLUME, &bound);
+
+    let http = Http::new();
+    let certificate = ClientCertificate::new("", &Secret::new(String::new()));
+    let api = KubeApi::new(&http, ([127, 0, 0, 1], 6443).into(), Vec::new(), certificate);
+    let uid = cluster.get(&format!("/api/v1/nodes/{node}"))["metadata"]["uid"].clone();
+    api.delete_node(node, uid.as_str().unwrap()).await.is_ok()
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_machine_of_a_name_does_not_create_the_directory_of_a_provisioned_volume() {
+    const LOCAL_PATH: Option<&str> = Some("rancher.io/local-path");
+    let cluster = Cluster::new();
+    assert!(delete_node(&cluster, "node2", LOCAL_PATH).await);
+    cluster.assert_bound_to("node2");
+    assert_eq!(cluster.get(VOLUME)["metadata"]["annotations"]["holder"], "node2");
+
+    for (node, provisioner) in [("node3", LOCAL_PATH), ("node2", None)] {
+        let cluster = Cluster::new();
+        assert!(delete_node(&cluster, node, provisioner).await);
+        assert_eq!(cluster.get(VOLUME)["spec"]["hostPath"]["type"], "DirectoryOrCreate");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rebind_follows_a_deletion_of_the_node_that_has_crashed_at_any_request() {
+    for budget in 0.. {
+        let cluster = Cluster::new();
+        lock(&cluster.state).budget = Some(budget);
+        if delete_node(&cluster, "node2", Some("rancher.io/local-path")).await {
+            assert!(budget > 10, "the requests were not counted");
+            break;
+        }
+
+        lock(&cluster.state).budget = None;
+        rebind_on("node3").await.unwrap();
+        cluster.assert_bound_to("node3");
+    }
+}
