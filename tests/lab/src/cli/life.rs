@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::source::{K3s, Source};
 use crate::add_ons;
-use crate::scenarios::life::schedule::{Kind, Schedule};
+use crate::scenarios::life::schedule::{Kind, Schedule, Step};
 use crate::scenarios::{Context, life, runner};
 
 #[derive(Debug, Args)]
@@ -28,6 +28,9 @@ pub(super) struct LifeArgs {
     /// Run no add-on but ServiceLB, to save processor time. Names, local-path, metrics and the site are not checked.
     #[arg(long)]
     only_service_lb: bool,
+    /// Print the first steps of the seed, and play nothing.
+    #[arg(long)]
+    list: bool,
     #[command(flatten)]
     source: Source,
 }
@@ -57,6 +60,10 @@ impl LifeArgs {
         ));
         let schedule = Schedule::new(seed, &self.only, can_upgrade);
         let schedule = if self.one_at_a_time { schedule.one_at_a_time() } else { schedule };
+        if self.list {
+            list_steps(schedule);
+            return Ok(ExitCode::SUCCESS);
+        }
         let time = Duration::from_secs(self.minutes * 60);
         let mut ctx = Context::new(&binaries, &rootfs, format!("s{}-life", std::process::id()), seed);
         let has_add_ons = has_images && !self.only_service_lb;
@@ -68,4 +75,16 @@ impl LifeArgs {
     }
 }
 
+fn list_steps(mut schedule: Schedule) {
+    let describe = |step: Step| format!("{step} ({})", step.choose(&["server"], &["agent"]));
+    for _ in 0..LISTED_STEPS {
+        let Some(first) = schedule.next() else { return };
+        match schedule.next_during(first.kind) {
+            Some((delay, second)) => println!("{}, after {delay:?} {}", describe(first), describe(second)),
+            None => println!("{}", describe(first)),
+        }
+    }
+}
+
+const LISTED_STEPS: usize = 10;
 const NEEDS_PODS: &str = "a life needs pods, and the stand-in runs none. Name a real k3s with --k3s PATH";

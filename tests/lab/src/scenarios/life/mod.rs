@@ -100,6 +100,8 @@ struct Life<'a> {
     visitor: Option<Visitor>,
     honesty: Honesty,
     last: Look,
+    /// The checked rows of each database. A step that destroys its machine starts a new one.
+    committed_rows: Vec<u64>,
     began: Instant,
     /// The steps so far, as they were printed.
     played: Vec<String>,
@@ -131,7 +133,15 @@ impl Life<'_> {
     fn verify_workloads(&mut self) -> Result<()> {
         let servers = self.servers();
         let machines = self.machines();
-        self.ctx.verify_workloads(&servers[0], &machines)
+        if self.ctx.workloads.is_none() {
+            self.committed_rows.push(0);
+        }
+        self.ctx.verify_workloads(&servers[0], &machines)?;
+
+        self.committed_rows.pop();
+        self.committed_rows.extend(self.ctx.facts["committed_rows"].as_u64());
+        self.ctx.fact("committed_rows", self.committed_rows.clone());
+        Ok(())
     }
 
     fn print_visits(&self) {
@@ -209,6 +219,7 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: b
         visitor,
         honesty: Honesty::default(),
         last: Look::default(),
+        committed_rows: Vec::new(),
         began,
         played: Vec::new(),
     };
