@@ -10,6 +10,7 @@ use muster_core::types::{Secret, lock};
 use muster_sys::edge::http::{ClientCertificate, Credentials, HttpRequest, HttpResponse, Trust, WriteMode};
 use serde_json::{Value, json};
 
+use super::uptime::{Listed, Visit};
 use super::verdict::{AddOns, Listing, Observation, ServerView, Writes};
 use super::volumes::Volumes;
 use crate::add_ons::RESOLVES;
@@ -73,7 +74,7 @@ pub(super) fn workload() -> [Value; 3] {
     [pods::deployment("web", WEB_PODS, "sleep 10"), budget(WEB_PODS - 1), probes]
 }
 
-fn items(list: &Value) -> impl Iterator<Item = &Value> {
+pub(super) fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list["items"].as_array().into_iter().flatten()
 }
 
@@ -193,6 +194,17 @@ impl Client {
         let host = machines.iter().find(|host| host.name == pod.node && host.running().is_some())?;
         let url = format!("http://{}:{POD_PORT}{path}", pod.address);
         String::from_utf8(wire::get(&self.net, Some(host.index), &url, POD_TIMEOUT).ok()?).ok()
+    }
+
+    /// `None` if no server answers.
+    pub fn list_applications(&self, servers: &[Host]) -> Option<Listed> {
+        let pods = self.get_from_any(servers, &format!("{NAMESPACE}/pods"))?;
+        Some(Listed { pods, nodes: self.nodes(servers) })
+    }
+
+    pub fn visit(&self, from: &Host, visit: &Visit) -> bool {
+        let url = format!("http://{}:{POD_PORT}/", visit.address);
+        wire::get(&self.net, Some(from.index), &url, POD_TIMEOUT).is_ok()
     }
 
     /// How many web pods answer; `None` if no server lists them.

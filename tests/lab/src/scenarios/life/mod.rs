@@ -8,6 +8,7 @@ mod fault;
 pub mod group;
 pub mod schedule;
 mod steps;
+mod uptime;
 mod verdict;
 mod volumes;
 mod watch;
@@ -166,7 +167,8 @@ impl Life<'_> {
             played?;
             crate::belongings::verify_and_renew(&self.lab, &self.machines())?;
             self.verify_workloads()?;
-            self.say("  all checks pass");
+            let pods = lock(&self.shared.uptime).count_pods();
+            self.say(&format!("  all checks pass, and {pods} pods on healthy machines ran throughout"));
         }
         Ok(())
     }
@@ -227,12 +229,14 @@ pub fn run(ctx: &mut Context, schedule: Schedule, time: Duration, has_add_ons: b
         scope.spawn(|| watch::keep_writing(&client, &shared));
         scope.spawn(|| watch::keep_counting_pods(&client, &shared));
         scope.spawn(|| watch::keep_appending(&client, &shared));
+        scope.spawn(|| watch::keep_visiting(&client, &shared));
         let _end = EndOfLife(&shared);
         life.live(schedule, time)
     });
     let writes = lock(&client.acknowledged).clone();
     life.ctx.fact("steps", life.played.len());
     life.ctx.fact("writes", writes.config_maps.len() + writes.secrets.len());
+    life.ctx.fact("longest_silence_seconds", lock(&shared.uptime).longest_silence.as_secs());
     if let Some(volumes) = &shared.volumes {
         life.ctx.fact("synced_lines", volumes.acknowledged_lines());
     }

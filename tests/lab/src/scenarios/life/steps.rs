@@ -31,6 +31,9 @@ impl Life<'_> {
     pub(super) fn play(&mut self, first: Step, second: Option<(Duration, Step)>) -> Result<()> {
         (self.keeps_budgets, self.is_overlapped, self.affected) = (true, false, None);
         self.second = second.map(|(delay, step)| (Instant::now() + delay, step));
+        let applications =
+            self.client.list_applications(&self.servers()).context("no server lists the pods")?;
+        lock(&self.shared.uptime).protect(&applications);
         self.carry_out(first)?;
         self.until("the faults have ended", ROLLOUT_TIMEOUT, |life| life.faults.is_empty())?;
         // The cluster has yet to recover from the first step.
@@ -63,10 +66,16 @@ impl Life<'_> {
             }
             _ => {
                 self.affected = Some(host.index);
+                lock(&self.shared.uptime).excuse(&host.name);
                 format!("{step}: {role} {}", host.name)
             }
         };
         self.announce(if self.is_overlapped { format!("meanwhile {text}") } else { text });
+        if matches!(step.kind, Kind::Reboots | Kind::Blackout) {
+            for machine in self.machines() {
+                lock(&self.shared.uptime).excuse(&machine.name);
+            }
+        }
         self.keeps_budgets &= step.kind.keeps_budgets();
         self.demand_web_pods(WEB_PODS - 1);
         match step.kind {
@@ -252,6 +261,7 @@ impl Life<'_> {
         let before = host.running();
         pods::apply(server, &[budget(WEB_PODS)])?;
         self.demand_web_pods(WEB_PODS);
+        lock(&self.shared.uptime).excuse(&host.name);
         host.shell(REBOOT_REQUEST)?;
         self.impose(Fault::Budget(host.clone(), before), DRAIN_SECONDS + 45);
         self.affected = Some(host.index);

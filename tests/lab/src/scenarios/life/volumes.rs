@@ -55,6 +55,8 @@ pub(super) fn stateful_set() -> Value {
     let pod = &mut spec["template"]["spec"];
     // A pod is bound to the machine of its volume, wherever the others are.
     pod["topologySpreadConstraints"][0]["whenUnsatisfiable"] = json!("ScheduleAnyway");
+    // Like a database, it keeps Kubernetes's five minutes of patience with its Node.
+    pod["tolerations"] = json!([]);
     pod["containers"][0]["volumeMounts"] = json!([{ "name": "data", "mountPath": "/data" }]);
     set
 }

@@ -12,6 +12,7 @@ use serde::Deserialize;
 use super::client::{Client, in_parallel};
 use super::fault::Fault;
 use super::schedule::SERVERS;
+use super::uptime::Uptime;
 use super::verdict::{self, Failure, ServerView};
 use super::volumes::Volumes;
 use super::{Life, advice};
@@ -47,6 +48,7 @@ pub(super) struct Shared {
     pub broken_budget: Mutex<Option<String>>,
     /// The local volumes; none in a lab without add-ons.
     pub volumes: Option<Volumes>,
+    pub uptime: Mutex<Uptime>,
     pub is_over: AtomicBool,
 }
 
@@ -90,6 +92,24 @@ pub(super) fn keep_appending(client: &Client, shared: &Shared) {
         let servers = lock(&shared.servers).clone();
         let machines = lock(&shared.machines).clone();
         volumes.append(client, &servers, &machines, number);
+        std::thread::sleep(WRITE_INTERVAL);
+    }
+}
+
+/// Sends requests to the pods on healthy machines. It needs no API.
+pub(super) fn keep_visiting(client: &Client, shared: &Shared) {
+    let began = Instant::now();
+    while !shared.is_over.load(Ordering::Relaxed) {
+        let machines = lock(&shared.machines).clone();
+        let visits = lock(&shared.uptime).plan_visits();
+        in_parallel(&machines, |from| {
+            for visit in visits.iter().filter(|visit| visit.from == from.name) {
+                let sent = began.elapsed();
+                let has_answered = client.visit(from, visit);
+                lock(&shared.uptime).record_visit(visit, has_answered, sent);
+            }
+            Some(())
+        });
         std::thread::sleep(WRITE_INTERVAL);
     }
 }
@@ -155,6 +175,10 @@ impl Life<'_> {
         self.last = Look { failures, health, lacks_metrics };
         if let Some(failure) = self.last.failures.iter().find(|failure| failure.is_final()) {
             bail!("{}", failure.text);
+        }
+        let applications = self.client.list_applications(&self.servers());
+        if let Some(interruption) = lock(&self.shared.uptime).find_interruption(applications.as_ref()) {
+            bail!(interruption);
         }
         let content = self.last.health.iter().filter(|(_, health)| health.code == 0);
         let content: Vec<String> = content.map(|(name, _)| name.clone()).collect();
