@@ -121,11 +121,13 @@ pub enum AddressError {
 
 /// The scores of an address. The family counts most, because a node must be reachable in the family of its
 /// pods. Then comes the route to the peers, then an interface without a public address, because etcd and the
-/// pods' packets should not use a public network, then the default route. The rest breaks ties. A private
-/// address next to a public one may be for the cloud's own use, so it counts less.
+/// pods' packets should not use a public network, then the default route, unless it uses Wi-Fi and
+/// there is a cable. The rest breaks ties. A private address next to a public one may be for the cloud's own
+/// use, so it counts less.
 const FAMILY_POINTS: u32 = 2_000;
 const PEER_ROUTE_POINTS: u32 = 800;
 const PRIVATE_INTERFACE_POINTS: u32 = 400;
+const CABLE_POINTS: u32 = 210;
 const DEFAULT_ROUTE_POINTS: u32 = 200;
 const PRIVATE_ADDRESS_POINTS: u32 = 50;
 const SUBNET_POINTS: u32 = 20;
@@ -243,11 +245,14 @@ fn score(
 ) -> (u32, Vec<&'static str>) {
     let is_hidden = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
     let has_route = facts.route == Some(address.interface.as_str());
+    let is_cable = address.interface.starts_with("en") || address.interface.starts_with("eth");
+    let beats_wifi = is_cable && is_hidden && facts.route.is_some_and(|route| route.starts_with("wl"));
     let criteria = [
         (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, None),
         (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, Some("the way to the peers")),
         (is_private(address.ip), PRIVATE_ADDRESS_POINTS, Some("a private address")),
         (is_hidden, PRIVATE_INTERFACE_POINTS, None),
+        (beats_wifi, CABLE_POINTS, Some("wired, unlike the default route's interface")),
         (has_route, DEFAULT_ROUTE_POINTS, Some("the default route's interface")),
         (!has_no_network(address), SUBNET_POINTS, None),
     ];
@@ -293,7 +298,11 @@ pub fn has_no_network(address: &Address) -> bool {
 }
 
 fn is_usable(ip: IpAddr) -> bool {
-    let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    // The kubelet refuses such an address.
+    let is_link_local = match ip {
+        IpAddr::V4(ip) => ip.is_link_local(),
+        IpAddr::V6(ip) => ip.is_unicast_link_local(),
+    };
     !(ip.is_loopback() || ip.is_unspecified() || ip.is_multicast() || is_link_local)
 }
 
@@ -653,6 +662,23 @@ mod tests {
         let tunnel = addresses(&[("tun0", "10.8.0.5", 24), ("docker0", "172.17.0.1", 16)]);
         let facts = AddressFacts { addresses: &tunnel, route: Some("tun0"), toward_peers: &[] };
         assert_eq!(choose(facts, AddressSettings::default()).unwrap().ip, ip("10.8.0.5"));
+    }
+
+    #[test]
+    fn a_cable_beats_an_uplink_by_wifi_unless_it_has_no_lease_or_the_peers_are_elsewhere() {
+        let uplink = ("wlan0", "192.168.1.5", 24);
+        for (other, toward_peers, wanted) in [
+            (("eth0", "10.0.0.1", 24), &[][..], "10.0.0.1"),
+            (("eth0", "10.0.0.1", 24), &[ip(uplink.1)], uplink.1),
+            (("eth0", "169.254.7.9", 16), &[], uplink.1),
+            (("vboxnet0", "192.168.56.1", 24), &[], uplink.1),
+        ] {
+            let all = addresses(&[uplink, other]);
+            let facts = AddressFacts { addresses: &all, route: Some("wlan0"), toward_peers };
+            let choice = choose(facts, AddressSettings::default()).unwrap();
+            assert_eq!(choice.ip, ip(wanted), "{choice}");
+            assert!(!choice.to_string().contains("public"), "{choice}");
+        }
     }
 
     #[test]
