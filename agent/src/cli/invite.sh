@@ -10,6 +10,7 @@ muster_join() (
   host=@HOST@
   port=@PORT@
   url=@URL@
+  server=${url%/programs/*}
   sum=@SUM@
   processor=@PROCESSOR@
   token_sum=@TOKEN_SUM@
@@ -21,14 +22,30 @@ muster_join() (
 
   download() {
     if command -v curl >/dev/null; then
-      curl -fsS -g --noproxy '*' --connect-timeout 10 "$url"
+      curl -fsS -g --noproxy '*' --connect-timeout 10 --speed-time 30 --max-time 600 "$server$1"
     elif command -v wget >/dev/null; then
-      http_proxy='' wget -q -T 10 -O - "$url"
+      http_proxy='' timeout 600 wget -q -t 1 -T 30 -O - "$server$1"
     else
       # shellcheck disable=SC2016
-      bash -c 'exec 3<>"/dev/tcp/$0/$1" && printf "GET /programs/%s HTTP/1.0\r\n\r\n" "$2" >&3 &&
-        while read -r line && [ ${#line} -gt 1 ]; do :; done <&3 && cat <&3' "$host" "$port" "$sum"
+      timeout 600 bash -c 'exec 3<>"/dev/tcp/$0/$1" && printf "GET %s HTTP/1.0\r\n\r\n" "$2" >&3 &&
+        while read -r line && [ ${#line} -gt 1 ]; do :; done <&3 && cat <&3' "$host" "$port" "$1"
     fi
+  }
+
+  # Takes the exit code of a download. For an HTTP error, that is 22 with curl, and 8 with wget.
+  explain_download() {
+    case $1 in
+      8 | 22) fail "$host refuses the download: it no longer has this binary, or this machine was removed from the cluster. Nothing was changed. Make a new invitation" ;;
+    esac
+    small=0
+    download /programs/none >/dev/null 2>&1 || small=$?
+    case $small in
+      0 | 8 | 22) cause="answers, but the download of Muster stalled or broke off. Nothing was changed. Check that /var/lib has free space, and that the network carries packets of this machine's MTU" ;;
+      *) cause="cannot be reached on TCP port $port. Nothing was changed. Check that Muster runs there, and that this machine has a route to it. Open port $port there for both TCP and UDP" ;;
+    esac
+    echo "muster: $host $cause" >&2
+    # EX_TEMPFAIL: a first boot tries again.
+    exit 75
   }
 
   # Writes standard input to a file that only root can read. Another file of that name is kept beside it.
@@ -64,8 +81,7 @@ If sudo asks for a password, save the invitation as a file first:
     trap 'rm -rf "$room"' EXIT
     program=$room/muster
     echo "Downloading Muster from $host" >&2
-    download >"$program" ||
-      fail "cannot download Muster from $host. Nothing was changed. Open TCP port $port there, or make a new invitation on a running server"
+    download "/programs/$sum" >"$program" || explain_download $?
     [ "$(sha256sum <"$program" | cut -d ' ' -f 1)" = "$sum" ] ||
       fail "the program from $host is not the one of this invitation. Nothing was changed. Make a new invitation"
     chmod 755 "$program"

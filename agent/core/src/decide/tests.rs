@@ -192,7 +192,9 @@ fn one_founder_among_many_machines_is_refused() {
     assert_eq!(rule(&decide(&alone(&one), &one)), "one-founder-many-machines");
     let joins = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_FOUNDING", "never")]);
     let mut seen = alone(&joins);
-    assert_eq!(rule(&decide(&seen, &joins)), "founding-never", "it founds nothing, and joins");
+    let plan = decide(&seen, &joins);
+    assert_eq!(rule(&plan), "no-peer-answers", "it founds nothing, and hears nobody to join");
+    assert!(plan.why[0].next.contains("port 7846 between the machines for both UDP and TCP"), "{plan:?}");
     hears(&mut seen, claim(2, &joins), &joins);
     assert_eq!(rule(&decide(&seen, &joins)), "founding-never");
     let as_server = settings(&[("MUSTER_SERVERS", "1"), ("MUSTER_ROLE", "server")]);

@@ -174,7 +174,10 @@ fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<Ip
 }
 
 fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address);
+    let is_invited = settings.founding == FoundingMode::Never
+        && !settings.seeds.is_empty()
+        && !restores_despite_never(seen, settings);
+    let needs_others = settings.founders > 1 || !settings.gives_vote(seen.node.address) || is_invited;
     if !seen.peers.peers.is_empty() || !needs_others && settings.role != WantedRole::Agent {
         return None;
     }
@@ -193,9 +196,11 @@ fn no_peer_answers(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     if !sources.is_empty() {
         detail.push_str(&format!("; asked: {}", sources.join("; ")));
     }
-    let mut next = "asks every source again and again. Run muster discover, compare the token and the \
-                    cluster name on the machines, and open the gossip port for UDP"
-        .to_owned();
+    let mut next = format!(
+        "Muster keeps asking. Open port {} between the machines for both UDP and TCP, compare their token and \
+         cluster name, and run muster discover",
+        settings.gossip_port
+    );
     if !settings.listed_founders.is_empty() {
         next.push_str(". If all machines in founders are gone, name living ones as seeds");
     } else if !settings.seeds.is_empty() {
@@ -232,9 +237,13 @@ fn is_to_be_an_agent(_: &Observed, settings: &Settings) -> Option<RuleResult> {
     stays_out(Phase::Seeking, why).filter(|_| settings.role == WantedRole::Agent)
 }
 
-fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+fn restores_despite_never(seen: &Observed, settings: &Settings) -> bool {
     let is_ordered = seen.opened().is_some() && restore::backup(seen, settings).is_some();
-    if is_ordered || restore::is_proven(seen, settings) {
+    is_ordered || restore::is_proven(seen, settings)
+}
+
+fn is_never_to_found(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
+    if restores_despite_never(seen, settings) {
         return None;
     }
     let next = "joins as soon as a machine of a cluster answers. Only if there is no cluster, set founding = \
