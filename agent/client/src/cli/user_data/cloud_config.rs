@@ -66,6 +66,7 @@ fn fits_literal_block(text: &str) -> bool {
 pub fn wrap_invitation(invitation: &str) -> Zeroizing<String> {
     let mut config = CloudConfig::new("Made by muster invite. It contains a token: keep it secret.");
     config.add_file(&format!("{DATA_DIR}/invitation"), 0o600, invitation);
+    config.add_file(&format!("{DATA_DIR}/functions"), 0o644, include_str!("scripts/functions.sh"));
     config.add_script("muster-did-not-join", include_str!("scripts/join.sh"));
     config.finish()
 }

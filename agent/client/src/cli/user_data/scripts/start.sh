@@ -3,7 +3,7 @@
 set -eu
 # shellcheck source=/dev/null
 . /var/lib/cloud/muster/functions
-[ ! -e "${0%/*}/muster-got-no-program" ] || exit 0
+if [ -e "${0%/*}/muster-got-no-program" ] || [ -e "${0%/*}/muster-got-no-token" ]; then exit 0; fi
 has muster || fail "this image has no Muster. Make the user-data with --from URL"
 
 if systemctl cat muster.service >/dev/null 2>&1; then
