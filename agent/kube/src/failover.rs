@@ -30,7 +30,6 @@ type Service = Object<ServiceSpec, IgnoredAny, Namespaced>;
 struct ServiceSpec {
     publish_not_ready_addresses: bool,
     internal_traffic_policy: Option<String>,
-    external_traffic_policy: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -87,22 +86,25 @@ fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec
         if spec.publish_not_ready_addresses || manager != Some("endpointslice-controller.k8s.io") {
             return None;
         }
-        let policies = [spec.internal_traffic_policy.as_deref(), spec.external_traffic_policy.as_deref()];
-        if policies.contains(&Some("Local")) { ServiceKind::Local } else { ServiceKind::Ordinary }
+        // An external policy does not count: kube-proxy still sends clients inside the cluster to all pods.
+        let is_local = spec.internal_traffic_policy.as_deref() == Some("Local");
+        if is_local { ServiceKind::Local } else { ServiceKind::Ordinary }
     };
 
     let endpoints = slice.endpoints.iter().flatten().enumerate().filter_map(describe_endpoint).collect();
     Some(SliceSeen { name, service: format!("{}/{service}", metadata.namespace), kind, endpoints })
 }
 
-/// `None` if the slice has none of the marks.
-fn build_slice_patch(slice: &EndpointSlice, marks: &Marks) -> Option<Value> {
+/// `None` if the slice has none of the marks. The pods with a UID in `unmarked` keep their endpoints.
+fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked: &[&str]) -> Option<Value> {
     let name = full_name(&slice.metadata);
     let mut endpoints = slice.endpoints.clone()?;
     for (_, index) in marks.endpoints.iter().filter(|(slice, _)| *slice == name) {
-        let conditions = &mut endpoints.get_mut(*index)?["conditions"];
-        conditions["ready"] = json!(false);
-        conditions["serving"] = json!(false);
+        let endpoint = endpoints.get_mut(*index)?;
+        if unmarked.iter().all(|uid| endpoint["targetRef"]["uid"] != *uid) {
+            endpoint["conditions"]["ready"] = json!(false);
+            endpoint["conditions"]["serving"] = json!(false);
+        }
     }
     if Some(&endpoints) == slice.endpoints.as_ref() {
         return None;
@@ -170,14 +172,22 @@ impl KubeApi<'_> {
         self.put(WriteMode::Merge, NAMESPACE, &patch, "the mark of a new cluster").await
     }
 
-    /// The pods come first, because a controller manager that runs
-    /// computes the endpoints from them again.
+    /// The API's endpoints come first, because a webhook can delay every later patch. The pods come before their
+    /// endpoints, which a controller manager that runs computes from them again.
+    ///
+    /// # Errors
+    /// The first patch that has failed. It does not stop the others.
     pub async fn mark_not_ready(
         &self,
         found: &BackendObjects,
         marks: &Marks,
         cause: &str,
     ) -> Result<(), KubeError> {
+        let (api, others): (Vec<_>, Vec<_>) =
+            found.slices.iter().partition(|slice| full_name(&slice.metadata) == API_SLICE);
+        let mut outcome = self.mark_slices(&api, marks, &[]).await;
+
+        let mut unmarked = Vec::new();
         let condition = json!({
             "type": "Ready", "status": "False", "reason": "MachineUnreachable",
             "message": format!("Muster: {cause}."), "lastTransitionTime": clock::wall_text(),
@@ -189,16 +199,29 @@ impl KubeApi<'_> {
                 "status": { "conditions": [condition] },
             });
             let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-            self.patch_unchanged(WriteMode::StrategicMerge, &path, &patch).await?;
+            let patched = self.patch_unchanged(WriteMode::StrategicMerge, &path, &patch).await;
+            if patched.is_err() {
+                unmarked.push(uid.as_str());
+            }
+            outcome = outcome.and(patched);
         }
+        outcome.and(self.mark_slices(&others, marks, &unmarked).await)
+    }
 
-        for slice in &found.slices {
-            let Some(patch) = build_slice_patch(slice, marks) else { continue };
+    async fn mark_slices(
+        &self,
+        slices: &[&EndpointSlice],
+        marks: &Marks,
+        unmarked: &[&str],
+    ) -> Result<(), KubeError> {
+        let mut outcome = Ok(());
+        for slice in slices {
+            let Some(patch) = build_slice_patch(slice, marks, unmarked) else { continue };
             let path =
                 format!("{SLICES}/{}/endpointslices/{}", slice.metadata.namespace, slice.metadata.name);
-            self.patch_unchanged(WriteMode::Merge, &path, &patch).await?;
+            outcome = outcome.and(self.patch_unchanged(WriteMode::Merge, &path, &patch).await);
         }
-        Ok(())
+        outcome
     }
 
     /// Another server or a controller may be faster. The next reading shows what is left.
@@ -234,7 +257,8 @@ mod tests {
         let own = "endpointslice-controller.k8s.io";
 
         assert_eq!(kind(own, json!({})), Some(ServiceKind::Ordinary));
-        assert_eq!(kind(own, json!({ "externalTrafficPolicy": "Local" })), Some(ServiceKind::Local));
+        assert_eq!(kind(own, json!({ "externalTrafficPolicy": "Local" })), Some(ServiceKind::Ordinary));
+        assert_eq!(kind(own, json!({ "internalTrafficPolicy": "Local" })), Some(ServiceKind::Local));
         assert_eq!(kind(own, json!({ "publishNotReadyAddresses": true })), None);
         assert_eq!(kind("a-service-mesh", json!({})), None);
     }
@@ -242,12 +266,12 @@ mod tests {
     #[test]
     fn a_patch_changes_two_conditions_and_names_the_version_that_was_read() {
         let marks = Marks { endpoints: [("n/test".into(), 1)].into(), ..Marks::default() };
-        let patch = build_slice_patch(&slice(""), &marks).unwrap();
+        let patch = build_slice_patch(&slice(""), &marks, &[]).unwrap();
 
         let conditions = json!({ "ready": false, "serving": false, "terminating": false });
         let marked = json!({ "addresses": ["10.42.1.5"], "conditions": conditions, "zone": "a" });
         assert_eq!(patch["endpoints"], json!([slice("").endpoints.unwrap()[0], marked]));
         assert_eq!(patch["metadata"]["resourceVersion"], "1");
-        assert_eq!(build_slice_patch(&slice(""), &Marks::default()), None);
+        assert_eq!(build_slice_patch(&slice(""), &Marks::default(), &[]), None);
     }
 }
