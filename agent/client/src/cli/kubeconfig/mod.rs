@@ -143,9 +143,8 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
     let server =
         server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
     if !is_named(server) {
-        eprintln!(
-            "muster: the API's certificate does not name {server}, so kubectl will refuse it. {NAMED_LATER}"
-        );
+        let next = if configured.contains(server) { NAMED_LATER } else { "Add it to api.addresses" };
+        eprintln!("muster: the API's certificate does not name {server}, so kubectl will refuse it. {next}");
     } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
         eprintln!(
             "muster: the API's certificate does not name {first} yet, so this file uses {server}. {NAMED_LATER}"

@@ -214,6 +214,9 @@ pub fn describe_staleness(status: &Status) -> String {
 
 fn add_advice(error: anyhow::Error, config: &Kubeconfig) -> anyhow::Error {
     let advice = match error.downcast_ref() {
+        Some(KubeError::Http(HttpError::Tls { cause, .. })) if cause.contains("not valid for name") => {
+            "The API's certificate does not name this address. Add it to api.addresses"
+        }
         Some(KubeError::Status { status: 401, .. } | KubeError::Http(HttpError::Tls { .. })) => {
             "The kubeconfig has expired, or belongs to another cluster. To get a new one: muster kubeconfig --server URL --token-file FILE"
         }
