@@ -319,6 +319,10 @@ fn report_failed_part(seen: View<'_, PodTests>, cause: &str) -> Why {
             "free space on {name}, until 15 % of the kubelet's and k3s's file systems are free. The taint goes five \
              minutes later. To see them: df -h /var/lib/kubelet /var/lib/rancher"
         ),
+        Part::Start if cause.contains("pull") => format!(
+            "let {name} reach that registry, or name a mirror in /etc/rancher/k3s/registries.yaml and restart Muster. \
+             Without a registry, put k3s's archive of images into its agent/images directory"
+        ),
         Part::Start => format!(
             "fix that cause; the test repeats by itself. If it names a webhook, set the webhook's failurePolicy to \
              Ignore until its pod runs. For more: kubectl describe node {name}"

@@ -104,6 +104,20 @@ fn a_server_that_only_watches_is_not_expected_to_test_agents() {
 }
 
 #[test]
+fn a_failed_pull_points_at_mirrors_and_not_at_webhooks() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = PodTest::default();
+    test.observe(seen.view(), reading(1, 100));
+    let result = PodResult::Failed("failed to pull image \"rancher/mirrored-pause:3.6\"".into());
+    let answer = Some(PodAnswer { since: 100, result, part: Part::Start });
+    let pods = test.observe(seen.view(), PodReading { answer, ..reading(1, 105) });
+    show(&mut seen, pods);
+
+    let why = report_tests(view_of(&seen)).remove(0);
+    assert!(why.next.contains("mirror") && !why.next.contains("webhook"), "{why:?}");
+}
+
+#[test]
 fn an_unreachable_kubelet_points_at_the_proxy_and_not_at_webhooks() {
     let (mut seen, _) = healer(&settings(&[]));
     let mut test = PodTest::default();

@@ -83,6 +83,11 @@ struct Arrival {
 
 impl Arrival {
     fn progress(&mut self, status: &Status, now: Duration) -> Receipt {
+        // A Ready Node may still start no pod, for example without a registry.
+        let pod_test = status.why.iter().find(|why| {
+            why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart])
+                && why.machine.as_deref() == Some(&*status.node.name)
+        });
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
             Phase::Seeking => 2,
@@ -93,15 +98,16 @@ impl Arrival {
                 3
             }
             Phase::Founding | Phase::Joining | Phase::Degraded => 4,
+            Phase::Serving if pod_test.is_some() => 4,
             Phase::Serving => STEPS.len(),
         };
         if step > self.step {
             (self.step, self.since) = (step, now);
         }
-        if status.phase == Phase::Serving {
+        if step == STEPS.len() {
             return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, ""), None);
         }
-        let first = status.why.first();
+        let first = pod_test.or(status.why.first());
         let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
         let note = awaited_founders(status).or(fetching);
         let is_late = USUAL_SECONDS
@@ -167,6 +173,20 @@ mod tests {
             (steps[2].stage, steps[3].stage, &*steps[3].note),
             (Stage::Done, Stage::Running, "a detail")
         );
+    }
+
+    #[test]
+    fn it_does_not_end_with_success_before_a_pod_has_started_here() {
+        let state = |rule, machine: &str| {
+            let status =
+                Status { why: vec![Why::new(rule, "a detail", "a step").about(machine)], ..cluster() };
+            Arrival::default().progress(&status, Duration::ZERO).state
+        };
+        let own = cluster().node.name;
+
+        assert_eq!(state(Rule::PodTest, &own), State::Running);
+        assert!(state(Rule::PodsDoNotStart, &own).blocker().is_some());
+        assert_eq!(state(Rule::PodsDoNotStart, "another"), State::Done);
     }
 
     #[test]
