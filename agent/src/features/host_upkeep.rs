@@ -10,6 +10,8 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_features::host_upkeep::{CorrectHost, HostUpkeep, is_watched};
 use muster_host::{Checked, HostWanted, LocalMachine, Tree, UPKEEP_INTERVAL, Upkeep, repair, switched_off};
+use muster_k3s::Paths;
+use muster_k3s::service::host_ports;
 use muster_sys::edge::clock;
 
 use crate::engine::context::{Context, Controls};
@@ -31,8 +33,25 @@ impl Sensor for HostCheck {
     }
 }
 
+struct HostPortCheck {
+    paths: Paths,
+    turn: usize,
+}
+
+impl Sensor for HostPortCheck {
+    type Reading = bool;
+
+    async fn read(&mut self, output: &Output<bool>) -> Duration {
+        let is_flushed = host_ports::is_flushed(&self.paths.root, &self.paths.data_dir, self.turn).await;
+        self.turn += usize::from(!is_flushed);
+        output.publish(is_flushed);
+        UPKEEP_INTERVAL
+    }
+}
+
 pub(super) struct UpkeepDriver {
     check: Probe<HostCheck>,
+    ports: Probe<HostPortCheck>,
     upkeep: Upkeep,
 }
 
@@ -40,17 +59,19 @@ impl Driver for UpkeepDriver {
     type Feature = HostUpkeep;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { check: Probe::new(context.wake), upkeep: Upkeep::default() }
+        Self { check: Probe::new(context.wake), ports: Probe::new(context.wake), upkeep: Upkeep::default() }
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
         let off = self.check.get(tick.now);
         let changed = &off - &self.upkeep.resting(tick.now);
         self.upkeep.record(tick.now, &Checked::without_repairs(off));
-        HostUpkeep { changed }
+        HostUpkeep { changed, lacks_host_ports: self.ports.get(tick.now) }
     }
 
     fn steer(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
+        self.ports.run_if(is_watched(seen), || HostPortCheck { paths: context.k3s().paths.clone(), turn: 0 });
+
         let Some(wanted) = context.host_profile() else { return self.check.stop() };
         self.check
             .run_if(is_watched(seen), || HostCheck { tree: Tree::new(&context.k3s().paths.root), wanted });
@@ -58,10 +79,16 @@ impl Driver for UpkeepDriver {
 
     async fn perform(
         &mut self,
-        _: Admitted<CorrectHost>,
+        step: Admitted<CorrectHost>,
         seen: View<'_, HostUpkeep>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
+        if *step.get() == CorrectHost::HostPorts {
+            let paths = controls.k3s().paths.clone();
+            let work = async move { host_ports::restore_all(&paths.root, &paths.data_dir).await };
+            return Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
+        }
+
         // The kernel is preparing the host again.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
         let resting = self.upkeep.resting(seen.now);

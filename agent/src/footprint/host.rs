@@ -39,6 +39,14 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ["[The host](host.md) is prepared. `muster plan` shows each change first", "`host.skip`", REVERT],
         ),
         row(
+            "The packet rules of pods' host ports, through k3s's plug-in `portmap`",
+            [
+                "They are [restored after a firewall has flushed them](host.md#while-k3s-runs)",
+                "",
+                "They end with their pod",
+            ],
+        ),
+        row(
             "Packages, and rules of ufw or firewalld",
             ["k3s or your volumes need them", "Off without `host.packages` and `host.firewall`", REVERT],
         ),

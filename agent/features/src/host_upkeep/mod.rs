@@ -1,10 +1,10 @@
-//! Corrects swap and the sysctls that a running k3s needs, after somebody has changed them.
+//! Corrects swap, the sysctls that a running k3s needs, and the pods' host ports, after somebody has changed them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
+use muster_core::feature::{Declaration, Feature, Guard, LogEntry, Retry, Situation, Step, View, Work};
 use muster_core::ledger::Data;
 use muster_core::types::Rule;
 
@@ -12,6 +12,8 @@ use muster_core::types::Rule;
 pub struct HostUpkeep {
     /// The rows of the host's profile that are not as k3s needs them, and may be correctable.
     pub changed: BTreeSet<&'static str>,
+    /// Whether a running pod has lost the packet rules of its host ports.
+    pub lacks_host_ports: bool,
 }
 
 impl Feature for HostUpkeep {
@@ -19,7 +21,10 @@ impl Feature for HostUpkeep {
     type Step = CorrectHost;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<CorrectHost> {
-        Work::of((is_watched(seen) && !seen.own.changed.is_empty()).then_some(CorrectHost))
+        let settings = (!seen.own.changed.is_empty()).then_some(CorrectHost::Settings);
+        let ports = seen.own.lacks_host_ports && seen.record.adopting().is_none();
+        let steps = settings.into_iter().chain(ports.then_some(CorrectHost::HostPorts));
+        if is_watched(seen) { Work::of(steps) } else { Work::default() }
     }
 }
 
@@ -29,16 +34,21 @@ pub fn is_watched(seen: View<'_, HostUpkeep>) -> bool {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CorrectHost;
+pub enum CorrectHost {
+    Settings,
+    HostPorts,
+}
 
 impl Step for CorrectHost {
     fn declare(&self) -> Declaration {
+        let detail =
+            "restore the packet rules of the pods' host ports, which a firewall's reload has flushed";
         Declaration {
             admission: None,
             // Pods need their network even if the ledger cannot be written.
             guard: Guard::None,
-            log: None,
-            failure: Rule::HostPreparationFailed,
+            log: (*self == Self::HostPorts).then(|| LogEntry::new("pods", "restore-host-ports", detail)),
+            failure: if *self == Self::HostPorts { Rule::RemedyFailed } else { Rule::HostPreparationFailed },
             retry: Retry::After(Duration::from_secs(20)),
             writes: &[],
         }

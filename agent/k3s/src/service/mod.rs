@@ -3,6 +3,7 @@
 pub mod end_pods;
 pub mod exits;
 pub mod foreign_service;
+pub mod host_ports;
 pub mod last_run;
 pub mod leftovers;
 pub mod logtext;

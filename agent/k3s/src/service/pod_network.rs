@@ -25,8 +25,8 @@ const PLUGIN_BOUNDS: Bounds = Bounds { deadline: Duration::from_secs(20), most_b
 /// One interface of one container.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Attachment {
-    container_id: String,
+pub(super) struct Attachment {
+    pub(super) container_id: String,
     /// A [`Network`], in Base64.
     config: String,
     if_name: String,
@@ -45,13 +45,17 @@ struct Network {
 }
 
 impl Attachment {
+    pub(super) fn find_argument(&self, name: &str) -> Option<&str> {
+        self.cni_args.iter().find(|[key, _]| key == name).map(|[_, value]| value.as_str())
+    }
+
     /// Other container engines use the same directory.
     fn is_of_pod(&self) -> bool {
-        self.cni_args.iter().any(|[key, _]| key == "K8S_POD_NAME")
+        self.find_argument("K8S_POD_NAME").is_some()
     }
 
     /// The input of each plug-in, in the order of a deletion.
-    fn build_requests(&self) -> anyhow::Result<Vec<Value>> {
+    pub(super) fn build_requests(&self) -> anyhow::Result<Vec<Value>> {
         let network: Network = serde_json::from_slice(&STANDARD.decode(&self.config)?)?;
 
         let mut requests = Vec::new();
@@ -70,22 +74,35 @@ impl Attachment {
     }
 }
 
-struct Plugins {
+pub(super) struct Plugins {
     directories: [PathBuf; 4],
+    /// Where the plug-ins look for programs such as iptables.
+    pub(super) search_path: String,
     /// Those that have timed out, as one does that needs its own pod. They are not called again.
     silent: BTreeSet<String>,
 }
 
 impl Plugins {
+    pub(super) fn new(root: &Path, data_dir: &Path) -> Self {
+        let bundled = data_dir.join("data/current/bin");
+        let directories = [data_dir.join("data/cni"), root.join("opt/cni/bin"), bundled.join("aux"), bundled];
+        Self { directories, search_path: HOST_PROGRAMS.to_owned(), silent: BTreeSet::new() }
+    }
+
     async fn delete_attachment(&mut self, attachment: &Attachment) -> anyhow::Result<()> {
         let mut outcome = Ok(());
         for request in attachment.build_requests()? {
-            outcome = outcome.and(self.call_plugin(attachment, &request).await);
+            outcome = outcome.and(self.call("DEL", attachment, &request).await);
         }
         outcome
     }
 
-    async fn call_plugin(&mut self, attachment: &Attachment, request: &Value) -> anyhow::Result<()> {
+    pub(super) async fn call(
+        &mut self,
+        command: &str,
+        attachment: &Attachment,
+        request: &Value,
+    ) -> anyhow::Result<()> {
         let name = request["type"].as_str().context("a network plug-in has no name")?;
         ensure!(!self.silent.contains(name), "the network plug-in {name} does not answer");
         let mut places = self.directories.iter().map(|directory| directory.join(name));
@@ -98,12 +115,12 @@ impl Plugins {
         let path = self.directories.each_ref().map(|directory| directory.display().to_string()).join(":");
         let pairs: Vec<String> = attachment.cni_args.iter().map(|pair| pair.join("=")).collect();
         let environment = [
-            ("CNI_COMMAND", "DEL".to_owned()),
+            ("CNI_COMMAND", command.to_owned()),
             ("CNI_CONTAINERID", attachment.container_id.clone()),
             ("CNI_IFNAME", attachment.if_name.clone()),
             ("CNI_NETNS", attachment.netns.clone()),
             ("CNI_ARGS", pairs.join(";")),
-            ("PATH", format!("{HOST_PROGRAMS}:{path}")),
+            ("PATH", format!("{}:{path}", self.search_path)),
             ("CNI_PATH", path),
         ];
         // A plug-in prints its error on standard output.
@@ -122,27 +139,29 @@ impl Plugins {
     }
 }
 
-/// The path of a running pod's network namespace. Files of its earlier sandboxes may be left.
+/// Those that can be read. Files of a pod's earlier sandboxes may be among them.
+pub(super) fn list_attachments(root: &Path) -> Vec<Attachment> {
+    const REASON: &str = "that pod is then neither probed nor repaired";
+    let results = root.join(RESULTS);
+    let names = fs::known_names(&results).assume_absent(REASON).unwrap_or_default();
+
+    names.iter().filter_map(|name| fs::known_json(&results.join(name)).assume_absent(REASON)).collect()
+}
+
+/// The path of a running pod's network namespace.
 pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
     const REASON: &str = "the machine then sends the probes itself";
-    let results = root.join(RESULTS);
     let is_wanted = |attachment: &Attachment| {
-        attachment.cni_args.iter().any(|[key, value]| key == "K8S_POD_UID" && value == pod_uid)
+        attachment.find_argument("K8S_POD_UID") == Some(pod_uid)
             && fs::known_there(Path::new(&attachment.netns)).assume_absent(REASON).is_some()
     };
 
-    let names = fs::known_names(&results).assume_absent(REASON)?;
-    let mut attachments = names
-        .iter()
-        .filter_map(|name| fs::known_json::<Attachment>(&results.join(name)).assume_absent(REASON));
-    attachments.find(is_wanted).map(|attachment| attachment.netns)
+    list_attachments(root).into_iter().find(is_wanted).map(|attachment| attachment.netns)
 }
 
 /// No pod may run. A plug-in's failure does not stop the rest, and the first one is returned.
 pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
-    let bundled = data_dir.join("data/current/bin");
-    let directories = [data_dir.join("data/cni"), root.join("opt/cni/bin"), bundled.join("aux"), bundled];
-    let mut plugins = Plugins { directories, silent: BTreeSet::new() };
+    let mut plugins = Plugins::new(root, data_dir);
     let mut outcome = Ok(());
     let mut namespaces = Vec::new();
 

@@ -12,7 +12,7 @@ pub(in crate::features) struct World;
 impl Story for World {
     type Driver = super::UpkeepDriver;
 
-    const STEPS: &[Expected] = &[Expected::new("CorrectHost", &[]).also_in_pause()];
+    const STEPS: &[Expected] = &[Expected::new("Settings", &[]).also_in_pause()];
     /// The entry before the change is enough to revert it, and nothing is left to correct.
     const BEST_EFFORT: &[&str] = &["open var/lib/muster/host-journal.jsonl #2"];
 
