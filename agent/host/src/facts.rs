@@ -203,6 +203,10 @@ pub struct LiveFacts {
     pub route6: Known<String>,
     /// Listening sockets.
     pub listeners: Known<Vec<Listener>>,
+    /// The host ports of running pods.
+    pub host_ports: Vec<muster_k3s::service::host_ports::HostPort>,
+    /// The add-ons that k3s's present configuration disables, as JSON.
+    pub disabled_add_ons: String,
     /// Name servers of the resolver files that k3s reads, file by file.
     pub name_servers: Known<Vec<(String, Vec<String>)>>,
     /// Whether SELinux enforces; absent when the kernel has no SELinux.

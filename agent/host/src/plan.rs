@@ -27,6 +27,7 @@ mod modules;
 mod networks;
 mod node_networks;
 mod runtime;
+mod shadowed_ports;
 mod step;
 mod swap;
 
@@ -100,6 +101,8 @@ pub struct HostWanted {
     /// Flannel's backend; empty means k3s's default, vxlan.
     pub flannel_backend: String,
     pub options: K3sOptions,
+    /// Whether both Traefik and ServiceLB are enabled.
+    pub has_ingress: bool,
     /// The files that a server would read, and that this machine lacks.
     pub lacking_files: Vec<String>,
     pub limits: Limits,
@@ -194,6 +197,7 @@ impl HostWanted {
                 || users_config(&paths).is_some_and(|file| file.node_name.is_some()),
             k3s_version: settings.k3s.version.clone(),
             flannel_backend: settings.k3s.flannel_backend.clone(),
+            has_ingress: shadowed_ports::has_ingress(&k3s.disable, &options),
             lacking_files: options.lacking_files(&paths),
             options,
             shutdown_period: shutdown_periods.max().unwrap_or(GRACE),

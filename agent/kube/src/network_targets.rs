@@ -6,19 +6,20 @@ use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
 use muster_features::pod_tests::network::{Policies, Target};
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::objects::Object;
 use super::objects::pod::Pod;
 use super::{KubeError, KubeReader};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
-const POLICIES: &str = "/apis/networking.k8s.io/v1/namespaces/kube-system/networkpolicies?resourceVersion=0";
 const API_SERVICE: &str = "/api/v1/namespaces/default/services/kubernetes";
 const DNS_SERVICE: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
 const DNS_ENDPOINTS: &str = "/api/v1/namespaces/kube-system/endpoints/kube-dns";
 /// The port of the old service "discard". A pod that refuses the connection has been reached.
 const CLOSED_PORT: u16 = 9;
+/// ServiceLB names a container after the host port that it forwards.
+const WEB_CONTAINERS: [&str; 2] = ["lb-tcp-80", "lb-tcp-443"];
+const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkTargets {
@@ -35,9 +36,12 @@ pub struct SourcePod {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 struct ServiceSpec {
     #[serde(rename = "clusterIP")]
     address: Option<String>,
+    external_traffic_policy: Option<String>,
+    load_balancer_source_ranges: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -49,7 +53,14 @@ struct Endpoints {
 #[derive(Deserialize)]
 struct EndpointSubset {
     /// Those of the ready pods.
-    addresses: Option<IgnoredAny>,
+    #[serde(default)]
+    addresses: Vec<EndpointAddress>,
+}
+
+#[derive(Deserialize)]
+struct EndpointAddress {
+    #[serde(rename = "nodeName")]
+    node: Option<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -81,7 +92,55 @@ fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
     Policies { ingress: restrict("Ingress"), egress: restrict("Egress") }
 }
 
+/// The address at which the machine of this ServiceLB pod must answer any visitor.
+fn find_visitors_address(
+    pod: &Pod,
+    service: &Object<ServiceSpec>,
+    endpoints: &Endpoints,
+) -> Option<SocketAddr> {
+    let spec = &service.spec;
+    let is_restricted =
+        !spec.load_balancer_source_ranges.is_empty() || service.metadata.annotation(SOURCE_RANGES).is_some();
+    let mut ready = endpoints.subsets.iter().flat_map(|subset| &subset.addresses);
+    let has_pods = match spec.external_traffic_policy.as_deref() {
+        Some("Local") => ready.any(|address| address.node == pod.spec.node_name),
+        _ => !endpoints.subsets.is_empty(),
+    };
+
+    let address = parse_address(pod.status.node_address.as_deref(), 80)?;
+    let has_family = parse_address(spec.address.as_deref(), 80)?.is_ipv4() == address.is_ipv4();
+    (has_pods && has_family && !is_restricted).then_some(address)
+}
+
 impl KubeReader<'_> {
+    async fn find_policies(&self, namespace: &str) -> Result<Policies, KubeError> {
+        let path =
+            format!("/apis/networking.k8s.io/v1/namespaces/{namespace}/networkpolicies?resourceVersion=0");
+        Ok(read_policies(&self.read_items(&path).await?))
+    }
+
+    /// Looks among one machine's pods for ServiceLB's pod on a web port.
+    async fn find_ingress(&self, controller: &Self, pods: &[Pod]) -> Result<Option<SocketAddr>, KubeError> {
+        let has_web_port = |pod: &&Pod| {
+            pod.status.container_statuses.iter().any(|container| WEB_CONTAINERS.contains(&&*container.name))
+        };
+        let Some(pod) = list_steady_pods(pods).find(has_web_port) else { return Ok(None) };
+        let label =
+            |key: &str| pod.metadata.label(&format!("svccontroller.k3s.cattle.io/{key}")).map(url_encoded);
+        let (Some(namespace), Some(name)) = (label("svcnamespace"), label("svcname")) else {
+            return Ok(None);
+        };
+
+        let service = self.find_object(&format!("/api/v1/namespaces/{namespace}/services/{name}")).await?;
+        let endpoints =
+            controller.find_object(&format!("/api/v1/namespaces/{namespace}/endpoints/{name}")).await?;
+        let (Some(service), Some(endpoints)) = (service, endpoints) else { return Ok(None) };
+        if controller.find_policies(&namespace).await?.ingress {
+            return Ok(None);
+        }
+        Ok(find_visitors_address(pod, &service, &endpoints))
+    }
+
     async fn list_system_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError> {
         let selector = url_encoded(&format!("spec.nodeName={node}"));
         self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
@@ -90,7 +149,7 @@ impl KubeReader<'_> {
     /// DNS without a ready pod is no target: that is a workload that is down, or one that is still starting.
     async fn find_dns_address(&self, controller: &Self) -> Result<Option<SocketAddr>, KubeError> {
         let endpoints: Option<Endpoints> = controller.find_object(DNS_ENDPOINTS).await?;
-        if endpoints.iter().flat_map(|one| &one.subsets).all(|subset| subset.addresses.is_none()) {
+        if endpoints.iter().flat_map(|one| &one.subsets).all(|subset| subset.addresses.is_empty()) {
             return Ok(None);
         }
 
@@ -117,14 +176,17 @@ impl KubeReader<'_> {
             let address = list_steady_pods(&pods)
                 .find_map(|pod| parse_address(pod.status.address.as_deref(), CLOSED_PORT));
             addresses.extend(address.map(|at| (Target::Machine(peer.clone()), at)));
+            let ingress = self.find_ingress(controller, &pods).await?;
+            addresses.extend(ingress.map(|at| (Target::Ingress(peer.clone()), at)));
         }
 
         let own_pods = controller.list_system_pods(node).await?;
+        addresses.extend(self.find_ingress(controller, &own_pods).await?.map(|at| (Target::OwnIngress, at)));
         let sources = list_steady_pods(&own_pods)
             .map(|pod| SourcePod { name: pod.metadata.name.clone(), uid: pod.metadata.uid.clone() })
             .collect();
 
-        let policies = read_policies(&controller.read_items(POLICIES).await?);
+        let policies = controller.find_policies("kube-system").await?;
         Ok(NetworkTargets { sources, addresses, policies })
     }
 }
@@ -152,6 +214,31 @@ mod tests {
         assert_eq!(count(|pod| pod["spec"]["restartPolicy"] = json!("OnFailure")), 0);
         assert_eq!(count(|pod| pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z")), 0);
         assert_eq!(count(|pod| pod["status"]["conditions"][0]["status"] = json!("False")), 0);
+    }
+
+    #[test]
+    fn an_ingress_is_visited_only_where_it_must_answer_everybody() {
+        let pod = stored(json!({ "spec": { "nodeName": "node1" }, "status": { "hostIP": "10.0.0.1" } }));
+        let ready_on = |node: &str| json!([{ "addresses": [{ "nodeName": node }] }]);
+        let local = json!({ "clusterIP": "10.43.0.9", "externalTrafficPolicy": "Local" });
+
+        for (spec, subsets, is_visited) in [
+            (json!({ "clusterIP": "10.43.0.9" }), ready_on("node2"), true),
+            (json!({ "clusterIP": "10.43.0.9" }), json!([{ "notReadyAddresses": [{}] }]), true),
+            (json!({ "clusterIP": "10.43.0.9" }), json!([]), false),
+            (local.clone(), ready_on("node1"), true),
+            (local, ready_on("node2"), false),
+            (json!({ "clusterIP": "fd00::9" }), ready_on("node1"), false),
+            (
+                json!({ "clusterIP": "10.43.0.9", "loadBalancerSourceRanges": ["192.0.2.0/24"] }),
+                ready_on("node1"),
+                false,
+            ),
+        ] {
+            let endpoints = serde_json::from_value(json!({ "subsets": subsets })).unwrap();
+            let address = find_visitors_address(&pod, &stored(json!({ "spec": spec })), &endpoints);
+            assert_eq!(address.is_some(), is_visited, "{spec} {subsets}");
+        }
     }
 
     #[test]

@@ -193,7 +193,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let aside = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
-    let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444]).collect();
+    let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
     muster_host::name_owners(&Tree::new(root), &mut facts, &ports);
     let mut examined = muster_host::examine(&data_dir);
     muster_host::measure_space(&mut examined, &data_dir, &wanted.limits);

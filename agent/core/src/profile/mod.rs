@@ -174,6 +174,8 @@ pub enum Check {
     Iptables,
     /// A port that nobody else has.
     Port(Protocol, u16),
+    /// No listener on a port that packet rules give to a pod.
+    ShadowedPorts,
     /// The configured gossip port.
     GossipPort,
     /// `accept_ra = 2` where the default route comes from router advertisements.
@@ -368,6 +370,9 @@ impl Check {
                 .into(),
             Check::Port(Protocol::Tcp, port) => format!("TCP {port} free while k3s does not run"),
             Check::Port(Protocol::Udp, port) => format!("UDP {port} free while k3s does not run"),
+            Check::ShadowedPorts => {
+                "no listener on a host port of a running pod, nor on TCP 80 or 443 before Traefik and ServiceLB start".into()
+            }
             Check::GossipPort => "the configured UDP port free while Muster does not hold it".into(),
             Check::RouterAdvertisements => {
                 "`accept_ra` of the interface of an advertised default route".into()

@@ -354,6 +354,13 @@ pub const ROWS: &[Row] = &[
     needed("port.2380", check(Port(Tcp, 2380)), K3s, Server, "etcd peers").server(),
     needed("port.10250", check(Port(Tcp, 10250)), K3s, Everything, "kubelet"),
     wished("port.8472", check(Port(Udp, 8472)), K3s, "flannel's VXLAN"),
+    needed(
+        "port.shadowed",
+        check(ShadowedPorts),
+        K3s,
+        Everything,
+        "ServiceLB and other host ports redirect connections by packet rules, so a program that listens there loses its clients without an error",
+    ),
     needed("port.gossip", check(GossipPort), Muster, Everything, "Muster's own gossip"),
     wished(
         "limit.open-files",

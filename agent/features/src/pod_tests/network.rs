@@ -1,4 +1,5 @@
-//! Judges the probes that show whether a pod reaches Services, DNS and the pods of other machines.
+//! Judges the probes that show whether a pod reaches Services, DNS and the pods of other machines, and whether a
+//! visitor reaches the ingress.
 //!
 //! Each machine probes a few others, so the cost grows with the number of machines, and no faster. Every lasting
 //! failure is reported. The pod test fails only if this machine is cut off: the fault of another machine, or of
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, PodNetworkClaim, Role};
-use muster_core::types::brief;
+use muster_core::types::{Rule, Why, brief};
 
 const MOST_PEERS: usize = 3;
 /// Longer than Kubernetes keeps the pods of a dead machine in their Services.
@@ -28,9 +29,16 @@ pub enum Target {
     Service,
     /// A pod on this other machine.
     Machine(String),
+    /// The ingress at this machine's own address. That connection passes no firewall for incoming packets.
+    OwnIngress,
+    /// The ingress at the address of this other machine.
+    Ingress(String),
+    FloatingIngress,
     Dns,
     /// The name servers behind the cluster's DNS. They are probed only while they answer the machine itself.
     OutsideNames,
+    /// An outside name below this search domain of the pods.
+    SearchDomain(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,8 +71,12 @@ impl Round {
         let is_excused = move |target: &Target| match target {
             Target::Service => may_not_leave,
             Target::Machine(_) | Target::Dns => may_not_leave || self.policies.ingress,
-            // CoreDNS itself must leave for these.
-            Target::OutsideNames => self.policies.egress || self.policies.ingress,
+            // CoreDNS and ServiceLB's pods must leave for these.
+            Target::OutsideNames
+            | Target::SearchDomain(_)
+            | Target::OwnIngress
+            | Target::Ingress(_)
+            | Target::FloatingIngress => self.policies.egress || self.policies.ingress,
         };
 
         self.results.iter().filter(move |result| result.error.is_some() && !is_excused(&result.target))
@@ -163,7 +175,8 @@ impl NetworkTest {
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
         // While DNS itself answers, no dead machine explains that outside names fail.
-        let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
+        let is_unambiguous = matches!(target, Target::OutsideNames | Target::SearchDomain(_))
+            && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
 
         self.streaks.get(target).is_some_and(|streak| {
@@ -183,7 +196,7 @@ fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool 
     failures.iter().any(|failure| match &failure.target {
         Target::Service => true,
         Target::Machine(name) => misses_all_machines && !is_isolated(name),
-        Target::Dns | Target::OutsideNames => false,
+        _ => false,
     })
 }
 
@@ -197,15 +210,24 @@ fn describe_fault(
     let first = failures.iter().min_by_key(|failure| &failure.target)?;
     let source =
         round.source.as_ref().map_or_else(|| "the machine".to_owned(), |pod| format!("the pod {pod}"));
-    let goal = match &first.target {
-        Target::Service => "the Service kubernetes".to_owned(),
-        Target::Machine(name) => format!("a pod on {name}"),
-        Target::Dns => "the cluster's DNS".to_owned(),
-        Target::OutsideNames => "a name server for outside names through the cluster's DNS".to_owned(),
+    let address = first.address.ip();
+    let misses = |goal: &str| format!("{source} does not reach {goal} at {address}");
+    let what = match &first.target {
+        Target::Service => misses("the Service kubernetes"),
+        Target::Machine(name) => misses(&format!("a pod on {name}")),
+        Target::OwnIngress => format!("the ingress does not answer on port 80 or 443 of {address}"),
+        Target::Ingress(name) => format!("a visitor does not reach the ingress on port 80 or 443 of {name}"),
+        Target::FloatingIngress => {
+            format!("a visitor does not reach the ingress at the floating address {address}")
+        }
+        Target::Dns => misses("the cluster's DNS"),
+        Target::OutsideNames => misses("a name server for outside names through the cluster's DNS"),
+        Target::SearchDomain(domain) => {
+            format!("pods resolve outside names wrongly, because they try the search domain {domain} first")
+        }
     };
 
-    let error = first.error.as_deref().unwrap_or_default();
-    let failure = brief(&format!("{source} does not reach {goal} at {} ({error})", first.address.ip()));
+    let failure = brief(&format!("{what} ({})", first.error.as_deref().unwrap_or_default()));
     let claim = PodNetworkClaim { failure, is_isolated: round.misses_all_machines(failures) };
     Some(NetworkFault { claim, advice: advise(seen, backend, &first.target) })
 }
@@ -228,9 +250,28 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                  them. To check firewall and forwarding, run on both: muster doctor"
             )
         }
+        Target::OwnIngress => "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned(),
+        Target::Ingress(name) => {
+            // The firewall of this machine has no part in it.
+            return format!(
+                "if the ingress has a ready pod, a firewall is the likely cause. Allow TCP ports 80 and 443 to {name}, \
+                 also from the nodes. Its own firewall must let it forward them to pods. Run there: muster doctor"
+            );
+        }
+        Target::FloatingIngress => {
+            "muster status shows which server holds the address. Check that it runs ServiceLB's pod, and that its \
+             firewall forwards TCP ports 80 and 443 to pods. Run there: muster doctor"
+                .to_owned()
+        }
+        Target::SearchDomain(_) => {
+            return "remove that domain from this machine's search list. Or copy resolv.conf without it, and set \
+                    resolv-conf to that file in k3s.server-config and k3s.agent-config. Then restart the pods"
+                .to_owned();
+        }
         Target::OutsideNames => {
             "the machine's own name server answers. If it has changed, CoreDNS still has the old one: kubectl -n \
-             kube-system rollout restart deployment coredns. Otherwise allow port 53 from pods to it"
+             kube-system rollout restart deployment coredns. If it is on a loopback address, k3s uses \
+             8.8.8.8 instead, so set resolv-conf. Otherwise allow port 53 from pods to it"
                 .to_owned()
         }
         Target::Dns => "read CoreDNS's log: kubectl -n kube-system logs -l k8s-app=kube-dns. Then check \
@@ -242,6 +283,18 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
         Some(firewall) => format!("{checks}. On this machine, {}", firewall.detail),
         None => checks,
     }
+}
+
+/// Says what a machine cannot check while no other one visits its ingress.
+pub fn remark_on_visitors(seen: View<'_>, round: &Round) -> Option<Why> {
+    let own = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
+    seen.heard().next().is_none().then(|| {
+        Why::new(
+            Rule::IngressUnchecked,
+            "this is the only machine, so Muster cannot check that its firewall lets visitors reach the ingress",
+            format!("test it from another computer: curl -I http://{}", own.address),
+        )
+    })
 }
 
 /// The next few machines in the order of their names, so that the probes spread evenly.

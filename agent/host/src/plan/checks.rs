@@ -8,7 +8,7 @@ use muster_core::types::{Known, Rule};
 
 use super::{
     AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
-    networks, runtime,
+    networks, runtime, shadowed_ports,
 };
 use crate::facts::network::all_reach_pods;
 use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
@@ -80,6 +80,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         // If another k3s holds several ports, that is reported once.
         Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
         Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
+        Check::ShadowedPorts => shadowed_ports::judge(live?, wanted),
         Check::GossipPort => Some(free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
         Check::RouterAdvertisements => advertisements(live?),
         Check::ReversePath => reverse_path(live?, wanted),

@@ -6,6 +6,9 @@ use std::path::Path;
 
 use muster_core::profile::{Effect, Protocol, ROWS, RowKind};
 use muster_core::types::{Known, try_known, try_yes};
+use muster_k3s::Paths;
+use muster_k3s::config::config_file::musters_keys;
+use muster_k3s::service::host_ports::list_host_ports;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::mounts::Mount;
 use muster_sys::edge::net::link::{LinkKind, kind_of};
@@ -52,6 +55,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     }
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
     let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
+    let written = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
     LiveFacts {
         container: container(tree),
         swaps: parsed(tree, "/proc/swaps", swap::parse_swaps),
@@ -87,6 +91,8 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         metadata_block: read_metadata_block(tree),
         vxlan_peers: vxlan_peers(tree),
         listeners: Known::Absent,
+        host_ports: list_host_ports(tree.root()),
+        disabled_add_ons: written.get("disable").map(ToString::to_string).unwrap_or_default(),
         name_servers: name_servers(tree),
         selinux: tree.text("/sys/fs/selinux/enforce").map(|text| text.trim() == "1"),
         apparmor: tree.text("/sys/module/apparmor/parameters/enabled").map(|text| text.trim() == "Y"),
@@ -380,10 +386,8 @@ fn name_servers(tree: &Tree) -> Known<Vec<(String, Vec<String>)>> {
     Known::Yes(files)
 }
 
-/// The machine's name servers that a new pod of CoreDNS would use. Empty if k3s would take a public one instead.
+/// The name servers that the machine itself uses, with those behind systemd-resolved.
 pub fn upstream_name_servers(tree: &Tree) -> Vec<std::net::IpAddr> {
     let files = name_servers(tree).assume_absent("outside names are then not probed").unwrap_or_default();
-    let usable =
-        files.into_iter().map(|(_, servers)| servers).find(|servers| network::all_reach_pods(servers, true));
-    usable.iter().flatten().filter_map(|server| server.parse().ok()).collect()
+    files.iter().flat_map(|(_, servers)| servers).filter_map(|server| server.parse().ok()).collect()
 }

@@ -9,13 +9,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use muster_sys::edge::exec;
 use muster_sys::edge::systemd::{InitKind, transient};
+use muster_sys::edge::{exec, fs};
 use nix::sched::{CloneFlags, setns};
 use serde::{Deserialize, Serialize};
 
+use crate::Paths;
+use crate::config::kubelet::{KubeletConfig, Layers};
+
 /// Long enough for TCP's first retransmission.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
+pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Each attempt may reach another endpoint of a Service.
 const ATTEMPTS: usize = 2;
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,6 +44,12 @@ pub enum NetworkProbe {
     /// The server must answer for the root zone. CoreDNS forwards that query, a resolver has the answer in its
     /// cache, and it names nobody.
     ResolveRoot(SocketAddr),
+    /// A pod tries an outside name below each search domain first. Unless the server answers that no such name
+    /// exists, the pod takes a wildcard's address, or gives up. The machine tries the name itself first.
+    Search {
+        server: SocketAddr,
+        domain: String,
+    },
 }
 
 impl NetworkProbe {
@@ -56,6 +65,13 @@ impl NetworkProbe {
                 NO_ERROR | NO_SUCH_NAME => Ok(()),
                 code => Err(io::Error::other(format!("it answers with the error code {code}"))),
             },
+            Self::Search { server, domain } => {
+                match ask(*server, &format!("example.com.{domain}"), TYPE_A)? {
+                    NO_SUCH_NAME => Ok(()),
+                    NO_ERROR => Err(io::Error::other("any name exists there, as with a wildcard record")),
+                    code => Err(io::Error::other(format!("it answers with the error code {code}"))),
+                }
+            }
         }
     }
 
@@ -65,11 +81,25 @@ impl NetworkProbe {
             last_error = Some(self.send_once().err()?);
         }
 
-        last_error.map(|error| match error.kind() {
-            ErrorKind::TimedOut | ErrorKind::WouldBlock => "no answer".to_owned(),
-            _ => error.to_string(),
-        })
+        last_error.as_ref().map(describe_error)
     }
+}
+
+pub fn describe_error(error: &io::Error) -> String {
+    match error.kind() {
+        ErrorKind::TimedOut | ErrorKind::WouldBlock => "no answer".to_owned(),
+        _ => error.to_string(),
+    }
+}
+
+/// The search domains that the kubelet adds to those of the cluster in a new pod.
+pub fn list_search_domains(paths: &Paths) -> Option<Vec<String>> {
+    let kubelet = KubeletConfig::read(paths, Layers::All).ok()?;
+    let file = kubelet.flags.last_value("resolv-conf").or(kubelet.fields["resolvConf"].as_str())?;
+    let text = fs::known_text(Path::new(file)).assume_absent("no search domain is then probed")?;
+
+    let line = text.lines().rfind(|line| line.split_whitespace().next() == Some("search"))?;
+    Some(line.split_whitespace().skip(1).filter(|domain| *domain != ".").map(str::to_owned).collect())
 }
 
 /// Whether one of these name servers knows the world outside. In an air gap none does. Blocks for seconds.
@@ -174,21 +204,52 @@ mod tests {
         );
     }
 
+    /// Returns the probe's error and its question, if the name server answers with this code.
+    fn answer_with(code: u8, build: impl Fn(SocketAddr) -> NetworkProbe) -> (Option<io::Error>, Vec<u8>) {
+        let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+        let address = server.local_addr().unwrap();
+        let answering = std::thread::spawn(move || {
+            let mut packet = [0; 512];
+            let (length, client) = server.recv_from(&mut packet).unwrap();
+            packet[3] = code;
+            server.send_to(&packet[..length], client).unwrap();
+            packet[QUERY_HEADER.len()..length].to_vec()
+        });
+
+        (build(address).send_once().err(), answering.join().unwrap())
+    }
+
     #[test]
     fn dns_must_answer_without_an_error() {
         for (code, passes) in [(0, true), (2, false)] {
-            let server = UdpSocket::bind("127.0.0.1:0").unwrap();
-            let address = server.local_addr().unwrap();
-            let answering = std::thread::spawn(move || {
-                let mut packet = [0; 512];
-                let (length, client) = server.recv_from(&mut packet).unwrap();
-                packet[3] = code;
-                server.send_to(&packet[..length], client).unwrap();
-                packet[QUERY_HEADER.len()..length].to_vec()
-            });
+            let (error, question) =
+                answer_with(code, |server| NetworkProbe::Resolve { server, name: "a.local.".into() });
 
-            assert_eq!(resolve(address, "a.local.").is_ok(), passes);
-            assert_eq!(answering.join().unwrap(), b"\x01a\x05local\0\0\x01\0\x01");
+            assert_eq!(error.is_none(), passes);
+            assert_eq!(question, b"\x01a\x05local\0\0\x01\0\x01");
         }
+    }
+
+    #[test]
+    fn a_search_domain_must_deny_an_outside_name() {
+        for (code, passes) in [(NO_SUCH_NAME, true), (NO_ERROR, false), (2, false)] {
+            let (error, question) =
+                answer_with(code, |server| NetworkProbe::Search { server, domain: "lan".into() });
+
+            assert_eq!(error.is_none(), passes);
+            assert!(question.starts_with(b"\x07example\x03com\x03lan\0"));
+        }
+    }
+
+    #[test]
+    fn the_search_domains_are_the_last_ones_in_the_kubelets_file() {
+        let root = tempfile::tempdir().unwrap();
+        let (paths, file) = (Paths::under(root.path()), root.path().join("resolv.conf"));
+        fs::write_volatile(&file, b"search old\nsearch home.test .\n# search no\n", 0o600).unwrap();
+        assert_eq!(list_search_domains(&paths), None);
+
+        let fields = format!("resolvConf: {}\n", file.display());
+        crate::config::kubelet::put(&paths, "00-k3s-defaults.conf", &fields).unwrap();
+        assert_eq!(list_search_domains(&paths).unwrap(), ["home.test"]);
     }
 }

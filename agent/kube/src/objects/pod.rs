@@ -75,6 +75,8 @@ pub struct PodStatus {
     pub message: Option<String>,
     #[serde(rename = "podIP")]
     pub address: Option<String>,
+    #[serde(rename = "hostIP")]
+    pub node_address: Option<String>,
     /// When the kubelet accepted the pod, by its own clock.
     pub start_time: Option<String>,
     pub conditions: Conditions,
@@ -83,6 +85,8 @@ pub struct PodStatus {
 
 #[derive(Deserialize)]
 pub struct ContainerStatus {
+    #[serde(default)]
+    pub name: String,
     #[serde(default)]
     pub state: ContainerState,
 }

@@ -3,6 +3,7 @@
 mod containerd;
 mod prober;
 mod tester;
+mod visitor;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::k3s::K3sRole;
 use muster_core::types::labels::POD_TEST;
-use muster_features::pod_tests::network::list_peers;
+use muster_features::pod_tests::network::{list_peers, remark_on_visitors};
 use muster_features::pod_tests::{Assignment, LogClues, PodAnswer, PodReading, PodTests, list_assignments};
 use muster_k3s::service::proxy;
 use muster_k3s::service::repeated_error::find_repeated_error;
@@ -22,11 +23,11 @@ use muster_sys::edge::clock;
 use muster_sys::edge::systemd::Init;
 use tokio::sync::{Semaphore, watch};
 
-use self::prober::Prober;
+use self::prober::{Peers, Prober};
 use self::tester::Tester;
 use crate::engine::client::Reader;
 use crate::engine::context::{Context, Controls};
-use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
 /// The most agents that a server tests at a time.
@@ -40,7 +41,7 @@ pub(super) struct PodTestDriver {
     slots: Arc<Semaphore>,
     log: Probe<LogReader>,
     network: Probe<Prober>,
-    peers: watch::Sender<Vec<String>>,
+    peers: watch::Sender<Peers>,
 }
 
 struct LogReader {
@@ -117,6 +118,12 @@ impl Driver for PodTestDriver {
         self.running.insert(step.into_inner(), receiver);
         Ok(controls.begin_job(tester.run(), |_: &mut Self, ()| {}))
     }
+
+    fn supply(&self, seen: View<'_, PodTests>, supplies: &mut Supplies) {
+        if let Some(round) = &seen.own.reading.round {
+            supplies.warnings.extend(remark_on_visitors(seen.shared(), round));
+        }
+    }
 }
 
 impl PodTestDriver {
@@ -152,13 +159,18 @@ impl PodTestDriver {
 
         let reader = Reader { role, ..context.reader() };
         let PodTestDriver { network, peers, .. } = self;
-        peers.send_if_modified(|last| std::mem::replace(last, list_peers(seen.shared())) != *last);
+        let may_hold = role == K3sRole::Server && !seen.heard().any(|claim| claim.balances);
+        let floating = context.settings.floating_address.filter(|_| may_hold);
+        let wanted = Peers { machines: list_peers(seen.shared()), floating };
+        peers.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
 
         network.run_if(true, || Prober {
             reader,
             init: context.k3s().init.kind(),
             node: context.node.name.clone(),
+            address: seen.node.address,
             cluster_domain: context.settings.k3s.cluster_domain.clone(),
+            began: seen.now,
             peers: peers.subscribe(),
             targets: None,
             failed_rounds: 0,

@@ -1,5 +1,6 @@
-//! Probes the pods' network from this machine, round after round.
+//! Probes the pods' network and the ingress from this machine, round after round.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use muster_features::pod_tests::network::{ProbeResult, Round, Target};
@@ -10,6 +11,7 @@ use muster_sys::edge::systemd::InitKind;
 use muster_sys::edge::{clock, task};
 use tokio::sync::watch;
 
+use super::visitor::visit;
 use crate::engine::client::Reader;
 use crate::engine::tasks::{Output, Sensor};
 
@@ -17,15 +19,25 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 /// After a failure, the interval grows by this step with each round.
 const RETRY_STEP: Duration = Duration::from_secs(2);
 const LONGEST_RETRY_INTERVAL: Duration = Duration::from_secs(20);
-/// For how long targets that answer are used without asking the API.
+/// The longest time for which targets that answer are used without asking the API.
 const TARGETS_LIFETIME: Duration = Duration::from_secs(600);
+
+/// What this machine probes besides itself.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Peers {
+    pub(super) machines: Vec<String>,
+    /// The floating address, if a server such as this machine holds it.
+    pub(super) floating: Option<IpAddr>,
+}
 
 pub(super) struct Prober {
     pub(super) reader: Reader,
     pub(super) init: InitKind,
     pub(super) node: String,
+    pub(super) address: IpAddr,
     pub(super) cluster_domain: String,
-    pub(super) peers: watch::Receiver<Vec<String>>,
+    pub(super) began: Duration,
+    pub(super) peers: watch::Receiver<Peers>,
     pub(super) targets: Option<(Duration, NetworkTargets)>,
     pub(super) failed_rounds: u32,
 }
@@ -33,17 +45,21 @@ pub(super) struct Prober {
 impl Prober {
     async fn find_targets(&mut self, now: Duration) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
+        // A new cluster gets its ingress a little later than its first pods.
         if let Some((read, targets)) = &self.targets
             && has_same_peers
-            && now < *read + TARGETS_LIFETIME
+            && now < *read + TARGETS_LIFETIME.min(read.saturating_sub(self.began))
         {
             return Ok(targets.clone());
         }
 
-        let peers = self.peers.borrow_and_update().clone();
+        let Peers { machines: peers, floating } = self.peers.borrow_and_update().clone();
         let api = self.reader.kube().required("k3s has not written its certificates")?;
         let controller = api.as_network_controller(&self.reader.paths).required("k3s has no controller")?;
-        let targets = api.find_network_targets(&controller, &self.node, &peers).await?;
+        let mut targets = api.find_network_targets(&controller, &self.node, &peers).await?;
+        if targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress) {
+            targets.addresses.extend(floating.map(|at| (Target::FloatingIngress, SocketAddr::new(at, 80))));
+        }
 
         // On a new machine, and in a new cluster, more pods are about to start.
         let has = |wanted: Target| targets.addresses.iter().any(|(target, _)| *target == wanted);
@@ -83,24 +99,43 @@ impl Prober {
             && self.resolves_outside_names().await
         {
             addresses.push((Target::OutsideNames, dns));
+            let domains = network_probe::list_search_domains(&self.reader.paths).unwrap_or_default();
+            addresses.extend(domains.into_iter().map(|domain| (Target::SearchDomain(domain), dns)));
         }
 
         let name = format!("kubernetes.default.svc.{}", self.cluster_domain);
-        let probes = addresses.iter().map(|(target, address)| match target {
-            Target::Service => NetworkProbe::Connect(*address),
-            Target::Machine(_) => NetworkProbe::Reach(*address),
-            Target::OutsideNames => NetworkProbe::ResolveRoot(*address),
-            Target::Dns => NetworkProbe::Resolve { server: *address, name: name.clone() },
-        });
-        let probes: Vec<NetworkProbe> = probes.collect();
-        let (source, errors) = self.send(&sources, probes).await;
+        let (mut probes, mut probed, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        for (target, address) in addresses {
+            probes.push(match &target {
+                Target::Service => NetworkProbe::Connect(address),
+                Target::Machine(_) => NetworkProbe::Reach(address),
+                Target::Dns => NetworkProbe::Resolve { server: address, name: name.clone() },
+                Target::OutsideNames => NetworkProbe::ResolveRoot(address),
+                Target::SearchDomain(domain) => {
+                    NetworkProbe::Search { server: address, domain: domain.clone() }
+                }
+                Target::OwnIngress | Target::Ingress(_) | Target::FloatingIngress => {
+                    results.extend(self.visit_ingress(target, address).await);
+                    continue;
+                }
+            });
+            probed.push((target, address));
+        }
 
-        let results = addresses.into_iter().zip(errors).map(|((target, address), error)| ProbeResult {
-            target,
-            address,
-            error,
-        });
-        Ok(Round { began, source, policies, results: results.collect() })
+        let (source, errors) = self.send(&sources, probes).await;
+        for ((target, address), error) in probed.into_iter().zip(errors) {
+            results.push(ProbeResult { target, address, error });
+        }
+        Ok(Round { began, source, policies, results })
+    }
+
+    async fn visit_ingress(&self, target: Target, address: SocketAddr) -> Option<ProbeResult> {
+        if address.is_ipv4() != self.address.is_ipv4() {
+            return None;
+        }
+        let conntrack = self.reader.paths.data_dir.join("data/current/bin/conntrack");
+        let conntrack = matches!(target, Target::Ingress(_)).then_some(conntrack.as_path());
+        Some(ProbeResult { error: visit(self.address, address.ip(), conntrack).await, target, address })
     }
 }
 

@@ -23,6 +23,7 @@ fn build_page() -> String {
 /// The host's disk cannot be written.
 pub fn install_server(host: &Host) -> Result<()> {
     host.write_mode(&format!("/srv/www{PAGE}"), build_page(), 0o755)?;
+    host.write("/etc/muster/conf.d/60-plain-site.toml", "host.skip = [\"port.shadowed\"]\n")?;
     host.write(UNIT, "[Service]\nExecStart=/bin/busybox httpd -f -p 80 -h /srv/www\n")?;
 
     let link = host.path("/etc/systemd/system/multi-user.target.wants/plain-site.service");

@@ -128,6 +128,10 @@ rules! {
             "another program uses TCP port 2380"
             | "the machine can become an agent, not a server"
             | "`muster doctor` names the program. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
+        HostPortShadowed "host.port.shadowed" Either [Alert]:
+            "a program listens on a port that a pod has taken, or on TCP 80 or 443, which k3s's ingress would take"
+            | "parks a new machine. On a member, only reports it"
+            | "move the program or the Service to another port, or disable Traefik. See [ports that k3s takes](host.md#ports-that-k3s-takes)";
         HostDiskExec "host.disk.exec" Either:
             "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its programs from there"
             | "parks"
@@ -191,9 +195,13 @@ rules! {
             | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
             | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
         PodNetwork "pod-network" Person:
-            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve no outside name, and the machine does"
+            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or visitors do not reach the ingress"
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
+        IngressUnchecked "ingress-unchecked" Person [Remark]:
+            "the cluster has an ingress and only one machine, so nobody checks that its firewall admits visitors"
+            | "connects to the ingress from the machine itself"
+            | "open your site from another computer";
         WorkloadDown "workload-down" Person:
             "a Deployment of `kube-system`, such as CoreDNS, or a system DaemonSet on this machine has had no ready pod for 10 minutes"
             | "only reports it"

@@ -9,14 +9,23 @@ fn machine(n: u8) -> Target {
     Target::Machine(format!("node{n}"))
 }
 
+fn ingress() -> Target {
+    Target::Ingress("node2".into())
+}
+
+fn search_domain() -> Target {
+    Target::SearchDomain("home.test".into())
+}
+
 fn failing(targets: &[Target]) -> Round {
     let result = |target: Target| ProbeResult {
         error: targets.contains(&target).then(|| "no answer".to_owned()),
         address: ([10, 42, 0, 2], 9).into(),
         target,
     };
-    let results =
-        [Target::Service, Target::Dns, Target::OutsideNames, machine(2), machine(3)].map(result).into();
+    let mut all = vec![Target::Service, Target::Dns, Target::OutsideNames, machine(2), machine(3)];
+    all.extend([Target::OwnIngress, ingress(), Target::FloatingIngress, search_domain()]);
+    let results = all.into_iter().map(result).collect();
     Round { source: Some("svclb".into()), results, ..Round::default() }
 }
 
@@ -43,6 +52,11 @@ fn each_part_has_its_own_advice_and_only_a_fault_of_this_machine_cuts_it_off() {
         (vec![machine(3)], Reach::Enough, "a pod on node3", "8472"),
         (vec![Target::Dns, Target::OutsideNames], Reach::Enough, "DNS", "CoreDNS's log"),
         (vec![Target::OutsideNames], Reach::Enough, "outside names", "rollout restart"),
+        (vec![search_domain(), Target::OutsideNames], Reach::Enough, "a name server", "rollout restart"),
+        (vec![search_domain()], Reach::Enough, "home.test", "resolv-conf"),
+        (vec![ingress(), Target::OwnIngress], Reach::Enough, "the ingress", "check that the ingress has"),
+        (vec![ingress(), Target::FloatingIngress], Reach::Enough, "443 of node2", "firewall"),
+        (vec![Target::FloatingIngress], Reach::Enough, "floating address", "ServiceLB"),
     ] {
         let verdict = judge_lasting(&failing(&targets));
         let fault = verdict.fault.unwrap();
@@ -80,6 +94,7 @@ fn a_network_policy_is_no_failure() {
 
     assert!(!has_fault(&[Target::Dns, machine(2), machine(3)], true, false));
     assert!(!has_fault(&[Target::Service, Target::Dns, machine(2)], false, true));
+    assert!(!has_fault(&[ingress(), Target::FloatingIngress, search_domain()], false, true));
     assert!(has_fault(&[Target::Service], true, false), "the API is no pod");
 }
 
@@ -121,4 +136,16 @@ fn a_machine_probes_only_the_next_three_that_are_ready() {
     hears(&mut seen, Claim { ready: Some(false), ..server(9, &born, &ours) }, &ours);
 
     assert_eq!(list_peers(seen.view()), ["node8", "node2", "node3"]);
+}
+
+#[test]
+fn only_a_single_machine_with_an_ingress_says_what_it_cannot_check() {
+    let ours = settings(&[]);
+    let (mut seen, born) = healer(&ours);
+    muster_core::decide::testing::view(&mut seen).peers.clear();
+    assert!(remark_on_visitors(seen.view(), &failing(&[])).is_some());
+    assert_eq!(remark_on_visitors(seen.view(), &Round::default()), None);
+
+    hears(&mut seen, server(2, &born, &ours), &ours);
+    assert_eq!(remark_on_visitors(seen.view(), &failing(&[])), None);
 }

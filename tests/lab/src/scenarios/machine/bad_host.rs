@@ -14,6 +14,8 @@ use crate::scenarios::context::Context;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("bad-api-port", "port 6443 is taken", api_port),
+    Scenario::new("bad-web-port", "a web server has the port that the ingress would take", web_port)
+        .stand_in_only("the lab disables the ingress of a real one"),
     Scenario::new("bad-gossip-port", "the gossip port is taken", gossip_port),
     Scenario::new("bad-no-default-route", "there is no default route", no_default_route),
     Scenario::new(
@@ -64,6 +66,12 @@ fn taken(ctx: &mut Context, complaint: &Complaint, listen: &str, port: u16) -> R
 
 pub(super) fn api_port(ctx: &mut Context) -> Result<()> {
     taken(ctx, &rules::API_PORT, "TCP-LISTEN:6443,fork,reuseaddr", 6443)
+}
+
+fn web_port(ctx: &mut Context) -> Result<()> {
+    let complaint =
+        Complaint { rules: &["host.port.shadowed"], phases: &["parked"], words: &["TCP port 80"] };
+    taken(ctx, &complaint, "TCP-LISTEN:80,fork,reuseaddr", 80)
 }
 
 pub(super) fn gossip_port(ctx: &mut Context) -> Result<()> {

@@ -1,6 +1,7 @@
 //! Pods, their network and their volumes.
 
 pub(super) mod emptied_disk;
+mod ingress;
 mod pod_network;
 pub(super) mod pod_test;
 mod spread_add_ons;
@@ -12,6 +13,7 @@ use super::Scenario;
 pub(super) const FILES: &[&[Scenario]] = &[
     pod_test::SCENARIOS,
     pod_network::SCENARIOS,
+    ingress::SCENARIOS,
     spread_add_ons::SCENARIOS,
     volumes::SCENARIOS,
     emptied_disk::SCENARIOS,

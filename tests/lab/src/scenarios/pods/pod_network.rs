@@ -24,18 +24,18 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .after("pod-network")
         .real_only(NEEDS_PODS)
         .long(),
-    Scenario::new("pods-outside-names", "an air gap is quiet; a name server that only the machine uses is reported, and the advice helps", change_name_server)
+    Scenario::new("pods-outside-names", "an air gap is quiet; a name server that only the machine uses and a search domain with a wildcard are reported, and the advice helps", change_name_server)
         .real_only(NEEDS_PODS).long(),
 ];
 
 /// The reports of the pod test on a host, each with its advice.
-fn list_reports(host: &Host) -> Vec<String> {
+pub(super) fn list_reports(host: &Host) -> Vec<String> {
     let reasons = host.status().unwrap_or_default().why.into_iter();
     let reports = reasons.filter(|why| ["pod-network", "pods-do-not-start"].contains(&&*why.rule));
     reports.map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect()
 }
 
-fn await_report(ctx: &mut Context, host: &Host, fact: &str, words: &[&str]) -> Result<()> {
+pub(super) fn await_report(ctx: &mut Context, host: &Host, fact: &str, words: &[&str]) -> Result<()> {
     let began = Instant::now();
     let report = ctx.until(&format!("{} reports {words:?}", host.name), 40, || {
         Ok(list_reports(host).into_iter().find(|report| words.iter().all(|word| report.contains(word))))
@@ -47,7 +47,7 @@ fn await_report(ctx: &mut Context, host: &Host, fact: &str, words: &[&str]) -> R
     Ok(())
 }
 
-fn await_cure(ctx: &Context, hosts: &[Host]) -> Result<()> {
+pub(super) fn await_cure(ctx: &Context, hosts: &[Host]) -> Result<()> {
     ctx.until("nothing is reported", 12, || {
         Ok(hosts.iter().all(|host| list_reports(host).is_empty()).then_some(()))
     })
@@ -131,5 +131,20 @@ while True:
     await_report(ctx, server, "outside", &["the pod coredns", "outside names", ADVICE])?;
 
     server.shell(ADVICE)?;
-    await_cure(ctx, &hosts)
+    await_cure(ctx, &hosts)?;
+
+    server.shell("cp /etc/resolv.conf /etc/pods-resolv.conf && echo search home.test >> /etc/resolv.conf")?;
+    await_report(ctx, server, "search", &["search domain home.test", "resolv-conf"])?;
+
+    server.shell("muster config set k3s.server-config.resolv-conf /etc/pods-resolv.conf --yes")?;
+    ctx.until("nothing is reported with the pods' own file", 40, || {
+        let is_applied =
+            server.shell("grep -r pods-resolv /var/lib/rancher/k3s/agent/etc/kubelet.conf.d").is_ok();
+        Ok((is_applied && server.shell("muster health --all").is_ok()).then_some(()))
+    })?;
+    ctx.throughout(90, || {
+        let reports = list_reports(server);
+        ensure!(reports.is_empty(), "{reports:?}");
+        Ok(())
+    })
 }

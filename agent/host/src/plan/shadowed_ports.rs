@@ -1,0 +1,112 @@
+//! Finds the programs whose port a pod takes. Packet rules do that, so nothing fails to bind.
+
+use muster_core::profile::Protocol;
+use muster_core::types::Known;
+use muster_k3s::service::host_ports::HostPort;
+
+use super::{HostWanted, RowResult};
+use crate::{K3sOptions, Listener, LiveFacts};
+
+const INGRESS: [&str; 2] = ["traefik", "servicelb"];
+const INGRESS_PORTS: [u16; 2] = [80, 443];
+
+pub(super) fn has_ingress(disabled: &[String], options: &K3sOptions) -> bool {
+    INGRESS.iter().all(|name| {
+        !disabled.iter().any(|one| one == name) && !options.has_argument("disable", name).any(|is| is)
+    })
+}
+
+pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    // Once the ingress runs, its pods show which ports it has, and on which machines.
+    let is_off = INGRESS.iter().any(|name| live.disabled_add_ons.contains(name));
+    let is_new = !wanted.k3s_runs && live.k3s.yes().is_none();
+    let ingress_is_coming = wanted.has_ingress && (is_off || is_new);
+
+    for listener in try_fact!(live.listeners)? {
+        let port = format!("{} port {}", listener.protocol.word().to_uppercase(), listener.port);
+        let owner = listener.owner.as_ref().map_or("another program".to_owned(), |name| format!("`{name}`"));
+        let victim = format!("{port} from {owner}, which listens on {}", listener.address);
+
+        if let Some(taken) = live.host_ports.iter().find(|taken| shadows(taken, listener)) {
+            return Some(RowResult::missing(
+                format!("the pod {} has taken {victim}", taken.pod),
+                "give that pod, its LoadBalancer Service or the program another port. For Traefik, you can also set \
+                 k3s.disable = [\"traefik\"]. If the pod should get these clients, add \"port.shadowed\" to host.skip",
+            ));
+        }
+        if ingress_is_coming && listener.protocol == Protocol::Tcp && INGRESS_PORTS.contains(&listener.port) {
+            return Some(RowResult::missing(
+                format!("k3s's ingress, Traefik, would take {victim}"),
+                "stop that program or move it to another port. To keep it, set k3s.disable = [\"traefik\"] for the \
+                 cluster. If your ingress uses other ports or machines, add \"port.shadowed\" to host.skip",
+            ));
+        }
+    }
+    None
+}
+
+fn shadows(taken: &HostPort, listener: &Listener) -> bool {
+    taken.port == u64::from(listener.port)
+        && taken.protocol == listener.protocol.word()
+        && taken
+            .address
+            .is_none_or(|address| address == listener.address || listener.address.is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::profile::Blocks;
+
+    use super::*;
+    use crate::testing::copy_of;
+    use crate::{HostFacts, HostFinding, Scope, Tree, plan, probe_as};
+
+    fn listening(protocol: Protocol, port: u16) -> HostFacts {
+        let mut facts = probe_as(&Tree::new(copy_of("debian-12.cloud-vm.by-hand").path()), Scope::Live);
+        let listener = Listener { protocol, address: [10, 0, 0, 5].into(), port, inode: 1, owner: None };
+        facts.live.as_mut().unwrap().listeners = Known::Yes(vec![listener]);
+        facts
+    }
+
+    fn find(facts: &HostFacts, has_ingress: bool, k3s_runs: bool) -> Option<HostFinding> {
+        let wanted = HostWanted { has_ingress, k3s_runs, ..HostWanted::default() };
+        plan(facts, &wanted).findings.into_iter().find(|finding| finding.row == "port.shadowed")
+    }
+
+    #[test]
+    fn a_web_server_keeps_k3s_out_unless_the_ingress_is_disabled() {
+        let facts = listening(Protocol::Tcp, 443);
+        assert_eq!(find(&facts, true, false).unwrap().blocks, Blocks::Everything);
+        assert_eq!(find(&facts, false, false), None);
+        assert_eq!(find(&listening(Protocol::Udp, 443), true, false), None);
+
+        let mut settings = settings(&[]);
+        assert!(HostWanted::of(&settings, false, true).has_ingress);
+        settings.k3s.disable.push("servicelb".into());
+        assert!(!HostWanted::of(&settings, false, true).has_ingress);
+        assert!(!has_ingress(&[], &K3sOptions::of_roles(&["disable: [traefik]"])));
+    }
+
+    #[test]
+    fn a_member_is_warned_only_while_the_ingress_is_being_enabled() {
+        let mut facts = listening(Protocol::Tcp, 80);
+        assert_eq!(find(&facts, true, true), None, "its ingress has other ports");
+
+        facts.live.as_mut().unwrap().disabled_add_ons = r#"["traefik"]"#.into();
+        assert!(find(&facts, true, true).unwrap().why.detail.contains("would take TCP port 80"));
+    }
+
+    #[test]
+    fn a_host_port_shadows_only_its_own_protocol_and_address() {
+        for (protocol, address, is_reported) in
+            [("udp", None, true), ("tcp", None, false), ("udp", Some([10, 0, 0, 6].into()), false)]
+        {
+            let mut facts = listening(Protocol::Udp, 53);
+            let taken = HostPort { pod: "svclb-dns".into(), protocol: protocol.into(), address, port: 53 };
+            facts.live.as_mut().unwrap().host_ports.push(taken);
+
+            assert_eq!(find(&facts, false, true).is_some(), is_reported, "{protocol} {address:?}");
+        }
+    }
+}
