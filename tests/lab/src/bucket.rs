@@ -144,6 +144,10 @@ impl Bucket {
         self.state().objects.get(key).map(|object| object.body.clone())
     }
 
+    pub fn put(&self, key: &str, body: Vec<u8>) {
+        self.state().objects.insert(key.to_owned(), Object { body, written: SystemTime::now() });
+    }
+
     pub fn delete(&self, key: &str) {
         self.state().objects.remove(key);
     }

@@ -1,12 +1,16 @@
 //! A rotation without options locks out whoever knows the old token, and nobody else.
 
+use std::net::SocketAddr;
+
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::leak::{answer, credentials, only_the_new_passwords_open};
 use crate::conf;
 use crate::host::Host;
 use crate::lab::Lab;
+use crate::scenarios::address::floating;
 use crate::scenarios::context::Context;
+use crate::writer::Writer;
 
 fn add_worker(ctx: &mut Context, lab: &mut Lab, index: u8, token: &str) -> Result<Host> {
     let worker = ctx.add_host(lab, index, &format!("node{index}"))?;
@@ -20,16 +24,16 @@ fn read_agent_password(host: &Host) -> Result<String> {
     host.shell("sed 's/.*://' /etc/rancher/k3s/muster-agent-token")
 }
 
-/// Whether the API lets a kubeconfig list Secrets. Any other answer than "forbidden" is an error.
-fn has_rights(server: &Host, kubeconfig: &str) -> Result<bool> {
+/// Whether the API lets a kubeconfig on `host` list Secrets. Any other answer than "forbidden" is an error.
+pub(super) fn has_rights(host: &Host, server: &Host, kubeconfig: &str) -> Result<bool> {
     let mut flags = String::new();
     for (flag, field) in [("cert", "client-certificate-data"), ("key", "client-key-data")] {
-        server.shell(&format!("sed -n 's/.*{field}: //p' /root/{kubeconfig} | base64 -d >/root/{flag}"))?;
+        host.shell(&format!("sed -n 's/.*{field}: //p' /root/{kubeconfig} | base64 -d >/root/{flag}"))?;
         flags += &format!(" --{flag} /root/{flag}");
     }
 
-    let url = "https://127.0.0.1:6443/api/v1/namespaces/kube-system/secrets";
-    match server.shell(&format!("curl -sk -m 5{flags} -o /dev/null -w '%{{http_code}}' {url}"))?.trim() {
+    let url = format!("https://{}:6443/api/v1/namespaces/kube-system/secrets", server.address());
+    match host.shell(&format!("curl -sk -m 5{flags} -o /dev/null -w '%{{http_code}}' {url}"))?.trim() {
         "200" => Ok(true),
         "403" => Ok(false),
         other => bail!("the API answers {other} to {kubeconfig}"),
@@ -38,7 +42,7 @@ fn has_rights(server: &Host, kubeconfig: &str) -> Result<bool> {
 
 fn only_the_new_kubeconfig_has_rights(ctx: &Context, server: &Host, seconds: u64) -> Result<()> {
     ctx.until("only the new kubeconfig has rights", seconds, || {
-        let rights = ["old.yaml", "new.yaml"].map(|file| has_rights(server, file).ok());
+        let rights = ["old.yaml", "new.yaml"].map(|file| has_rights(server, server, file).ok());
         Ok((rights == [Some(false), Some(true)]).then_some(()))
     })
 }
@@ -56,7 +60,7 @@ pub(super) fn by_default(ctx: &mut Context) -> Result<()> {
     );
 
     server.shell("muster kubeconfig >/root/old.yaml")?;
-    ensure!(has_rights(&server, "old.yaml")?, "the kubeconfig has no rights to begin with");
+    ensure!(has_rights(&server, &server, "old.yaml")?, "the kubeconfig has no rights to begin with");
     let backup: serde_json::Value = serde_json::from_str(&server.shell("muster backup now --output json")?)?;
 
     let done = server.inside(&["muster", "token", "rotate"], ctx.limit(150))?;
@@ -92,4 +96,32 @@ pub(super) fn by_default(ctx: &mut Context) -> Result<()> {
     ensure!(restored.success(), "{}{}", restored.stdout, restored.stderr);
     only_the_new_kubeconfig_has_rights(ctx, &server, 60)?;
     only_the_new_passwords_open(ctx, std::slice::from_ref(&server), &old, 180)
+}
+
+pub(super) fn on_three_servers(ctx: &mut Context) -> Result<()> {
+    let (file, settings) = floating::SETTINGS;
+    let lab = ctx.cluster().servers(3).default_waits().file(file, settings).up()?;
+    let first = floating::holder(ctx, &lab, "a server has the address", 60, None)?;
+    let old = credentials(&first)?;
+    for server in &lab.hosts {
+        ensure!(old.iter().all(|one| answer(server, one) == "200"), "{} refuses the passwords", server.name);
+    }
+    first.shell("muster kubeconfig >/root/old.yaml")?;
+    let client = Writer::start(&lab.net(), &first, SocketAddr::new(floating::ADDRESS.parse()?, 6443))?;
+
+    let done = first.inside(&["muster", "token", "rotate", "--wait"], ctx.limit(400))?;
+    ensure!(done.success(), "{}", done.stderr);
+    ctx.fact("said", &*done.stderr);
+    for server in &lab.hosts {
+        let is_open = old.iter().any(|one| answer(server, one) == "200");
+        ensure!(!is_open, "the command has ended, and {} accepts an old password", server.name);
+    }
+    only_the_new_passwords_open(ctx, &lab.hosts, &old, 60)?;
+    first.shell("muster kubeconfig >/root/new.yaml")?;
+    only_the_new_kubeconfig_has_rights(ctx, &first, 5)?;
+
+    let met = client.stop(&lab.hosts)?;
+    ctx.fact("writes", met.writes);
+    ensure!(met.writes > 0 && met.lost.is_empty(), "writes have failed: {:?}", met.lost);
+    Ok(())
 }

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 
+use super::lockout::has_rights;
 use crate::host::Host;
 use crate::probe;
 use crate::scenarios::context::Context;
@@ -32,6 +33,27 @@ fn remove(ctx: &mut Context, server: &Host, name: &str) -> Result<()> {
     ensure!(done.success() && said.contains("is revoked:") && said.contains("muster token rotate"), "{said}");
     ctx.fact(&format!("remove {name}"), said);
     Ok(())
+}
+
+/// With its API down, a server has only its file. If that is damaged, any caller may be a removed machine.
+fn damage_record(ctx: &Context, server: &Host, member: &Host, removed: &Host) -> Result<()> {
+    let await_status = |host: &Host, wanted: &str| {
+        ctx.until(&format!("{} gets {wanted}", host.name), 60, || {
+            Ok(ask_for_settings(host, server).ok().filter(|status| status == wanted))
+        })
+    };
+    server.shell(
+        "systemctl stop k3s && echo damaged >/var/lib/muster/removed-machines.json && systemctl restart muster",
+    )?;
+    ctx.reports_file(server, "removed-machines.json")?;
+    ctx.throughout(10, || {
+        ensure!(ask_for_settings(removed, server)? == "503", "the server answers without its record");
+        Ok(())
+    })?;
+
+    server.shell("systemctl start k3s")?;
+    await_status(member, "200")?;
+    await_status(removed, "403").map(drop)
 }
 
 pub(super) fn gets_nothing(ctx: &mut Context) -> Result<()> {
@@ -79,6 +101,14 @@ pub(super) fn gets_nothing(ctx: &mut Context) -> Result<()> {
         Ok((probe::nodes(server)?.get(&off.name) == Some(&true)).then_some(()))
     })?;
 
+    damage_record(ctx, server, off, running)?;
+
+    // Until the rotation, the token on its disk makes it an administrator.
+    let kubeconfig =
+        format!("muster kubeconfig --server {} --token-file /etc/muster/token", server.address());
+    running.shell(&format!("{kubeconfig} >/root/admin.yaml"))?;
+    ensure!(has_rights(running, server, "admin.yaml")?, "the token gives no rights to begin with");
+
     let rotated = server.inside(&["muster", "token", "rotate", "--keep-passwords"], ctx.limit(150))?;
     ensure!(rotated.success(), "{}", rotated.stderr);
     ctx.until("the machine that returned has the new token", 30, || {
@@ -88,5 +118,7 @@ pub(super) fn gets_nothing(ctx: &mut Context) -> Result<()> {
     ctx.throughout(15, || {
         ensure!(!has_token(running, &rotated.stdout), "the removed machine has the new token");
         Ok(())
-    })
+    })?;
+    ensure!(!has_rights(running, server, "admin.yaml")?, "its kubeconfig outlasts the rotation");
+    running.refuses(&kubeconfig).map(drop)
 }

@@ -27,6 +27,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         super::lockout::by_default,
     ),
     Scenario::new(
+        "token-three-servers",
+        "muster token rotate --wait on three servers while a client writes: no write fails, and none accepts the old passwords afterwards",
+        super::lockout::on_three_servers,
+    ).long(),
+    Scenario::new(
         "token-removed",
         "a removed machine gets no backup, setting or new token, also if it was off or the cluster is restored; it returns only when an administrator says so",
         super::removed::gets_nothing,
