@@ -12,6 +12,8 @@ locals {
     [
       "servers = ${var.servers}",
       "founding = \"${var.founding}\"",
+      # The firewall closes its port on the public interface.
+      "k3s.flannel-backend = \"vxlan\"",
     ],
     var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],

@@ -11,6 +11,7 @@ use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{ClusterId, Why, lock};
 use muster_sys::edge::clock;
+use muster_sys::edge::net::netif;
 
 use super::driver::Tick;
 use super::host::duplicates::same_address;
@@ -126,6 +127,11 @@ impl Real {
         seen.due = self.host.is_due(now, self.k3s.release());
         seen.address_shared_with =
             same_address(&self.peers.duplicates.hashes, &self.node.name, self.node.address, peers);
+        if record.data == Data::None {
+            // If the interfaces cannot be listed, the node's own address counts as exposed.
+            let own = self.node.address;
+            seen.public_address = netif::find_public_address(own).unwrap_or(Some(own));
+        }
         self.k3s.report_foreign_k3s(record, &mut seen);
         let heard = || peers.peers.values().map(|peer| &peer.claim);
         let is_ours = |host: &str| {

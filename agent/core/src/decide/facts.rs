@@ -196,6 +196,8 @@ pub struct HostSeen {
     pub firewall: Option<Obstacle>,
     /// The other live machines that claim this machine's address.
     pub address_shared_with: Vec<String>,
+    /// A public address next to the node's own. It is read only while the machine has no data.
+    pub public_address: Option<IpAddr>,
     /// The servers' ports that this machine cannot reach, one for each port number.
     pub closed_ports: Vec<ClosedPort>,
 }

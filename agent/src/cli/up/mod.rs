@@ -14,7 +14,6 @@ use muster_client::cli::terminal::screen::Detail;
 use muster_client::cli::{DONE, runtime};
 use muster_config::Env;
 use muster_core::config::Settings;
-use muster_core::config::discovery::is_public;
 use muster_core::status::Status;
 use muster_host::{Scope, Tree};
 use muster_k3s::release::fetch::{AskVersion, RunBinary};
@@ -22,6 +21,7 @@ use muster_k3s::settings::{load, load_making_token};
 use muster_k3s::{PACKAGED, program};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::{self, text};
+use muster_sys::edge::net::netif::find_public_address;
 use muster_sys::edge::systemd::{self, InitKind};
 
 use crate::engine::start::node_address;
@@ -97,8 +97,8 @@ fn has_created_cluster(status: &Status) -> bool {
 
 /// Without the kernel module, the agent asks for a choice: `vxlan-public`.
 fn needs_wireguard(settings: &Settings) -> bool {
-    if settings.k3s.flannel_backend_named || !node_address(settings).is_ok_and(|choice| is_public(choice.ip))
-    {
+    let Ok(choice) = node_address(settings) else { return false };
+    if settings.k3s.flannel_backend_named || !matches!(find_public_address(choice.ip), Ok(Some(_))) {
         return false;
     }
     let files = muster_host::probe_as(&Tree::new(Path::new("/")), Scope::Live).files;

@@ -267,11 +267,13 @@ fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<Rule
     stays_out(Phase::Seeking, api::hinders(seen, settings)?)
 }
 
-/// Anybody who reaches VXLAN's port can send packets into the pod network. WireGuard needs another port and a
-/// kernel module on every machine, so the operator chooses. A cluster that is restored or continued keeps its backend.
+/// VXLAN listens on every address, and anybody who reaches it can send packets into the pod network. WireGuard needs
+/// another port and a kernel module on every machine, so the operator chooses. A cluster that is restored or continued
+/// keeps its backend.
 fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    let address = seen.node.address;
-    if settings.k3s.flannel_backend_named || !is_public(address) || seen.record.data != Data::None {
+    let own = seen.node.address;
+    let address = if is_public(own) { own } else { seen.host.public_address? };
+    if settings.k3s.flannel_backend_named || seen.record.data != Data::None {
         return None;
     }
     let is_in_database = seen.database.yes().is_some_and(|database| database.keys == Keys::Saved);

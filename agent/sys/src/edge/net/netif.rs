@@ -8,6 +8,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use ipnet::IpNet;
+use muster_core::config::discovery::is_public;
 
 pub use super::is_private;
 use super::link::{LinkKind, kind_of};
@@ -363,8 +364,7 @@ fn only_public(peers: &PeerHints, choice: &Choice, settings: AddressSettings<'_>
         || [settings.ips, settings.kept, settings.founders, settings.for_k3s]
             .iter()
             .any(|list| list.contains(&own));
-    let is_public = !is_private(own) && !is_shared(own) && kind_of(&choice.interface) == LinkKind::Machine;
-    if is_named || !is_public {
+    if is_named || is_private(own) || is_shared(own) || kind_of(&choice.interface) != LinkKind::Machine {
         return None;
     }
 
@@ -479,6 +479,21 @@ pub fn addresses() -> Result<Vec<Address>, AddressError> {
     Ok(if_addrs::get_if_addrs().map_err(unreadable)?.into_iter().map(address).collect())
 }
 
+/// An address in the family of `own` at which strangers may reach this machine, even if `own` is private.
+pub fn find_public_address(own: IpAddr) -> Result<Option<IpAddr>, AddressError> {
+    Ok(find_public(&addresses()?, own))
+}
+
+fn find_public(addresses: &[Address], own: IpAddr) -> Option<IpAddr> {
+    for address in addresses {
+        let leads_outside = address.ip == own || kind_of(&address.interface) == LinkKind::Machine;
+        if leads_outside && address.ip.is_ipv4() == own.is_ipv4() && is_public(address.ip) {
+            return Some(address.ip);
+        }
+    }
+    None
+}
+
 pub fn prefix_of(interface: &if_addrs::Interface) -> u8 {
     match &interface.addr {
         if_addrs::IfAddr::V4(v4) => v4.prefixlen,
@@ -528,6 +543,20 @@ mod tests {
 
     fn ip(text: &str) -> IpAddr {
         text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_public_address_counts_on_every_interface_that_leads_outside() {
+        for (interface, other, counts) in [
+            ("eth1", "203.0.113.1", true),
+            ("eth1", "192.168.0.1", false),
+            ("eth1", "2001:db8::1", false),
+            ("dummy0", "203.0.113.254", false),
+            ("docker0", "172.80.0.1", false),
+        ] {
+            let all = addresses(&[("eth0", "10.0.0.11", 24), (interface, other, 24)]);
+            assert_eq!(find_public(&all, ip("10.0.0.11")), counts.then(|| ip(other)), "{interface} {other}");
+        }
     }
 
     const HOST: [(&str, &str, u8); 6] = [

@@ -7,7 +7,7 @@ use crate::scenarios::{Context, Scenario};
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "public-address",
-    "on a public address, muster up chooses WireGuard; without that module it waits for a choice",
+    "with a public address next to the private one, muster up chooses WireGuard; without that module it waits for a choice",
     choose_backend,
 )];
 
@@ -26,7 +26,8 @@ fn choose_backend(ctx: &mut Context) -> Result<()> {
     lab.booted(&lab.hosts, ctx.limit(30))?;
     host.shell(&format!("ip address add {ADDRESS}/24 dev host0"))?;
     let up = format!(
-        "muster up --no-wait --servers 1 --node-ip {ADDRESS} --k3s-version {} --k3s-sources {}",
+        "muster up --no-wait --servers 1 --node-ip {} --k3s-version {} --k3s-sources {}",
+        host.address(),
         lab.version,
         conf::K3S_SOURCE
     );

@@ -261,6 +261,10 @@ fn a_public_address_creates_no_cluster_until_a_backend_is_chosen_and_still_resto
     let mut ours = settings(&[]);
     let mut seen = alone(&ours);
     hears(&mut seen, claim(2, &ours), &ours);
+    let mut with_two_addresses = seen.clone();
+    with_two_addresses.host.public_address = Some([203, 0, 113, 1].into());
+    assert_eq!(rule(&decide(&with_two_addresses, &ours)), "vxlan-public");
+
     seen.node.address = [203, 0, 113, 1].into();
     assert_eq!(rule(&decide(&seen, &ours)), "vxlan-public");
 
