@@ -65,8 +65,6 @@ impl Installed {
 /// The installation failed. The previous binary is untouched.
 #[derive(Debug, thiserror::Error)]
 pub enum InstallError {
-    #[error("no source for the k3s binary is configured: set k3s.sources")]
-    NoSource,
     #[error("another process is installing k3s: it holds {}", lock.display())]
     Busy { lock: PathBuf },
     /// A directory that is needed cannot be made, or the lock in it cannot be taken.
@@ -150,9 +148,6 @@ pub async fn install_with_peers(
     ask: &dyn AskVersion,
     progress: &watch::Sender<Progress>,
 ) -> Result<Installed, InstallError> {
-    if wanted.settings.sources.is_empty() {
-        return Err(InstallError::NoSource);
-    }
     let directory = fs::directory_of(wanted.target);
     // Hold the lock until the rename, so that no other process writes to a verified file.
     let _lock = lock(wanted.lock)?;

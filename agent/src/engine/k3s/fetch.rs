@@ -26,6 +26,8 @@ use crate::engine::tasks::Job;
 const BACK_OFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(60));
 /// The file in the state directory that is locked during an installation.
 pub(crate) const INSTALL_LOCK: &str = "k3s-install.lock";
+const MIRROR_SKIPPED: &str = "no mirror is used, because k3s.sha256 is the checksum of another release. Set \
+                              k3s.version and k3s.sha256 to this one";
 
 pub(crate) struct Fetch {
     /// Its result is the release that is in place; `None` if the attempt was withdrawn.
@@ -116,7 +118,14 @@ impl Fetch {
         let sum =
             requested.zip(Arch::here()).and_then(|(requested, arch)| requested.sums.get(&arch.to_string()));
         let sha256 = settings.sha256.as_ref().filter(|_| settings.version == release).or(sum).cloned();
-        K3sSettings { version: release.to_owned(), sha256, ..settings.clone() }
+        let mut k3s = K3sSettings { version: release.to_owned(), sha256, ..settings.clone() };
+
+        // An operator who pins one release does not trust a mirror's own checksum for another.
+        if settings.sha256.is_some() {
+            let mirrors = self_verified(&k3s);
+            k3s.sources.retain(|source| !matches!(source, BinarySource::Url(url) if mirrors.contains(url)));
+        }
+        k3s
     }
 
     /// The release that k3s starts with next, given the installed one. `None` while it is unknown: a local
@@ -217,9 +226,7 @@ impl Fetch {
             Some(Aim::Keep(_)) => return,
             None => settings.clone(),
         };
-        if settings.sha256.is_some() && !self_verified(&k3s).is_empty() {
-            tracing::warn!(version = %k3s.version, "k3s.sha256 is that of another release, so a mirror provides this one's checksum");
-        }
+        let skips_mirror = k3s.sources != settings.sources;
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
         let staged = matches!(self.aim, Some(Aim::Prepare(_)));
@@ -258,8 +265,9 @@ impl Fetch {
             let installed = tokio::select! {
                 biased;
                 () = withdrawal => return Ok(None),
-                installed = fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress) => installed?,
+                installed = fetch::install_with_peers(&wanted, Some(&peers), &RunBinary, &progress) => installed,
             };
+            let installed = if skips_mirror { installed.context(MIRROR_SKIPPED)? } else { installed? };
             if is_broken && matches!(installed, Installed::Done { .. }) {
                 has_replaced_broken.store(true, Ordering::Relaxed);
             }
@@ -401,5 +409,17 @@ mod tests {
         assert_eq!(sum(&ours.version).as_deref(), Some("configured"));
         assert_eq!(sum(&request.release).as_deref(), Some("requested"));
         assert_eq!(sum("v1.34.2+k3s1"), None);
+    }
+
+    #[test]
+    fn a_pinned_checksum_keeps_a_mirror_from_verifying_another_release() {
+        let sources = vec![BinarySource::Path("/opt/k3s".into()), BinarySource::Url("https://mirror".into())];
+        let trusting = K3sSettings { sources: sources.clone(), ..muster_k3s::testing::settings() };
+        let pinned = K3sSettings { sha256: Some("ab".repeat(32)), ..trusting.clone() };
+        let fetch = Fetch::new(Arc::default(), no_peers());
+
+        assert_eq!(fetch.settings_for(&trusting, "v1.34.2+k3s1").sources, sources);
+        assert_eq!(fetch.settings_for(&pinned, &pinned.version).sources, sources);
+        assert_eq!(fetch.settings_for(&pinned, "v1.34.2+k3s1").sources, sources[..1]);
     }
 }
