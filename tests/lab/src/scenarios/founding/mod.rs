@@ -4,6 +4,7 @@ mod death;
 mod divide;
 mod form;
 mod large_founding;
+mod obstacles;
 mod public;
 mod surroundings;
 
@@ -16,4 +17,5 @@ pub(super) const FILES: &[&[Scenario]] = &[
     large_founding::SCENARIOS,
     surroundings::SCENARIOS,
     public::SCENARIOS,
+    obstacles::SCENARIOS,
 ];

@@ -30,6 +30,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .long(),
     Scenario::new("invite-reboot", "an invitation as user-data, on a machine that reboots for a new kernel", invitation).long(),
+    Scenario::new("unattended-runcmd", "runcmd opens the network that the download and an invitation need", late_network).long(),
 ];
 
 const HOME: &str = "/home/user";
@@ -335,4 +336,31 @@ fn invitation(ctx: &mut Context) -> Result<()> {
     new.start()?;
     ctx.formed(&lab, &lab.hosts, 1, 180)?;
     check_rebooted(ctx, new)
+}
+
+fn late_network(ctx: &mut Context) -> Result<()> {
+    const OPENED_BY_RUNCMD: &str = "bootcmd: [iptables -I OUTPUT -o host0 -p tcp -j REJECT]\n\
+                                    runcmd: [iptables -D OUTPUT -o host0 -p tcp -j REJECT]\n";
+    let lab = ctx.cluster().agents(2).default_waits().without_muster().off()?;
+    let [server, invited, desk] = &lab.hosts[..] else { bail!("three hosts") };
+    let mirror = Mirror::open(ctx, &lab)?;
+    let user = Workstation::start(ctx, desk)?;
+
+    let user_data =
+        user.write_user_data(ctx, &mirror, &format!("--servers 1 --founders {}", server.address()))?;
+    prepare_plain_host(ctx, server, &(user_data + OPENED_BY_RUNCMD))?;
+    server.start()?;
+    ctx.formed(&lab, &lab.hosts[..1], 1, 180)?;
+
+    prepare_plain_host(ctx, invited, &(server.shell("muster invite --cloud-init")? + OPENED_BY_RUNCMD))?;
+    invited.start()?;
+    ctx.formed(&lab, &lab.hosts[..2], 1, 180)?;
+    for host in [server, invited] {
+        done(ctx, host)?;
+        host.shell("grep -q 'keeps trying in the background' /var/log/cloud-init-output.log")?;
+        ctx.until("no script is left for the next boot", 30, || {
+            Ok(host.shell("ls /var/lib/cloud/scripts/per-boot")?.is_empty().then_some(()))
+        })?;
+    }
+    Ok(())
 }
