@@ -1,6 +1,7 @@
 //! Gives a new machine the name, the token, the settings and the files of a backup's cluster.
 //!
-//! Settings and files that the machine has stay as they are. Those of `muster config` follow with the restore.
+//! Settings and files that the machine has stay as they are. Those of `muster config` follow with the restore,
+//! except the discovery.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -51,15 +52,9 @@ pub(super) struct Unpacked<'a> {
 impl Unpacked<'_> {
     /// Where the cluster may answer: at its machines, and at the common addresses, which an earlier restore has taken.
     pub(super) fn list_api_urls(&self) -> anyhow::Result<BTreeSet<String>> {
-        let mut values =
-            Vec::from_iter(self.read_settings().into_iter().map(|one| (one.key.to_owned(), one.value)));
-        if let Some(revisions) = revision::FILE.read(self.root).into_result()? {
-            values.extend(revisions.in_force().values.clone());
-        }
-
         let mut urls = BTreeSet::from_iter(self.machines.iter().copied().map(server_url));
-        for (key, value) in values {
-            match (key.as_str(), value) {
+        for setting in self.read_files().into_iter().chain(self.read_in_force()?) {
+            match (setting.key, setting.value) {
                 ("api.floating-address", Json::String(address)) => {
                     urls.extend(address.parse().map(server_url))
                 }
@@ -72,8 +67,23 @@ impl Unpacked<'_> {
         Ok(urls)
     }
 
-    fn read_settings(&self) -> Vec<ExplicitSetting> {
+    /// The settings for the new machine. It needs the discovery before the restore, to find a cluster that lives.
+    fn read_settings(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
+        let mut settings = self.read_files();
+        settings.retain(|setting| !is_discovery(setting));
+        settings.extend(self.read_in_force()?.into_iter().filter(is_discovery));
+        Ok(settings)
+    }
+
+    fn read_files(&self) -> Vec<ExplicitSetting> {
         explicit_settings(self.root, &Env::default().without_cluster(), &Flags::default())
+    }
+
+    /// The files' settings with the changes of `muster config`.
+    fn read_in_force(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
+        let revisions = revision::FILE.read(self.root).into_result()?;
+        let revision = revisions.map(|all| all.in_force().clone()).unwrap_or_default();
+        Ok(explicit_settings(self.root, &Env::default().with_revision(revision), &Flags::default()))
     }
 
     /// Whether the machine that made it looked for others by a scan.
@@ -121,7 +131,7 @@ impl Setup {
         );
 
         let own = explicit_settings(Path::new("/"), &env, &ctx.flags);
-        let theirs = backup.read_settings();
+        let theirs = backup.read_settings()?;
         let flags = Flags {
             cluster: Some(cluster.clone()),
             // Without it, Muster would create an empty cluster before it has the order.
@@ -259,6 +269,10 @@ impl Setup {
         write_private(Path::new(&file), line.expose().as_bytes())?;
         Ok(file)
     }
+}
+
+fn is_discovery(setting: &ExplicitSetting) -> bool {
+    setting.key == "seeds" || setting.key.starts_with("discovery.")
 }
 
 /// Unlike the default scan, one that a setting asks for also covers a public network.
