@@ -106,12 +106,14 @@ impl World {
         let Data::Server { cluster, .. } = self.machine(number).disk.data else { return None };
         let record = self.machine(number).record.clone();
         let folder = self.store_of(number)?.folder;
-        if let Standing::Copy { .. } = self.read_folder(&folder).find_standing(record.certificate.as_ref()?) {
+        let recovery = recovery_number(record.recovery.as_ref());
+        if let Standing::Copy { .. } =
+            self.read_folder(&folder).find_standing(record.certificate.as_ref()?, recovery)
+        {
             return None;
         }
         self.check_writer(number);
 
-        let recovery = recovery_number(record.recovery.as_ref());
         let revision = self.log_end(number)?.index;
         let now_unix = to_unix(self.now + lead);
         let sequence = match self.control {
@@ -228,7 +230,7 @@ impl World {
         }
 
         let folder = self.read_folder(&store.folder);
-        if folder.find_standing(own) == Standing::Owner {
+        if folder.find_standing(own, roster.recovery) == Standing::Owner {
             let mut roster = folder.complete_roster(roster, own);
             roster.rewind.take_if(|_| self.control == Control::RewindUnrecorded);
             roster.is_paused &= self.control != Control::PauseUnrecorded;

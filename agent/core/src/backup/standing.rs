@@ -1,11 +1,11 @@
 //! Which cluster may write to a folder of the store.
 //!
 //! The invariant: the heartbeat names the folder's owner. A restored cluster follows that owner only if its restorer
-//! has sealed a marker there, and no cluster follows an owner that still writes. The exception is a cluster that was
-//! only presumed lost: it takes its folder back.
+//! has sealed a marker there, and no cluster follows an owner that still writes. The exception is an earlier cluster
+//! that counts by [`Descent::compare`], or the recovered half of a split: it takes the folder at once.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
-use crate::founding::Certificate;
+use crate::founding::{Certificate, Descent, Precedence};
 use crate::types::ClusterId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,32 +35,36 @@ impl FolderSeen {
         self.roster().is_some_and(|roster| roster.cluster == *cluster)
     }
 
-    pub fn find_standing(&self, own: &Certificate) -> Standing {
-        let other = self.roster().filter(|other| other.cluster != own.cluster_id);
-        let Some((last, other)) = self.heartbeat.as_ref().zip(other) else { return Standing::Owner };
+    /// `recovery` is the number of this cluster's last recovery.
+    pub fn find_standing(&self, own: &Certificate, recovery: u64) -> Standing {
+        let Some((last, other)) = self.heartbeat.as_ref().zip(self.roster()) else { return Standing::Owner };
+        let precedence = self.compare(own, recovery, other);
+        let owner = other.cluster.clone();
 
-        if self.find_presumed_copy(own).is_some() {
+        if owner == own.cluster_id {
+            // The servers' disks may have gone back to a time before the recovery.
+            let yields = precedence == Precedence::Theirs && last.age < HEARTBEAT_SILENCE;
+            return if yields { Standing::Copy { owner } } else { Standing::Owner };
+        }
+        if precedence == Precedence::Ours && own.era < other.era {
             return Standing::Owner;
         }
 
-        let line = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
-        let stored = || line().filter(|backup| backup.cluster == own.cluster_id);
-        let is_same_line =
-            other.ca.as_ref() == Some(&own.ca_hash) || line().any(|backup| backup.cluster == other.cluster);
+        let lineage = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
+        let stored = || lineage().filter(|backup| backup.cluster == own.cluster_id);
         // A cluster that is adopted twice keeps its CA, too, but in the first era.
-        let is_forked =
-            is_same_line && own.era.max(other.era) > 1 || line().any(|backup| backup.version.era < own.era);
+        let is_forked = precedence.is_rival() && own.era.max(other.era) > 1
+            || lineage().any(|backup| backup.version.era < own.era);
 
         let may_follow = if is_forked {
             // With `restore = "ask"`, Muster 0.5.0 leaves an old heartbeat in place.
             let has_outlived = stored().any(|backup| last.is_long_before(backup));
-            (self.find_marker(own).is_some() || has_outlived) && (!is_same_line || own.era > other.era)
+            (self.find_marker(own).is_some() || has_outlived) && precedence != Precedence::Theirs
         } else {
             // A guest stays one while the owner has scaled to zero.
             stored().all(|backup| backup.taken_unix > last.written_unix)
         };
 
-        let owner = other.cluster.clone();
         if may_follow && last.age >= HEARTBEAT_SILENCE {
             Standing::Owner
         } else if is_forked {
@@ -68,6 +72,26 @@ impl FolderSeen {
         } else {
             Standing::Guest { owner }
         }
+    }
+
+    /// Compares a cluster with the folder's owner. Its own presumption of a loss is left out, because it follows only
+    /// an owner that is still silent.
+    fn compare(&self, own: &Certificate, recovery: u64, owner: &Roster) -> Precedence {
+        // Muster 0.4.0 writes no CA.
+        let stored = self.backups.iter().find(|backup| backup.cluster == owner.cluster);
+        let Some(ca) = owner.ca.as_ref().or(stored.map(|backup| &backup.ca)) else {
+            return Precedence::Unrelated;
+        };
+
+        let theirs = Descent {
+            ca: ca.clone(),
+            cluster: owner.cluster.clone(),
+            era: owner.era,
+            presumes_loss: self.find_presumed_copy(own).is_some(),
+            recovery: owner.recovery,
+            survivor: None,
+        };
+        Descent { recovery, ..Descent::new(own, None, None) }.compare(&theirs)
     }
 
     /// The restorer of the cluster that has the folder, if nobody has confirmed the loss of this one.
@@ -112,10 +136,10 @@ mod tests {
 
     const NIGHT: u64 = 36_000;
 
-    fn cluster(line: u8, era: u8) -> Certificate {
+    fn cluster(lineage: u8, era: u8) -> Certificate {
         Certificate {
-            cluster_id: ClusterId::from_digest(&[10 * line + era; 32]),
-            ca_hash: CaHash::from_digest(&[line; 32]),
+            cluster_id: ClusterId::from_digest(&[10 * lineage + era; 32]),
+            ca_hash: CaHash::from_digest(&[lineage; 32]),
             era: era.into(),
             ..Certificate::clone(&certificate(era))
         }
@@ -155,9 +179,9 @@ mod tests {
             (NIGHT, vec![marker(&cluster(1, 3))], copy.clone()),
             (NIGHT, vec![], copy),
         ] {
-            assert_eq!(FolderSeen { markers, ..owned_by(&old, seconds) }.find_standing(&restored), wanted);
+            assert_eq!(FolderSeen { markers, ..owned_by(&old, seconds) }.find_standing(&restored, 0), wanted);
         }
-        assert_eq!(FolderSeen::default().find_standing(&restored), Standing::Owner);
+        assert_eq!(FolderSeen::default().find_standing(&restored, 0), Standing::Owner);
     }
 
     #[test]
@@ -166,7 +190,7 @@ mod tests {
         let mut folder = FolderSeen { markers: vec![marker(&old)], ..owned_by(&restored, NIGHT) };
         folder.backups.push(backup(&old, 3_600));
 
-        assert_eq!(folder.find_standing(&old), Standing::Copy { owner: restored.cluster_id });
+        assert_eq!(folder.find_standing(&old, 0), Standing::Copy { owner: restored.cluster_id });
     }
 
     #[test]
@@ -176,16 +200,33 @@ mod tests {
         let markers = vec![Restorer { presumes_lost: Some(original.cluster_id.clone()), ..marker(&copy) }];
         let held_by = |owner| FolderSeen { markers: markers.clone(), ..owned_by(owner, 10) };
 
-        assert_eq!(held_by(&copy).find_standing(&original), Standing::Owner);
+        assert_eq!(held_by(&copy).find_standing(&original, 0), Standing::Owner);
         assert_eq!(
-            held_by(&original).find_standing(&copy),
+            held_by(&original).find_standing(&copy, 0),
             Standing::Copy { owner: original.cluster_id.clone() }
         );
 
         let ordered = cluster(1, 3);
         let mut folder = held_by(&ordered);
         folder.markers.push(marker(&ordered));
-        assert_ne!(folder.find_standing(&original), Standing::Owner);
+        assert_ne!(folder.find_standing(&original, 0), Standing::Owner);
+    }
+
+    #[test]
+    fn the_recovered_half_of_a_split_has_the_folder_for_as_long_as_it_writes() {
+        let own = cluster(1, 1);
+        let copy = Standing::Copy { owner: own.cluster_id.clone() };
+
+        for (ours, theirs, seconds, wanted) in [
+            (0, 1, 10, copy),
+            (1, 0, 10, Standing::Owner),
+            (1, 1, 10, Standing::Owner),
+            (0, 1, NIGHT, Standing::Owner),
+        ] {
+            let mut folder = owned_by(&own, seconds);
+            folder.heartbeat.as_mut().unwrap().roster.as_mut().unwrap().recovery = theirs;
+            assert_eq!(folder.find_standing(&own, ours), wanted, "{ours} {theirs} {seconds}");
+        }
     }
 
     #[test]
@@ -205,7 +246,7 @@ mod tests {
         let mut folder = owned_by(&cluster(1, 1), NIGHT);
         folder.backups.push(backup(&cluster(1, 3), 3_600));
 
-        assert_eq!(folder.find_standing(&cluster(1, 3)), Standing::Owner);
+        assert_eq!(folder.find_standing(&cluster(1, 3), 0), Standing::Owner);
     }
 
     #[test]
@@ -218,7 +259,7 @@ mod tests {
         {
             let mut folder = owned_by(&blue, seconds);
             folder.backups.push(backup(&green, taken_unix));
-            assert_eq!(folder.find_standing(&green), wanted);
+            assert_eq!(folder.find_standing(&green, 0), wanted);
         }
     }
 

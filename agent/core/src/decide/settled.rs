@@ -3,7 +3,7 @@
 use super::database;
 use super::observed::Observed;
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, Plan, STEADY_TICK, acts, commits, waits};
-use super::precedence::Precedence;
+use super::precedence::compare;
 use super::rules::RuleResult;
 use crate::config::Settings;
 use crate::gossip::Ask;
@@ -14,7 +14,7 @@ use crate::types::{Phase, Rule, Why};
 pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
     // A second restore that was switched off has left nothing to decide.
-    let claims = seen.claims().filter(|(claim, live)| *live || !Precedence::of(record, claim).is_rival());
+    let claims = seen.claims().filter(|(claim, live)| *live || !compare(record, claim).is_rival());
     let heard = claims.filter_map(|(claim, _)| claim.certificate.as_ref());
     let mut certificates = heard.filter(|c| c.era == record.era);
     let other = certificates.find(|other| !database::is_same(seen, settings, other, known))?;

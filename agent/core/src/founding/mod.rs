@@ -4,6 +4,7 @@
 //! `decide/founding` has the rules.
 
 mod ballot;
+mod lineage;
 mod permission;
 pub mod quorum;
 #[doc(hidden)]
@@ -12,4 +13,5 @@ pub mod testing;
 pub use ballot::{
     Accepted, Annulment, Ballot, Certificate, HashedParameters, Parameters, Proposal, Register, RestoreKind,
 };
+pub use lineage::{Descent, Precedence};
 pub use permission::{FoundingDays, OpenRequest, Permission, PermissionClaim, PermissionSeen};

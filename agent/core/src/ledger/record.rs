@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::founding::{Annulment, Ballot, Certificate, OpenRequest, Proposal, Register};
+use crate::founding::{Annulment, Ballot, Certificate, Descent, OpenRequest, Proposal, Register};
 use crate::gossip::Role;
 use crate::types::{
     Adoption, AdoptionStep, ClusterId, Instance, NodeId, ParametersHash, Pause, Recovery, Upgrade,
@@ -157,9 +157,9 @@ pub struct Record {
     pub certificate: Option<Arc<Certificate>>,
     /// The annulment that opened this era.
     pub annulment: Option<Annulment>,
-    /// The cluster that counts, after this machine's has met another one that a restore has left.
+    /// The cluster that counts, after this machine's has met another one of its lineage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub prevailing: Option<ClusterId>,
+    pub prevailing: Option<Box<Descent>>,
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -335,6 +335,10 @@ impl Record {
     pub fn lineage(&self) -> Option<Lineage> {
         let cluster = self.certificate.as_ref()?.cluster_id.clone();
         Some(Lineage { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
+    }
+
+    pub fn descent(&self) -> Option<Descent> {
+        Some(Descent::new(self.certificate.as_ref()?, self.annulment.as_ref(), self.recovery.as_ref()))
     }
 
     /// Opens the era after an annulled one. No vote carries over.

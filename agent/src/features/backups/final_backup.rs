@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::founding::Certificate;
-use muster_core::types::Rule;
+use muster_core::types::{Rule, recovery};
 use muster_features::backups::final_backup::Stage;
 use muster_features::backups::{Backups, FailedAttempt, FinalBackupSeen, FinalStep};
 use muster_k3s::backup::Reason;
@@ -73,6 +73,7 @@ impl FinalBackup {
         let work = FinalWork {
             worker: worker.context("this machine makes no backups")?,
             certificate: controls.record().certificate.context("there is no cluster")?,
+            recovery: recovery::number(controls.record().recovery.as_ref()),
             k3s: controls.k3s().version(),
             step,
         };
@@ -85,6 +86,7 @@ impl FinalBackup {
 struct FinalWork {
     worker: Arc<Worker>,
     certificate: Arc<Certificate>,
+    recovery: u64,
     k3s: String,
     step: FinalStep,
 }
@@ -100,7 +102,7 @@ impl FinalWork {
             Err(cause) => return Attempt::Failed { cause, unstored: None },
         };
 
-        match self.worker.store_backup(&id, &self.certificate).await {
+        match self.worker.store_backup(&id, &self.certificate, self.recovery).await {
             Ok(()) => Attempt::Stored,
             Err(cause) => Attempt::Failed { cause, unstored: Some(id) },
         }

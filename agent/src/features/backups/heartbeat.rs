@@ -54,7 +54,7 @@ impl HeartbeatWriter {
         let Some(store) = &self.store else { return Ok(Attempt::Ended(None)) };
         let folder = store.read_folder(&own.cluster_id, &mut self.cache).await?;
 
-        let (owner, is_copy) = match folder.find_standing(own) {
+        let (owner, is_copy) = match folder.find_standing(own, roster.recovery) {
             Standing::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, own)).await?;
                 if let Some(restorer) = folder.find_presumed_copy(own) {
@@ -74,13 +74,14 @@ impl HeartbeatWriter {
     }
 
     /// Tells the former stores where the backups are now.
-    async fn record_move(&mut self, own: &Certificate) -> Option<Fault> {
+    async fn record_move(&mut self, own: &Certificate, recovery: u64) -> Option<Fault> {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut fault = None;
 
         for FormerStore { store, is_in_files } in &self.former {
             let write = async {
-                match store.read_folder(&own.cluster_id, &mut self.cache).await?.find_standing(own) {
+                match store.read_folder(&own.cluster_id, &mut self.cache).await?.find_standing(own, recovery)
+                {
                     Standing::Owner => store.write_heartbeat(&Roster::moved(own, &to)).await,
                     Standing::Guest { .. } | Standing::Copy { .. } => Ok(()),
                 }
@@ -103,7 +104,7 @@ impl Sensor for HeartbeatWriter {
     async fn read(&mut self, output: &Output<Vec<Fault>>) -> Duration {
         let Some((roster, own)) = self.serving.borrow_and_update().clone() else { return RETRY_DELAY };
         // This comes first, because two endpoints may lead to the same folder.
-        let moved = self.record_move(&own).await;
+        let moved = self.record_move(&own, roster.recovery).await;
 
         let (fault, is_retried) = match self.write(&roster, &own).await {
             Ok(Attempt::Ended(fault)) => (fault, false),

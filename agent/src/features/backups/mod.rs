@@ -19,7 +19,7 @@ use muster_core::feature::View;
 use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
-use muster_core::types::{ClusterId, Known, Why};
+use muster_core::types::{ClusterId, Known, Why, recovery};
 use muster_features::backups::{
     BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, writes_heartbeat,
 };
@@ -212,9 +212,13 @@ impl BackupDriver {
         // This tick's commit may have ended the cluster.
         let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
+        let recovery = recovery::number(controls.record().recovery.as_ref());
         let k3s = controls.k3s().version();
         self.seen.began = clock::since_boot();
-        controls.begin_job(async move { Ok(worker.run(step, &certificate, &k3s).await) }, Self::keep_result)
+        controls.begin_job(
+            async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
+            Self::keep_result,
+        )
     }
 
     fn keep_result(&mut self, result: Finished) {

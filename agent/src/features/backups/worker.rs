@@ -47,8 +47,14 @@ fn logged(rule: Rule, cause: String) -> String {
 }
 
 impl Worker {
-    /// `k3s` is the release that runs here.
-    pub(super) async fn run(&self, step: RoutineStep, certificate: &Certificate, k3s: &str) -> Finished {
+    /// `recovery` is the number of the cluster's last recovery, and `k3s` is the release that runs here.
+    pub(super) async fn run(
+        &self,
+        step: RoutineStep,
+        certificate: &Certificate,
+        recovery: u64,
+        k3s: &str,
+    ) -> Finished {
         let (cluster, backup_dir) = (&certificate.cluster_id, &self.finder.backup_dir);
         let made_or_copied =
             |result: anyhow::Result<()>| Finished::MadeOrCopied(result.as_ref().err().map(not_made));
@@ -69,7 +75,7 @@ impl Worker {
             }
             RoutineStep::Test { id, from } => self.test(&id, &from).await,
             RoutineStep::Upload { id, keep } => {
-                let failed = self.upload(&id, certificate, keep.as_deref()).await.err();
+                let failed = self.upload(&id, certificate, recovery, keep.as_deref()).await.err();
                 Finished::Uploaded(
                     id,
                     failed.map(|cause| logged(Rule::BackupNotStored, format!("{cause:#}"))),
@@ -140,16 +146,27 @@ impl Worker {
         Finished::Tested { failure, was_starved }
     }
 
-    async fn upload(&self, id: &str, own: &Certificate, keep: Option<&str>) -> anyhow::Result<()> {
-        self.store_backup(id, own).await?;
+    async fn upload(
+        &self,
+        id: &str,
+        own: &Certificate,
+        recovery: u64,
+        keep: Option<&str>,
+    ) -> anyhow::Result<()> {
+        self.store_backup(id, own, recovery).await?;
         let store = self.finder.store.as_ref().context("there is no store")?;
         Ok(store.prune(&own.ca_hash, clock::wall_seconds(), keep).await?)
     }
 
-    pub(super) async fn store_backup(&self, id: &str, own: &Certificate) -> anyhow::Result<()> {
+    pub(super) async fn store_backup(
+        &self,
+        id: &str,
+        own: &Certificate,
+        recovery: u64,
+    ) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no store")?;
         let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
-        if let Standing::Copy { owner } = folder.find_standing(own) {
+        if let Standing::Copy { owner } = folder.find_standing(own, recovery) {
             bail!("the folder belongs to cluster {}", owner.short());
         }
 

@@ -15,9 +15,9 @@ use crate::config::Settings;
 use crate::decide::facts::NodeFacts;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
-use crate::decide::precedence::{Precedence, find_server};
+use crate::decide::precedence::find_server;
 use crate::decide::view::{claims_data, claims_it_began};
-use crate::founding::{Annulment, Certificate, Register, RestoreKind};
+use crate::founding::{Annulment, Certificate, Precedence, Register, RestoreKind};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Known, NodeId, Phase, Rule, Why};
@@ -272,14 +272,16 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
     if !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
-    let next = if let Some(later) = find_server(record, &seen.peers, Precedence::Ours) {
+    let find_restored =
+        |precedence| find_server(record, &seen.peers, precedence).filter(|server| server.era > record.era);
+    let next = if let Some(later) = find_restored(Precedence::Ours) {
         format!(
             "{0} serves a copy that was restored while this cluster was silent, and that lacks its last writes. \
              Start all servers of this cluster, then keep one of the two: docs/backups.md#if-the-original-returns. \
              Only to keep the copy: muster fold --into {0} --yes",
             later.name
         )
-    } else if let Some(later) = find_server(record, &seen.peers, Precedence::Theirs) {
+    } else if let Some(later) = find_restored(Precedence::Theirs) {
         format!(
             "nothing is changed here. {0} serves the cluster that was restored from this one's backup, and that \
              keeps the floating address. Keep one of the two: docs/backups.md#if-the-original-returns. To give up \
@@ -312,7 +314,7 @@ pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let own = record.certificate.as_ref().filter(|_| is_orphaned_agent(seen))?;
     // The servers of the cluster that counts may only be rebooting.
-    if record.prevailing.as_ref() == Some(&own.cluster_id) {
+    if record.prevailing.as_ref().is_some_and(|prevailing| prevailing.cluster == own.cluster_id) {
         return None;
     }
 

@@ -3,19 +3,20 @@ use std::time::Duration;
 
 use super::*;
 use crate::decide::tests::{address, alone, claim, decide, heal_of, hears, record, server, settings, view};
-use crate::founding::Certificate;
 use crate::founding::testing::{certificate, id};
-use crate::ledger::Data;
-use crate::types::Known;
+use crate::founding::{Annulment, Certificate, RestoreKind};
+use crate::ledger::{Data, Remembered};
+use crate::types::{Known, Recovery};
 
 struct Cluster {
     certificate: Arc<Certificate>,
     annulment: Option<Annulment>,
+    recovery: Option<Recovery>,
 }
 
 impl Cluster {
     fn original() -> Self {
-        Self { certificate: certificate(2), annulment: None }
+        Self { certificate: certificate(2), annulment: None, recovery: None }
     }
 
     fn restored_on(number: u8, restore: Option<RestoreKind>) -> Self {
@@ -33,7 +34,22 @@ impl Cluster {
                 reason: "lost".into(),
                 restore,
             }),
+            recovery: None,
         }
+    }
+
+    fn recovered_on(survivor: u8, number: u64) -> Self {
+        let recovery = Recovery {
+            number,
+            cluster: certificate(2).cluster_id.clone(),
+            survivor: id(survivor),
+            name: format!("node{survivor}"),
+            reason: "lost".into(),
+            keeps: false,
+            restores: None,
+            signature: String::new(),
+        };
+        Self { recovery: Some(recovery), ..Self::original() }
     }
 
     fn from_file() -> Self {
@@ -42,7 +58,12 @@ impl Cluster {
 
     fn server(&self, number: u8) -> Claim {
         let claim = server(number, &self.certificate, &settings(&[]));
-        Claim { era: self.certificate.era, annulment: self.annulment.clone(), ..claim }
+        Claim {
+            era: self.certificate.era,
+            annulment: self.annulment.clone(),
+            recovery: self.recovery.clone(),
+            ..claim
+        }
     }
 
     fn member(&self, role: Role) -> Observed {
@@ -50,6 +71,7 @@ impl Cluster {
         let own = record(&mut seen);
         own.era = self.certificate.era;
         own.annulment.clone_from(&self.annulment);
+        own.recovery.clone_from(&self.recovery);
         own.certificate = Some(Arc::clone(&self.certificate));
         own.data = Data::member(role, &self.certificate);
         own.served = true;
@@ -111,12 +133,47 @@ fn both_sides_agree_on_the_cluster_that_counts_and_raise_the_alarm() {
 }
 
 #[test]
+fn the_later_recovery_counts_in_a_split_even_while_it_reboots() {
+    let ours = settings(&[]);
+    let (lower, higher) = if id(5) < id(6) { (5, 6) } else { (6, 5) };
+    let rows = [
+        ("the lost servers return", Cluster::recovered_on(6, 1), Cluster::original()),
+        ("a person keeps the other half", Cluster::recovered_on(higher, 2), Cluster::recovered_on(lower, 1)),
+        ("two survivors", Cluster::recovered_on(lower, 1), Cluster::recovered_on(higher, 1)),
+    ];
+
+    for (what, winner, loser) in &rows {
+        for (own, other, is_loser) in [(winner, loser, false), (loser, winner, true)] {
+            let mut seen = own.member(Role::Server);
+            seen.k3s.voter = Known::Yes(true);
+            seen.k3s.server_data = Known::Yes(());
+            seen.k3s.disk_ca = Known::Yes(own.certificate.ca_hash.clone());
+            let peer = if other.recovery.as_ref().is_some_and(|one| one.survivor == id(5)) { 5 } else { 6 };
+            let voter = Remembered {
+                name: format!("node{peer}"),
+                address: (address(peer), 7846).into(),
+                voter: true,
+            };
+            record(&mut seen).peers.insert(id(peer), voter);
+            hears(&mut seen, other.server(peer), &ours);
+            settle(&mut seen);
+            silence(&mut seen, peer, ours.healing.grace / 2);
+            settle(&mut seen);
+            assert_eq!(is_outranked(&seen.record, &seen.peers), is_loser, "{what}");
+
+            record(&mut seen).recovery = Cluster::recovered_on(1, 3).recovery;
+            assert!(!is_outranked(&seen.record, &seen.peers), "{what}");
+        }
+    }
+}
+
+#[test]
 fn an_empty_cluster_outranks_nobody() {
     let mut empty = Cluster::from_file();
     Arc::make_mut(&mut empty.certificate).ca_hash = certificate(4).ca_hash.clone();
 
     assert_eq!(
-        Precedence::of(&Cluster::original().member(Role::Server).record, &empty.server(4)),
+        compare(&Cluster::original().member(Role::Server).record, &empty.server(4)),
         Precedence::Unrelated
     );
 }

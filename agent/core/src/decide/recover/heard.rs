@@ -10,9 +10,10 @@ use super::ResetSeen;
 use crate::decide::heal::quorum::lists;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Plan, STEADY_TICK, WAITING_TICK, commits, waits};
+use crate::decide::precedence::compare;
 use crate::decide::rules::RuleResult;
 use crate::decide::view::is_server;
-use crate::founding::Certificate;
+use crate::founding::{Certificate, Precedence};
 use crate::gossip::recovery_signature::is_signed;
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record, RecoveryStep};
@@ -381,8 +382,7 @@ pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) ->
     let recovery = seen.record.recovery.as_ref()?;
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;
     let others: Vec<&str> = voting(seen, certificate)
-        .filter(|claim| number(claim.recovery.as_ref()) < recovery.number)
-        .filter(|claim| !lists(members, &claim.name))
+        .filter(|claim| compare(&seen.record, claim) == Precedence::Ours && !lists(members, &claim.name))
         .map(|claim| claim.name.as_str())
         .collect();
     let first = others.first()?;

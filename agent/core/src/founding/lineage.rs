@@ -1,0 +1,82 @@
+//! The one rule for which of two clusters counts.
+//!
+//! A lineage is all clusters with one CA: the original, and those that restores and recoveries have made of it. If
+//! two of them run, the one that counts gets the floating address and the folder in the store.
+
+use std::cmp::Ordering;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Annulment, Certificate, RestoreKind};
+use crate::types::recovery::number;
+use crate::types::{CaHash, ClusterId, NodeId, Recovery};
+
+/// A cluster's place in its lineage.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Descent {
+    pub ca: CaHash,
+    pub cluster: ClusterId,
+    /// It grows with each restore.
+    pub era: u64,
+    /// Whether it was restored only because its predecessor was silent. No person or cloud has confirmed that loss.
+    pub presumes_loss: bool,
+    /// The number of its last recovery, and the survivor if that is known.
+    pub recovery: u64,
+    pub survivor: Option<NodeId>,
+}
+
+/// Whether our cluster or theirs counts. Both sides come to the same result.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Precedence {
+    SameCluster,
+    /// One has no cluster, or they are of different lineages.
+    Unrelated,
+    Ours,
+    Theirs,
+}
+
+impl Descent {
+    pub fn new(
+        certificate: &Certificate,
+        opened_by: Option<&Annulment>,
+        recovery: Option<&Recovery>,
+    ) -> Self {
+        Self {
+            ca: certificate.ca_hash.clone(),
+            cluster: certificate.cluster_id.clone(),
+            era: certificate.era,
+            presumes_loss: opened_by.is_some_and(|end| end.restore == Some(RestoreKind::OnSilence)),
+            recovery: number(recovery),
+            survivor: recovery.map(|recovery| recovery.survivor.clone()),
+        }
+    }
+
+    /// The later cluster counts, unless it only presumes the loss of the earlier one. Of two with the same right,
+    /// the one with the lower ID counts.
+    pub fn compare(&self, other: &Self) -> Precedence {
+        if self.ca != other.ca {
+            return Precedence::Unrelated;
+        }
+
+        let order = if self.cluster == other.cluster {
+            self.recovery.cmp(&other.recovery).then(other.survivor.cmp(&self.survivor))
+        } else {
+            let later = if self.era > other.era { self } else { other };
+            let by_era = self.era.cmp(&other.era);
+            let by_right = if later.presumes_loss { by_era.reverse() } else { by_era };
+            by_right.then(other.cluster.cmp(&self.cluster))
+        };
+        match order {
+            Ordering::Greater => Precedence::Ours,
+            Ordering::Equal => Precedence::SameCluster,
+            Ordering::Less => Precedence::Theirs,
+        }
+    }
+}
+
+impl Precedence {
+    /// Whether they are two clusters of one lineage.
+    pub fn is_rival(self) -> bool {
+        matches!(self, Self::Ours | Self::Theirs)
+    }
+}
