@@ -44,6 +44,8 @@ pub struct Truth {
     annulled: BTreeSet<u64>,
     /// Clusters that an operator annulled while all machines with their data were unreachable.
     annulled_unseen: BTreeSet<usize>,
+    /// Eras that a person has begun again with a file, where no machine of the first cluster could be reached.
+    repeated: BTreeSet<u64>,
 }
 
 impl Truth {
@@ -74,6 +76,11 @@ impl Truth {
         self.votes.clear();
         self.gone.extend(self.chosen.drain(..).map(|certificate| certificate.ca_hash.clone()));
         self.stored.clear();
+    }
+
+    /// No protocol can keep a restorer from using an era whose cluster is out of its reach.
+    pub fn allow_second_restore(&mut self, era: u64) {
+        self.repeated.insert(era);
     }
 
     /// Whether a cluster was given up at an operator's request.
@@ -166,7 +173,7 @@ impl World {
         self.truth.chosen.push(certificate.clone());
         self.decision.choose(self.now, &certificate.ca_hash);
         self.say(0, || format!("chosen: the certificate of {founder}"));
-        if other {
+        if other && !self.truth.repeated.contains(&era) {
             self.broken(|| format!("two certificates were chosen in era {era}"));
         }
     }
@@ -177,7 +184,8 @@ impl World {
         if self.truth.stored.contains(&stored) {
             return;
         }
-        if self.truth.stored.iter().any(|(era, _)| *era == record.era) {
+        let is_second = self.truth.stored.iter().any(|(era, _)| *era == record.era);
+        if is_second && !self.truth.repeated.contains(&record.era) {
             self.broken(|| format!("two certificates are believed in era {}", record.era));
         }
         let chosen = self.truth.chosen.iter().any(|c| c.cluster_id == certificate.cluster_id);
