@@ -21,6 +21,8 @@ use crate::world::World;
 const NOTICE_GRACE: Duration = Duration::from_secs(15);
 /// Two clusters that exchange gossip must be reported within this time.
 const REPORT_DEADLINE: Duration = Duration::from_secs(90);
+/// One of two clusters that exchange gossip must leave the election of the floating address within this time.
+const ELECTION_DEADLINE: Duration = Duration::from_secs(30);
 /// Rules that report two clusters.
 pub const DISPUTES: &[&str] = &[
     "recovery-against-quorum",
@@ -226,7 +228,11 @@ impl World {
             }
         }
         self.agents_follow();
-        let broken = if recovers.serves.len() > 1 { self.judge_two(&recovers) } else { None };
+        let broken = if recovers.serves.len() > 1 {
+            self.judge_two(&recovers).or_else(|| self.judge_election(&recovers))
+        } else {
+            None
+        };
         self.recovers = Some(recovers);
         if let Some(broken) = broken {
             self.broken(|| broken);
@@ -300,6 +306,27 @@ impl World {
         };
         (heard && lasting && !all.iter().any(said))
             .then(|| "two clusters serve, and nobody says so".to_owned())
+    }
+
+    /// Only one of the serving clusters competes for the floating address, once they have had time to meet.
+    fn judge_election(&self, recovers: &Recovers) -> Option<String> {
+        let is_long_ago = |since: &Duration| self.now.saturating_sub(*since) > ELECTION_DEADLINE;
+        let is_whole = self.cut.iter().all(|cut| *cut == 0) && is_long_ago(&recovers.cuts.1);
+        if !is_whole || !recovers.serves.values().all(is_long_ago) {
+            return None;
+        }
+
+        let mut competing = Vec::new();
+        for cluster in recovers.serving() {
+            let competes = |member: &&crate::k3s::Member| {
+                self.serves(cluster, member)
+                    && recovers.up.get(&member.number).is_some_and(is_long_ago)
+                    && self.machines[usize::from(member.number) - 1].is_in_election()
+            };
+            competing.extend(self.etcds[cluster].members.iter().find(competes).map(|member| member.number));
+        }
+        let [one, other, ..] = competing[..] else { return None };
+        Some(format!("node{one} and node{other} of two clusters compete for the floating address"))
     }
 
     /// Checks the decision and the discarded data before a ledger is written.

@@ -67,6 +67,8 @@ pub enum Control {
     NoSignature,
     /// Recovery: the survivor waits for nobody, and nobody gives its data up.
     NoFence,
+    /// Recovery: no server notices that the other half of a split serves.
+    SplitOverlooked,
     /// Losses: a silent machine counts as terminated.
     SilenceIsProof,
     /// Losses: a restore overlooks the copies of backups on machines.
@@ -95,6 +97,14 @@ pub enum Control {
     CopyKeepsFolder,
     /// Losses: the backup with the highest revision counts as the latest.
     RevisionRanks,
+    /// Losses: no server notices that another cluster with the same CA serves.
+    RivalOverlooked,
+    /// Losses: a server forgets the cluster that counts as soon as that reboots.
+    RivalForgotten,
+    /// Losses: a machine that restores a file ignores all others.
+    RestorerIsDeaf,
+    /// Losses: an agent that has followed a copy never returns to the original.
+    AgentStaysWithCopy,
     /// Overlaps: a server restarts without waiting for a vacancy to be filled.
     HastyRestart,
     /// Overlaps: reset, uninstall and remove do not ask for admission.
@@ -142,7 +152,7 @@ impl Control {
     ];
 
     /// Every control of recoveries.
-    pub const RECOVERY: &[Control] = &[Control::NoSignature, Control::NoFence];
+    pub const RECOVERY: &[Control] = &[Control::NoSignature, Control::NoFence, Control::SplitOverlooked];
 
     /// Every control of losses.
     pub const LOSSES: &[Control] = &[
@@ -160,6 +170,10 @@ impl Control {
         Control::PauseUnrecorded,
         Control::CopyKeepsFolder,
         Control::RevisionRanks,
+        Control::RivalOverlooked,
+        Control::RivalForgotten,
+        Control::RestorerIsDeaf,
+        Control::AgentStaysWithCopy,
     ];
 
     /// The kind of history that exposes this control.

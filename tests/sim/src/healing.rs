@@ -84,7 +84,11 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
     let floats = script.seed % 4 == 3
         || matches!(
             script.control,
-            Control::AddressKept | Control::MoveUnannounced | Control::MemberIsStranger
+            Control::AddressKept
+                | Control::MoveUnannounced
+                | Control::MemberIsStranger
+                | Control::SplitOverlooked
+                | Control::RivalForgotten
         );
     settings.floating_address = floats.then(|| [10, 0, 0, 100].into());
     settings

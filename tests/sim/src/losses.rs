@@ -108,6 +108,11 @@ impl Loss {
             Control::PauseUnrecorded => Loss::AtSite(SiteLoss::PausedAndOff),
             Control::CopyKeepsFolder => Loss::AtSite(SiteLoss::OriginalReturns),
             Control::RevisionRanks => Loss::AtSite(SiteLoss::Rewound),
+            Control::RivalOverlooked | Control::RivalForgotten => {
+                Loss::AtSite([SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice][script.seed as usize % 2])
+            }
+            Control::AgentStaysWithCopy => Loss::AtSite(SiteLoss::Drill),
+            Control::RestorerIsDeaf => Loss::AtSite(SiteLoss::RestoredTwice),
             // No seed that once failed has this remainder.
             Control::None if script.seed % 5 == 2 => {
                 Loss::After(Deed::ALL[script.seed as usize / 5 % Deed::ALL.len()])
@@ -482,13 +487,28 @@ mod tests {
 
     #[test]
     fn one_cluster_counts_after_a_restore_from_a_file() {
-        for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile] {
+        for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice] {
             // Every fourth seed has a floating address.
             let scripts = (3..).step_by(4).map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
             for script in scripts.filter(|script| Loss::of(*script) == Loss::AtSite(loss)).take(4) {
                 let history = run(script);
                 assert!(history.violation.is_none() && !history.stuck, "{loss:?}: {}", history.verdict());
             }
+        }
+    }
+
+    #[test]
+    fn each_promise_of_a_restore_from_a_file_catches_a_broken_product() {
+        for (control, text) in [
+            (Control::RivalOverlooked, "does not report the second cluster"),
+            (Control::AgentStaysWithCopy, "until one cluster is whole"),
+            (Control::RivalForgotten, "competes for the floating address"),
+            (Control::RestorerIsDeaf, "two certificates"),
+        ] {
+            let mut scripts = (0..40).map(|seed| Script { kind: Kind::Losses, control, ..Script::of(seed) });
+            let is_caught =
+                scripts.any(|script| run(script).violation.is_some_and(|found| found.contains(text)));
+            assert!(is_caught, "{control:?}: {text}");
         }
     }
 }

@@ -232,6 +232,7 @@ impl Door for One<'_> {
             heal.since.verdicts.values_mut().for_each(|(_, since)| *since = Duration::ZERO);
         }
         world.break_recovery(self.number, &mut seen);
+        world.break_precedence(&mut seen);
         seen
     }
 

@@ -85,6 +85,7 @@ pub fn run(script: Script) -> History {
         // Each control needs a particular case, which a random draw would give only by luck.
         Control::NoSignature => Case::Invented,
         Control::NoFence => Case::Return,
+        Control::SplitOverlooked => Case::Together,
         _ => script.case.unwrap_or(drawn),
     };
     let founders = if dice.chance(300) || case == Case::Both { 5 } else { 3 };

@@ -28,10 +28,12 @@ pub enum SiteLoss {
     OriginalReturns,
     /// A person rewinds etcd without Muster. After its next backup, the cluster is destroyed.
     Rewound,
-    /// A person tries a file on a borrowed machine while the servers are off, and the agents stay on.
+    /// A person tries a file on a borrowed machine while the servers are off, and the agents stay on. Perhaps twice.
     Drill,
     /// The servers return after a person has restored a file, and the restored server reboots.
     ReturnsAfterFile,
+    /// A person restores the same file on a second machine, which reaches the first one at once or only afterwards.
+    RestoredTwice,
 }
 
 impl SiteLoss {
@@ -43,6 +45,7 @@ impl SiteLoss {
         Self::Rewound,
         Self::Drill,
         Self::ReturnsAfterFile,
+        Self::RestoredTwice,
     ];
 
     pub fn allows_restore(self) -> bool {
@@ -71,7 +74,8 @@ impl World {
                 self.pass(10 * MINUTE);
             }
             SiteLoss::OriginalReturns => self.return_next_to_copy(),
-            SiteLoss::Drill => self.drill_with_file(),
+            SiteLoss::Drill => self.drill_with_file(dice),
+            SiteLoss::RestoredTwice => self.restore_file_twice(dice),
             SiteLoss::ReturnsAfterFile => self.return_after_file(),
             SiteLoss::Rewound => {
                 self.pass(MINUTE);
@@ -121,7 +125,7 @@ impl World {
     pub fn order_file_restore(&mut self, number: u8, backup: &str, is_alone: bool) {
         self.say(number, || format!("a person says: muster recover --from {backup}"));
         let request = OpenRequest {
-            era: 2,
+            era: self.machine(number).record.era.max(1) + 1,
             until_ms: u64::MAX,
             reason: "back to a backup".to_owned(),
             restores: Some(backup.to_owned()),
