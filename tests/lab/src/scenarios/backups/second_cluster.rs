@@ -25,6 +25,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     )
     .long(),
     Scenario::new("restore-twice", "a second restore finds the first one by the scan", restore_twice).long(),
+    Scenario::new(
+        "restore-twice-seeds",
+        "a second restore finds the first one by a seed that was set by command",
+        restore_twice_with_seeds,
+    )
+    .long(),
 ];
 
 const ADDRESS: &str = "10.77.0.100";
@@ -127,7 +133,25 @@ fn restore_twice(ctx: &mut Context) -> Result<()> {
     one.power_cut()?;
     other.power_cut()?;
 
-    restore(ctx, &saved, first)?;
+    expect_one_restore(ctx, &saved, first, second)
+}
+
+fn restore_twice_with_seeds(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [original, first, second] = &lab.hosts[..] else { bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+
+    run(original, "muster up --servers 1")?;
+    run(original, &format!("muster config set seeds {} --yes", first.address()))?;
+    let saved = Saved::from(original)?;
+    original.power_cut()?;
+
+    expect_one_restore(ctx, &saved, first, second)
+}
+
+/// The second machine refuses, and joins the first one.
+fn expect_one_restore(ctx: &Context, saved: &Saved, first: &Host, second: &Host) -> Result<()> {
+    restore(ctx, saved, first)?;
     saved.put_on(second)?;
     let said = run(second, &format!("{RESTORE} 2>&1; echo exit $?"))?;
     ensure!(said.contains("still answers") && said.trim().ends_with("exit 1"), "{said}");
