@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 
 use crate::database::postgres;
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::pods;
 use crate::scenarios::Scenario;
 use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
-use crate::scenarios::healing::heal::role;
 use crate::scenarios::machine::firewall::hand;
 use crate::scenarios::settings::revisions::wait_for;
 use crate::setup::binaries::workspace;
@@ -17,7 +17,7 @@ use crate::workloads::manifests::build_database;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "volume-recipe",
-    "PostgreSQL keeps its rows when its volume moves, when its node is lost, and when all machines are lost",
+    "PostgreSQL keeps its rows when its volume moves, when its node is lost, and when all three servers are lost",
     follow_recipe,
 )
 .long()
@@ -122,55 +122,82 @@ fn await_reports(ctx: &mut Context, server: &Host, name: &str) -> Result<()> {
 }
 
 fn follow_recipe(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().agents(1).with_add_ons().with_workloads().unwatched().up()?;
-    let with_role = |wanted| lab.hosts.iter().find(|host| role(host) == wanted).context(wanted);
-    let (server, agent) = (with_role("server")?, with_role("agent")?);
+    let lab = ctx.cluster().servers(3).with_add_ons().with_workloads().unwatched().up()?;
+    let (server, other) = (&lab.hosts[0], &lab.hosts[1]);
 
-    server.shell(&format!("kubectl cordon {}", agent.name))?;
+    let others = format!("{} {}", other.name, lab.hosts[2].name);
+    server.shell(&format!("kubectl cordon {others}"))?;
     pods::apply(server, &build_applications(server)?)?;
     ctx.until("PostgreSQL commits", 150, || Ok(add_rows(server).ok()))?;
     wait_for(ctx, server, "kubectl exec deploy/uploads -- sh -c 'echo cat > /data/photo'", 60)?;
-    server.shell(&format!("kubectl uncordon {}", agent.name))?;
+    server.shell(&format!("kubectl uncordon {others}"))?;
 
     let find =
         |claim: &str| server.shell(&format!("ls -d {STORAGE}/*_{claim}")).map(|path| path.trim().to_owned());
     let page = std::fs::read_to_string(workspace().join("docs/volumes.md"))?;
     let recipe = Recipe { page, database_directory: find("db")?, files_directory: find("uploads")? };
     recipe.set_up(server)?;
-    recipe.set_up(agent)?;
+    recipe.set_up(other)?;
     recipe.follow(server, "Set up restic", 1)?;
 
-    move_volumes(ctx, &recipe, server, agent)?;
-    lose_node(ctx, &recipe, server, agent)?;
-    lose_cluster(ctx, &recipe, server)
+    move_volumes(ctx, &recipe, server, other)?;
+    start_young_volume(ctx, server, other)?;
+    lose_node(ctx, &recipe, server, other)?;
+
+    other.wipe()?;
+    other.start()?;
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+    expect_waiting_pod(ctx, server, other)?;
+
+    start_young_volume(ctx, server, server)?;
+    lose_cluster(ctx, &recipe, &lab)
 }
 
-fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, agent: &Host) -> Result<()> {
-    agent.write_mode("/root/admin.yaml", server.shell("muster kubeconfig")?, 0o600)?;
+/// A move changes the type of a `hostPath` volume, so this one stands for those that have never moved.
+fn start_young_volume(ctx: &Context, server: &Host, node: &Host) -> Result<()> {
+    let mut young = build_applications(server)?.split_off(2);
+    young[0]["metadata"]["name"] = json!("young");
+    young[1] = serde_json::from_str(&young[1].to_string().replace("uploads", "young"))?;
+    young[1]["spec"]["template"]["spec"]["nodeSelector"] = json!({ "kubernetes.io/hostname": node.name });
+    pods::apply(server, &young)?;
+    wait_for(ctx, server, "kubectl exec deploy/young -- touch /data/new", 90)
+}
+
+/// `node` has an empty disk. Deletes the young volume afterwards.
+fn expect_waiting_pod(ctx: &Context, server: &Host, node: &Host) -> Result<()> {
+    wait_for(ctx, server, "muster why | grep default/young", 90)?;
+    wait_for(ctx, server, "kubectl describe pod -l app=young | grep 'is not a directory'", 90)?;
+    node.shell(&format!("! ls -d {STORAGE}/pvc-*")).context("a pod has started on an empty directory")?;
+    server.shell("kubectl delete deployment/young pvc/young --wait=false")?;
+    wait_for(ctx, server, "! kubectl get pvc -o name | grep young", 60)
+}
+
+fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, other: &Host) -> Result<()> {
+    other.write_mode("/root/admin.yaml", server.shell("muster kubeconfig")?, 0o600)?;
     let rebind = |claim: &str| format!("muster rebind {claim} --kubeconfig /root/admin.yaml --yes");
     let expect_refusal = |words: &str| {
-        let said = agent.refuses(&rebind(CLAIMS[0]))?;
+        let said = other.refuses(&rebind(CLAIMS[0]))?;
         ensure!(said.contains(words), "{said}");
         Ok(())
     };
 
     expect_refusal("is missing")?;
-    run(agent, &format!("mkdir -p {}/early", recipe.database_directory))?;
+    run(other, &format!("mkdir -p {}/early", recipe.database_directory))?;
     expect_refusal("default/db-0 may still write")?;
-    run(agent, &format!("rm -r {}", recipe.database_directory))?;
+    run(other, &format!("rm -r {}", recipe.database_directory))?;
 
     server.shell("kubectl scale statefulset/db deployment/uploads --replicas 0")?;
     wait_for(ctx, server, "test -z \"$(kubectl get pods -o name)\"", 90)?;
-    copy_directory(server, agent, STORAGE)?;
+    copy_directory(server, other, STORAGE)?;
     // The command takes over a second, so each of these dies at some step.
     for seconds in ["0.2", "0.5", "1"] {
-        run(agent, &format!("timeout -s KILL {seconds} {}; true", rebind(CLAIMS[0])))?;
+        run(other, &format!("timeout -s KILL {seconds} {}; true", rebind(CLAIMS[0])))?;
     }
     for claim in CLAIMS {
-        ctx.fact(&format!("rebind {claim}"), run(agent, &rebind(claim))?);
+        ctx.fact(&format!("rebind {claim}"), run(other, &rebind(claim))?);
     }
     server.shell("kubectl scale statefulset/db deployment/uploads --replicas 1")?;
-    expect_data(ctx, server, agent, 1000)?;
+    expect_data(ctx, server, other, 1000)?;
 
     // Neither Kubernetes nor the provisioner has deleted the old copy.
     run(server, &format!("test -s {}/db/PG_VERSION && rm -r {STORAGE}/pvc-*", recipe.database_directory))?;
@@ -179,36 +206,30 @@ fn move_volumes(ctx: &mut Context, recipe: &Recipe, server: &Host, agent: &Host)
     Ok(())
 }
 
-fn lose_node(ctx: &mut Context, recipe: &Recipe, server: &Host, agent: &Host) -> Result<()> {
+fn lose_node(ctx: &mut Context, recipe: &Recipe, server: &Host, other: &Host) -> Result<()> {
     add_rows(server)?;
-    copy_directory(server, agent, NAS)?;
-    recipe.follow(agent, "Back up files", 0)?;
-    copy_directory(agent, server, NAS)?;
+    copy_directory(server, other, NAS)?;
+    recipe.follow(other, "Back up files", 0)?;
+    copy_directory(other, server, NAS)?;
     recipe.follow(server, "Back up a database", 0)?;
 
-    agent.power_cut()?;
-    wait_for(ctx, server, &format!("kubectl get node {} -o json | grep NodeStatusUnknown", agent.name), 90)?;
+    other.power_cut()?;
+    wait_for(ctx, server, &format!("kubectl get node {} -o json | grep NodeStatusUnknown", other.name), 90)?;
     run(server, &format!("mkdir -p {}/early", recipe.database_directory))?;
     let refusal = server.refuses(&format!("muster rebind {} --yes", CLAIMS[0]))?;
     ensure!(refusal.contains("may still write"), "{refusal}");
     run(server, &format!("rm -r {}", recipe.database_directory))?;
 
-    wait_for(ctx, server, &format!("muster recover --destroyed {} --yes", agent.name), 60)?;
+    wait_for(ctx, server, &format!("muster recover --destroyed {} --yes", other.name), 60)?;
     await_reports(ctx, server, "why after the loss of the node")?;
     ctx.fact("restore after the loss of the node", recipe.follow(server, "Restore a volume", 0)?);
     expect_data(ctx, server, server, 2000)
 }
 
 /// The new machine has the name of the old one, so Kubernetes takes it for the node of the volumes.
-fn lose_cluster(ctx: &mut Context, recipe: &Recipe, server: &Host) -> Result<()> {
+fn lose_cluster(ctx: &mut Context, recipe: &Recipe, lab: &Lab) -> Result<()> {
+    let server = &lab.hosts[0];
     add_rows(server)?;
-    // The earlier moves have changed the type of this volume, so a new one stands for those that never moved.
-    let mut young = build_applications(server)?.split_off(2);
-    young[0]["metadata"]["name"] = json!("young");
-    young[1] = serde_json::from_str(&young[1].to_string().replace("uploads", "young"))?;
-    pods::apply(server, &young)?;
-    wait_for(ctx, server, "kubectl exec deploy/young -- touch /data/new", 90)?;
-
     recipe.follow(server, "Back up files", 0)?;
     recipe.follow(server, "Back up a database", 0)?;
     run(server, &format!("muster token show > {NAS}/token"))?;
@@ -217,7 +238,9 @@ fn lose_cluster(ctx: &mut Context, recipe: &Recipe, server: &Host) -> Result<()>
     run(server, &format!("tar -cf /root/nas.tar -C / .{NAS}"))?;
     let nas = server.read("/root/nas.tar").context("no archive")?;
 
-    server.wipe()?;
+    for host in &lab.hosts {
+        host.wipe()?;
+    }
     server.write("/etc/muster/conf.d/70-new.toml", "founding = \"never\"\n")?;
     server.write("/root/nas.tar", nas)?;
     server.start()?;
@@ -228,12 +251,13 @@ fn lose_cluster(ctx: &mut Context, recipe: &Recipe, server: &Host) -> Result<()>
     ctx.fact("recover", run(server, &recover)?);
 
     await_reports(ctx, server, "why after the loss of the cluster")?;
-    wait_for(ctx, server, "muster why | grep default/young", 90)?;
-    wait_for(ctx, server, "kubectl describe pod -l app=young | grep 'is not a directory'", 90)?;
-    server.shell(&format!("! ls -d {STORAGE}/pvc-*")).context("a pod has started on an empty directory")?;
-    server.shell("kubectl delete deployment/young pvc/young --wait=false")?;
+    expect_waiting_pod(ctx, server, server)?;
 
     recipe.follow(server, "Restore a volume", 0)?;
+    expect_data(ctx, server, server, 3000)?;
+
+    lab.start(&lab.hosts[1..])?;
+    ctx.formed(lab, &lab.hosts, 3, 120)?;
     expect_data(ctx, server, server, 3000)?;
     wait_for(ctx, server, "! muster why | grep volume-stranded", 120)
 }
