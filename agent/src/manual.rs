@@ -28,7 +28,7 @@ fn the_page_holds_the_generated_tables() {
 }
 
 #[test]
-fn the_page_holds_what_may_happen_together() {
+fn the_page_holds_the_admission_table() {
     use muster_core::decide::admission::Operation::*;
     // The first that fits counts.
     let groups: [(&str, &[Operation]); 6] = [
@@ -62,7 +62,7 @@ fn the_page_holds_what_may_happen_together() {
         let _ =
             writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
     }
-    stands("overlaps.md", "What may happen together", &text);
+    stands("development/admission.md", "The admission table", &text);
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn describe_role(machine: &StatusPeer) -> &'static str {
     }
 }
 
-/// Where the API is, and how well the data is protected.
+/// Where the API is, how well the data is protected, and what is planned.
 fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
     if !matches!(status.phase, Phase::Serving | Phase::Degraded) {
         return Vec::new();
@@ -89,7 +89,17 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
         3_600 => "last backup: none yet; Muster makes one every hour".to_owned(),
         every => format!("last backup: none yet; Muster makes one every {}", span(every)),
     });
-    api.into_iter().chain(datastore_line(status)).chain([backup]).chain(survival_lines(status)).collect()
+    api.into_iter()
+        .chain(datastore_line(status))
+        .chain([backup])
+        .chain(survival_lines(status))
+        .chain(queue_line(status))
+        .collect()
+}
+
+fn queue_line(status: &Status) -> Option<String> {
+    let entries = Vec::from_iter(status.queue.iter().map(ToString::to_string));
+    (!entries.is_empty()).then(|| format!("queue: {}", entries.join("; ")))
 }
 
 /// The findings, and the reasons of this machine that no finding covers.
@@ -156,6 +166,21 @@ mod tests {
         let healer = "node3 has not answered for 5 s (gossip: silent)";
         status.why.push(Why::new(Rule::ServerSilent, healer, "replaced after 300 s without a sign of life"));
         status
+    }
+
+    #[test]
+    fn the_queue_is_shown_while_it_has_entries() {
+        use muster_core::types::{Planned, QueueEntry, QueueState};
+
+        let mut status = cluster();
+        assert!(!summary(&status, 100).contains("queue"));
+        status.queue = vec![
+            QueueEntry { state: QueueState::Running, operation: Planned::UpgradeK3s, machines_left: 2 },
+            QueueEntry { state: QueueState::Waiting, operation: Planned::RotateKey, machines_left: 0 },
+        ];
+        let line =
+            "queue: k3s upgrade (running, 2 machines left); rotation of the key for Secrets (waiting)\n";
+        assert!(summary(&status, 100).contains(line));
     }
 
     #[test]

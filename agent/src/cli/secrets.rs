@@ -13,7 +13,7 @@ use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::own;
 use muster_core::order::rollout::read_key_rotation;
-use muster_core::types::Known;
+use muster_core::types::{KeyState, Known};
 use muster_features::secrets_key::KeysRequest;
 use muster_k3s::config::own::with_users_keys;
 use muster_k3s::config::spec::Passwords;
@@ -42,6 +42,9 @@ pub(super) enum SecretsCommand {
         /// With one or two servers: do it, although the API is down during each restart.
         #[arg(long)]
         yes: bool,
+        /// Stop the rotation that was started on this server. Secrets stay readable, and a later rotation continues from there.
+        #[arg(long, conflicts_with = "yes")]
+        cancel: bool,
     },
     /// Make all Secrets readable again when servers have different keys (secrets-keys-differ). Run it on each server, as root.
     ///
@@ -54,7 +57,8 @@ pub(super) enum SecretsCommand {
 
 pub(super) fn secrets(ctx: &Invocation, command: SecretsCommand) -> anyhow::Result<u8> {
     match command {
-        SecretsCommand::Rotate { yes } => rotate(ctx, yes),
+        SecretsCommand::Rotate { cancel: true, .. } => cancel(ctx),
+        SecretsCommand::Rotate { yes, .. } => rotate(ctx, yes),
         SecretsCommand::Repair => repair(ctx),
     }
 }
@@ -129,6 +133,22 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
         _ => {}
     }
     Ok(answer.code)
+}
+
+fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
+    require_root("muster secrets rotate changes the cluster")?;
+    let settings = ctx.settings_here()?;
+    // Nothing would keep other operations away from the rewrite.
+    if key_file::state(&Paths::of(&settings)).yes().is_some_and(KeyState::is_rewriting) {
+        bail!("k3s is rewriting the Secrets, which is the last step. Nothing was changed");
+    }
+
+    if requests::withdraw::<KeysRequest>(&settings.state_dir)? {
+        println!("The rotation is cancelled. Secrets stay readable. To finish it: muster secrets rotate");
+    } else {
+        println!("No rotation was started on this server.");
+    }
+    Ok(DONE)
 }
 
 fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {

@@ -26,6 +26,7 @@ impl Real {
             servers: self.settings.servers,
             settings: self.k3s.last_good.read(),
             wellness: Wellness::default(),
+            stalled: Vec::new(),
         }
     }
 

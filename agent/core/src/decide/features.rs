@@ -7,7 +7,7 @@ use crate::decide::heal::Advice;
 use crate::feature::{Due, FeatureStep, Guard, Objection, Occasion, Passage, Situation, Work};
 use crate::gossip::Role;
 use crate::ledger::Record;
-use crate::types::{Hazard, Known, Phase, Why};
+use crate::types::{Hazard, Known, Phase, QueueEntry, Why};
 
 /// Adds the work of any phase to the plan, and returns its steps.
 pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec<FeatureStep> {
@@ -58,6 +58,14 @@ fn take_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<F
 pub(super) fn list_due(seen: &Observed, role: Role) -> impl Iterator<Item = Due<Act>> {
     let due = seen.features.iter().filter_map(move |feature| feature.find_due(seen.view(), role));
     due.map(|due| due.map_act(Act::Feature))
+}
+
+pub(super) fn list_planned(seen: &Observed) -> Vec<Known<QueueEntry>> {
+    if !seen.record.is_member_server() {
+        return Vec::new();
+    }
+    let answers = seen.features.iter().map(|feature| feature.find_planned(seen.view()));
+    answers.filter(|answer| !answer.is_absent()).collect()
 }
 
 /// A hazard is absent only if every feature rules it out.

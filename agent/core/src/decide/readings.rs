@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::admission::queue::StallTimer;
 use super::adoption::AdoptionSeen;
 use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, Untried, is_on_trial};
 use super::features::find_hazard;
@@ -129,6 +130,7 @@ pub struct Memory {
     store_read_since: Option<Duration>,
     adopting: (Option<AdoptionStep>, Duration),
     pause: PauseTimer,
+    stalls: StallTimer,
     trial: Trial,
     /// The features of the previous tick, with their memory.
     features: Arc<Features>,
@@ -153,6 +155,7 @@ impl Memory {
             store_read_since: None,
             adopting: (None, now),
             pause: PauseTimer::default(),
+            stalls: StallTimer::default(),
             trial,
             settings_trial,
             settings_version: 0,
@@ -252,6 +255,8 @@ impl Memory {
         if is_on_trial(&seen) {
             self.watcher.excuse(&mut seen.watch);
         }
+        let stalled = self.stalls.observe(&seen);
+        Arc::make_mut(&mut seen.heal).restart.stalled = stalled;
         seen
     }
 }

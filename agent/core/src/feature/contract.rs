@@ -14,7 +14,7 @@ use crate::footprint::Write;
 use crate::gossip::Role;
 use crate::status::Status;
 use crate::types::receipt::Receipt;
-use crate::types::{Hazard, Known, Why};
+use crate::types::{Hazard, Known, QueueEntry, Why};
 
 /// A feature's facts at one tick, with its decisions. The default value means that nothing was read.
 ///
@@ -64,6 +64,11 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     /// Asks for the turn in which one machine at a time restarts.
     fn find_due(_seen: View<'_, Self>, _role: Role) -> Option<Due<Self::Step>> {
         None
+    }
+
+    /// The state of its planned operation in the whole cluster. Only servers ask. It must not ask the table.
+    fn find_planned(_seen: View<'_, Self>) -> Known<QueueEntry> {
+        Known::Absent
     }
 
     /// Whether it causes this hazard of the table in `admission`.

@@ -24,6 +24,8 @@ pub struct Condition {
     pub revision: RevisionSeen,
     /// The ID of k3s's newest server password, if there is more than one.
     pub newest_password: Option<String>,
+    /// Whether the newest token replaces one that has leaked.
+    pub has_token_leaked: bool,
     /// The backups on its disk. `None` if it keeps none.
     pub backups: Option<BackupClaim>,
     /// The instances whose fate the cloud must be asked for.

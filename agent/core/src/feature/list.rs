@@ -15,7 +15,7 @@ use crate::footprint::Write;
 use crate::gossip::{Claim, Role};
 use crate::status::Status;
 use crate::types::receipt::Receipt;
-use crate::types::{Hazard, Known, Why};
+use crate::types::{Hazard, Known, QueueEntry, Why};
 
 /// The facts of each feature, in the order in which the kernel asks them.
 #[derive(Debug, Default)]
@@ -84,6 +84,7 @@ pub(crate) trait AnyFeature: Any + Debug + Send + Sync {
     fn issue_receipts(&self, seen: View<'_>, reasons: &[&Why]) -> Vec<Receipt>;
     fn report_condition(&self, condition: &mut Condition);
     fn find_due(&self, seen: View<'_>, role: Role) -> Option<Due<FeatureStep>>;
+    fn find_planned(&self, seen: View<'_>) -> Known<QueueEntry>;
     fn find_hazard(&self, seen: View<'_>, hazard: Hazard) -> Known<Why>;
     fn hold(&self, seen: View<'_>, passage: Passage) -> Option<Hold<FeatureStep>>;
     fn object_to_end(&self, seen: View<'_>, then: &str) -> Option<Objection>;
@@ -146,6 +147,10 @@ impl<F: Feature> AnyFeature for F {
     fn find_due(&self, seen: View<'_>, role: Role) -> Option<Due<FeatureStep>> {
         let due = F::find_due(seen.with(self), role)?;
         Some(due.map_act(|step| FeatureStep::new(F::NAME, step).after_kernel()))
+    }
+
+    fn find_planned(&self, seen: View<'_>) -> Known<QueueEntry> {
+        F::find_planned(seen.with(self))
     }
 
     fn find_hazard(&self, seen: View<'_>, hazard: Hazard) -> Known<Why> {

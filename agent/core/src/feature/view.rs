@@ -148,6 +148,13 @@ impl<'a, F> View<'a, F> {
         self.live_in_own().filter(move |claim| claim.role == Role::Server && kernel.is_current(claim))
     }
 
+    /// The other live servers and agents. Those with a worker token are left out, because they must not be able to
+    /// delay the servers.
+    pub fn trusted_members(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+        self.live_in_own()
+            .filter(|claim| matches!(claim.role, Role::Server | Role::Agent) && !claim.token.worker)
+    }
+
     /// Whether a live peer with this name is a server that would vote if it had a quorum.
     pub fn could_vote(&self, name: &str) -> bool {
         self.live().any(|claim| claim.name == name && claim.could_vote())

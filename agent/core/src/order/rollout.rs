@@ -228,8 +228,12 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
 pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: Option<&KeyState>) -> Receipt {
     let mut receipt = read_rotation(status, Rotation::Key, is_over);
     if receipt.state == State::Done && !now.is_some_and(|now| now.is_finished_since(from)) {
-        let blocker = Blocker::new(Cause::Cancelled, "this machine stopped being a server");
-        receipt.state = State::Refused(blocker.with_advice("run the command on another one"));
+        let blocker = Blocker::new(
+            Cause::Cancelled,
+            "the rotation was cancelled, or this machine stopped being a server",
+        );
+        receipt.state =
+            State::Refused(blocker.with_advice("to finish it, run the command again on a server"));
     }
     receipt
 }

@@ -38,7 +38,9 @@ use crate::decide::recover::Outlook;
 use crate::founding::Certificate;
 use crate::gossip::{GossipCounters, Role, role_or_unknown};
 use crate::types::receipt::Receipt;
-use crate::types::{AdoptionClaim, LogEnd, MusterProgress, Phase, Recovery, Upgrade, Why, brief, or_default};
+use crate::types::{
+    AdoptionClaim, LogEnd, MusterProgress, Phase, QueueEntry, Recovery, Upgrade, Why, brief, or_default,
+};
 
 /// For how many seconds an event is shown.
 const EVENT_SECONDS: i64 = 7 * 86_400;
@@ -106,6 +108,9 @@ pub struct Status {
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
+    /// The planned operations, as a server sees them. The one that holds the lock comes first.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
+    pub queue: Vec<QueueEntry>,
     /// This machine's answers to the orders that it has.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,

@@ -10,7 +10,7 @@ use super::{
     StatusVitals, StatusWanted, Timeline,
 };
 use crate::config::{FoundingMode, HealingMode, Settings};
-use crate::decide::admission::refused_requests;
+use crate::decide::admission::{queue, refused_requests};
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
@@ -61,6 +61,7 @@ pub fn status(
         awaited_upgrade: seen.view().wait_for_upgrade(Version::V0_8, Among::Servers),
         removed: Vec::new(),
         pause,
+        queue: queue::list(seen),
         history: Vec::new(),
         certificate: record.certificate.clone(),
         recovery: record.recovery.clone().map(Box::new),
@@ -204,6 +205,7 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
         awaited_upgrade: None,
         removed: Vec::new(),
         pause: None,
+        queue: Vec::new(),
         history: Vec::new(),
         receipts: Vec::new(),
         fast_failover: None,

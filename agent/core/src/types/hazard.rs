@@ -52,10 +52,8 @@ described! {
         NotServing "this machine does not serve",
         SettingsUntried "k3s has changed settings here that have not passed their trial",
         K3sOnTrial "k3s has just restarted here, or is on trial",
-        MusterOnTrial "a new Muster is on trial here or on a server",
-        KeyChanging "the key for Secrets is being changed",
-        PasswordsChanging "k3s's passwords are being changed",
-        Unwell "another server or agent restarts or is unhealthy",
+        Busy "another planned operation holds the lock",
+        Unwell "another server or agent restarts or is unhealthy, or a new Muster is on trial",
         Budget "a disruption budget holds a pod of this machine. If the machine is being terminated, so do grace periods and local volumes",
     }
 }

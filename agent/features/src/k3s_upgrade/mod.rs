@@ -21,7 +21,7 @@ use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
 use muster_core::k3s::step::Release;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use muster_core::types::{Phase, Rule, Upgrade, Why};
+use muster_core::types::{Known, Phase, Planned, QueueEntry, QueueState, Rule, Upgrade, Why};
 
 pub use step::FetchImages;
 
@@ -77,6 +77,22 @@ impl Feature for K3sUpgrade {
 
     fn find_due(seen: View<'_, Self>, role: Role) -> Option<Due<FetchImages>> {
         other_release(seen, role)
+    }
+
+    /// A release that has failed or was withdrawn is no longer staged, so it leaves the queue.
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        let own = &seen.restart.release;
+        let mut staged = Vec::from_iter(own.next.as_ref());
+        staged.extend(seen.trusted_members().filter_map(|claim| claim.restart.next.as_ref()));
+        if staged.is_empty() {
+            return Known::Absent;
+        }
+
+        let mut running =
+            seen.other_servers().filter_map(|claim| claim.k3s_version.as_ref()).chain(&own.runs);
+        let has_begun = running.any(|release| staged.contains(&release));
+        let state = if has_begun { QueueState::Running } else { QueueState::Waiting };
+        Known::Yes(QueueEntry { state, operation: Planned::UpgradeK3s, machines_left: staged.len() })
     }
 
     fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<FetchImages>> {

@@ -15,7 +15,10 @@ use muster_core::feature::{
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::status::Status;
-use muster_core::types::{Hazard, Known, MusterProgress, MusterRelease, MusterStage, Phase, Rule, Why};
+use muster_core::types::{
+    Hazard, Known, MusterProgress, MusterRelease, MusterStage, Phase, Planned, QueueEntry, QueueState, Rule,
+    Why,
+};
 
 pub use step::MusterStep;
 
@@ -53,11 +56,18 @@ impl Feature for MusterUpgrade {
         other_muster(seen, role)
     }
 
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        summarise_stages(seen).map_or(Known::Absent, Known::Yes)
+    }
+
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
-        if hazard != Hazard::MusterOnTrial {
+        if hazard != Hazard::Unwell {
             return Known::Absent;
         }
-        found(muster_is_on_trial(seen).map(|next| Why::new(Rule::MusterUpgrade, hazard.describe(), next)))
+        found(
+            muster_is_on_trial(seen)
+                .map(|next| Why::new(Rule::MusterUpgrade, "a new Muster is on trial", next)),
+        )
     }
 
     fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<MusterStep>> {
@@ -83,6 +93,29 @@ fn stage(claim: &Claim, release: &MusterRelease) -> Option<MusterStage> {
 
 fn has_finished(claim: &Claim, release: &MusterRelease) -> bool {
     matches!(stage(claim, release), Some(MusterStage::Done | MusterStage::Skipped))
+}
+
+/// The upgrade's entry in the queue, while a machine has not finished it.
+fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
+    let own = seen.own.progress.as_ref();
+    let of_servers = seen.other_servers().filter_map(|claim| claim.restart.muster.as_deref());
+    let release = &of_servers.chain(own).max()?.release;
+
+    let mut stages = Vec::from_iter(own.filter(|own| own.release == *release).map(|own| own.stage));
+    stages.extend(seen.trusted_members().filter_map(|claim| stage(claim, release)));
+    let state = if muster_is_on_trial(seen).is_some() {
+        QueueState::Critical
+    } else if stages.contains(&MusterStage::Failed) {
+        QueueState::Blocked
+    } else if stages.contains(&MusterStage::Done) {
+        QueueState::Running
+    } else {
+        QueueState::Waiting
+    };
+
+    stages.retain(|stage| !matches!(stage, MusterStage::Done | MusterStage::Skipped));
+    let entry = QueueEntry { state, operation: Planned::UpgradeMuster, machines_left: stages.len() };
+    (!stages.is_empty() || state == QueueState::Critical).then_some(entry)
 }
 
 /// A server for which the agents wait.

@@ -16,14 +16,15 @@
 
 mod step;
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
-use muster_core::decide::admission::{Operation, found};
+use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::just_restarted;
 use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, View, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{Hazard, Known, Rule, Why};
+use muster_core::types::{Known, Planned, QueueEntry, QueueState, Rule, Why};
 
 pub use step::PasswordStep;
 
@@ -56,8 +57,22 @@ impl Feature for Passwords {
         password_changed(seen, role)
     }
 
-    fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
-        if hazard == Hazard::PasswordsChanging { passwords_change(seen) } else { Known::Absent }
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        let Some(own) = &seen.own.ids else { return Known::Absent };
+        let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
+        let is_wanted = own.known.iter().skip(1).any(|old| stored.contains(old));
+
+        // k3s cannot save a key for Secrets while etcd has two entries.
+        let state = match (stored.len() > 1, is_wanted) {
+            (true, true) => QueueState::Critical,
+            // Another server has a newer token than this one.
+            (true, false) => QueueState::Running,
+            // The response to a leak takes the lock, and does not wait for it.
+            (false, true) if seen.condition.has_token_leaked => QueueState::Running,
+            (false, true) => QueueState::Waiting,
+            (false, false) => return Known::Absent,
+        };
+        Known::Yes(QueueEntry { state, operation: Planned::RotatePasswords, machines_left: 0 })
     }
 }
 
@@ -126,7 +141,7 @@ fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
     let (why, step) = if !stored.contains(wanted) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
-        if let Some(next) = seen.kernel.waits(Operation::AddPasswords) {
+        if let Some(next) = seen.kernel.waits(Operation::AddPasswords).or_else(|| leaves_it_to_driver(seen)) {
             (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
         } else {
             (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
@@ -158,15 +173,11 @@ fn behind<'a>(seen: View<'a, Passwords>, own: &PasswordsSeen, wanted: &String) -
     Some(members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !has_it(name)).collect())
 }
 
-/// k3s cannot save a key for Secrets while etcd has an entry for each of two passwords.
-fn passwords_change(seen: View<'_, Passwords>) -> Known<Why> {
-    let Some(own) = &seen.own.ids else { return Known::Absent };
-    let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
-    let next = "waits until k3s's passwords are changed";
-    found(
-        (stored.len() > 1)
-            .then(|| Why::new(Rule::K3sPasswordsChanging, Hazard::PasswordsChanging.describe(), next)),
-    )
+/// A step towards a new key for Secrets rewrites the entry that the new password copies. Only the server that takes
+/// those steps knows that none is under way.
+fn leaves_it_to_driver(seen: View<'_, Passwords>) -> Option<Cow<'static, str>> {
+    let driver = seen.other_servers().find(|claim| claim.restart.keys.is_some())?;
+    Some(format!("waits until {} stores them, because it rotates the key for Secrets", driver.name).into())
 }
 
 #[cfg(test)]

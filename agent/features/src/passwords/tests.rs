@@ -86,6 +86,11 @@ fn the_new_entry_waits_for_a_change_of_the_key_for_secrets() {
     view(&mut seen).peers.get_mut(&id(2)).unwrap().claim_mut().restart.keys =
         Some(muster_core::gossip::KeysClaim { loaded: None });
     assert_eq!(step(&seen, &ours), None);
+
+    seen.condition.has_token_leaked = true;
+    let loaded = Some(muster_core::types::KeyState("prepare-a".into()));
+    peer(&mut seen, 2).restart.keys = Some(muster_core::gossip::KeysClaim { loaded });
+    assert_eq!(step(&seen, &ours), None, "the driver's next step may have begun");
 }
 
 #[test]

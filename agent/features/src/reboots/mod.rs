@@ -7,7 +7,7 @@
 //! healer:  lifts order and cordon
 //! ```
 //!
-//! The order on the Node is the lock. It outlasts every crash, and a machine that does not come back stops
+//! The order on the Node holds the lock. It outlasts every crash, and a machine that does not come back stops
 //! all other reboots. A machine whose pods cannot move gets no order: the healer lifts the cordon, and
 //! retries later.
 
@@ -24,7 +24,7 @@ use muster_core::feature::{ClaimPart, Condition, Due, Feature, HealerSeen, Occas
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use muster_core::types::{Hazard, Known, Phase, Rule, Unread, Why, brief};
+use muster_core::types::{Hazard, Known, Phase, Planned, QueueEntry, QueueState, Rule, Unread, Why, brief};
 
 pub use step::Reboot;
 
@@ -82,6 +82,18 @@ impl Feature for Reboots {
         system_wants_reboot(seen, role)
     }
 
+    /// Each reboot takes the lock for itself, so other operations can run between two machines.
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        let others = seen.live_in_own().filter(|claim| wants_reboot(claim)).count();
+        let machines_left = others + usize::from(seen.own.is_needed);
+        let state = match (ordered(seen).count(), machines_left) {
+            (0, 0) => return Known::Absent,
+            (0, _) => QueueState::Waiting,
+            _ => QueueState::Running,
+        };
+        Known::Yes(QueueEntry { state, operation: Planned::Reboot, machines_left })
+    }
+
     fn advise_healer(seen: View<'_, Self>, occasion: Occasion<'_>) -> Option<Advice> {
         match occasion {
             Occasion::Finish => finishes(seen),
@@ -126,6 +138,12 @@ pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
             RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),
             RebootOrder::MayBeOld | RebootOrder::Expired(_) => false,
         }
+}
+
+/// A machine that cannot ask for its turn yet has a receipt instead.
+fn wants_reboot(claim: &Claim) -> bool {
+    let own_order = OrderId::new(OrderKind::Reboot, &claim.name);
+    claim.restart.reboot || claim.receipts.iter().any(|receipt| receipt.id == own_order)
 }
 
 /// etcd's leader reboots after the other servers, so that it changes only once.
@@ -249,6 +267,9 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
 
 fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
+    if let Some(holder) = Hazard::Busy.assumed(seen.kernel.hazard(Hazard::Busy)) {
+        return Advice::wait(Why::new(Rule::RebootDue, detail, holder.next));
+    }
     if let Some((other, unwell)) = healer.unwell.iter().find(|(other, _)| *other != name) {
         let next = format!("waits until {other} is healthy: {}", brief(&unwell.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));

@@ -9,8 +9,10 @@ pub mod rollout;
 mod step;
 
 use muster_core::config::Settings;
+use muster_core::config::revisions::{Progress, Stage};
 use muster_core::feature::{ClaimPart, Condition, Feature, RevisionSeen, Situation, View, Work};
 use muster_core::gossip::Role;
+use muster_core::types::{Known, Planned, QueueEntry, QueueState};
 
 pub use keeper::{Applied, RevisionKeeper, RevisionStore};
 pub use step::RevisionStep;
@@ -36,6 +38,23 @@ impl Feature for ClusterSettings {
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
         Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
+    }
+
+    /// A revision that has not begun waits in its command, so the queue does not list it.
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        let mut claims = Vec::from_iter(&seen.own.revision.claim);
+        claims.extend(seen.trusted_members().filter_map(|claim| claim.restart.revision.as_deref()));
+        let newest = claims.iter().filter_map(|claim| claim.stamp.as_ref()).max();
+        if newest.is_none_or(|stamp| stamp.stage != Stage::Rolling) {
+            return Known::Absent;
+        }
+
+        claims.retain(|claim| claim.stamp.as_ref() != newest || claim.progress != Progress::Applied);
+        Known::Yes(QueueEntry {
+            state: QueueState::Running,
+            operation: Planned::Revision,
+            machines_left: claims.len(),
+        })
     }
 
     fn report_condition(&self, condition: &mut Condition) {

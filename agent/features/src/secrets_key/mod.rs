@@ -18,7 +18,9 @@ use muster_core::decide::heal::quorum::{has_vote, lists, restart_stops_api, vote
 use muster_core::decide::lasts;
 use muster_core::feature::{ClaimPart, Due, Feature, Patience, Situation, View, Work};
 use muster_core::gossip::{KeysClaim, Role};
-use muster_core::types::{Hazard, KeyState, KeyStep, Known, Phase, Rule, Why};
+use muster_core::types::{
+    Hazard, KeyState, KeyStep, Known, Phase, Planned, QueueEntry, QueueState, Rule, Why,
+};
 
 pub use step::{KeysRequest, KeysStep};
 
@@ -79,14 +81,16 @@ impl Feature for SecretsKey {
         keys_change(seen, role)
     }
 
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        let own = keys_claim(seen);
+        let others = seen.other_servers().filter_map(|claim| claim.restart.keys.as_ref());
+        let Some(state) = others.chain(&own).map(state_of_driver).min() else { return Known::Absent };
+        Known::Yes(QueueEntry { state, operation: Planned::RotateKey, machines_left: 0 })
+    }
+
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
         match hazard {
             Hazard::KeysDiffer => has_own_key(seen),
-            Hazard::KeyChanging if is_driven(seen) => Known::Yes(Why::new(
-                Rule::SecretsKeyChanging,
-                hazard.describe(),
-                "continues when the key for Secrets is changed",
-            )),
             _ => Known::Absent,
         }
     }
@@ -130,6 +134,14 @@ fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a K
 pub fn keys_claim(seen: View<'_, SecretsKey>) -> Option<KeysClaim> {
     let request = seen.own.request.as_ref()?;
     Some(KeysClaim { loaded: loaded(seen, request).cloned() })
+}
+
+/// k3s saves the keys some time after a step, so the step lasts until the driver runs with them.
+fn state_of_driver(driver: &KeysClaim) -> QueueState {
+    match &driver.loaded {
+        Some(keys) if !keys.is_rewriting() => QueueState::Running,
+        _ => QueueState::Critical,
+    }
 }
 
 /// Whether a driver runs with newer keys than this server. A driver that takes over also follows the Nodes of

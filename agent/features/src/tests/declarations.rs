@@ -7,7 +7,7 @@ use muster_core::decide::Observed;
 use muster_core::decide::admission::{Operation, hazard};
 use muster_core::decide::heal::GoneProof;
 use muster_core::feature::{Feature, Guard, Step};
-use muster_core::gossip::{KeysClaim, Role};
+use muster_core::gossip::Role;
 use muster_core::types::{Hazard, KeyState, KeyStep, Known, MusterStage};
 
 use crate::add_ons::{AddOn, AddOnStep};
@@ -19,7 +19,7 @@ use crate::k3s_upgrade::tests::upgrading;
 use crate::local_volumes::VolumeStep;
 use crate::muster_upgrade::MusterStep;
 use crate::muster_upgrade::tests::muster;
-use crate::passwords::{PasswordStep, Passwords, PasswordsSeen};
+use crate::passwords::PasswordStep;
 use crate::pruning::{Prune, PruneStep};
 use crate::reboots::Reboot;
 use crate::secrets_key::{KeysSeen, KeysStep, SecretsKey};
@@ -74,7 +74,7 @@ fn a_restart_for_a_release_or_a_key_names_its_own_row() {
 #[test]
 fn each_hazard_of_a_feature_follows_from_its_facts_alone() {
     type Change = fn(&mut Observed);
-    let causes: [(Hazard, Change); 4] = [
+    let causes: [(Hazard, Change); 2] = [
         (Hazard::KeysDiffer, |seen| {
             let key = facts_of::<SecretsKey>(seen);
             key.keys = KeysSeen {
@@ -84,13 +84,8 @@ fn each_hazard_of_a_feature_follows_from_its_facts_alone() {
             };
             key.since.keys_differ = Some(Duration::ZERO);
         }),
-        (Hazard::MusterOnTrial, |seen| {
+        (Hazard::Unwell, |seen| {
             peer(seen, 3).restart.muster = Some(Box::new(muster(seen, MusterStage::Trial)))
-        }),
-        (Hazard::KeyChanging, |seen| peer(seen, 3).restart.keys = Some(KeysClaim { loaded: None })),
-        (Hazard::PasswordsChanging, |seen| {
-            let stored = Some(["old".to_owned(), "new".to_owned()].into());
-            facts_of::<Passwords>(seen).ids = Some(PasswordsSeen { stored, ..PasswordsSeen::default() });
         }),
     ];
     for (caused, change) in causes {

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use muster_core::config::{NextToken, Settings, Stage};
 use muster_core::decide::{is_server, is_used_by_most};
-use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Feature, Situation, View, Work};
 use muster_core::gossip::{Claim, Role, TokenClaim};
 use muster_core::ledger::{Data, Record};
 use muster_core::status::Status;
@@ -47,6 +47,11 @@ impl Feature for Token {
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
         let TokenClaim { uses, knows, worker, .. } = seen.own.claim.clone();
         Some(ClaimPart::Token { uses, knows, is_worker: worker })
+    }
+
+    fn report_condition(&self, condition: &mut Condition) {
+        let next = self.tokens.as_ref().and_then(|tokens| tokens.next.as_ref());
+        condition.has_token_leaked = next.is_some_and(|next| next.leaked);
     }
 
     fn show(seen: View<'_, Self>, status: &mut Status) {

@@ -24,9 +24,7 @@ impl TakeOverFacts<'_> {
         admit(Operation::TakeOver, Moment::Request, |hazard| match hazard {
             Unmanaged => found(self.unmanaged()),
             WouldNotStart => found(self.obstacle.map(blocked)),
-            Watched | Recovery | Split | KeysDiffer | ServerWatched | AgentWatched | Paused
-            | ServerLeaving | Needed | WouldFound | MayRun | NotServing | SettingsUntried | K3sOnTrial
-            | MusterOnTrial | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
+            _ => Known::default(),
         })
     }
 
@@ -73,9 +71,7 @@ pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted<to:
         Recovery => recovery(&record.data),
         K3sOnTrial => found(is_switching.then(switching)),
         WouldNotStart => misfit(record, step, old).map(refused),
-        Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | ServerLeaving
-        | Needed | WouldFound | MayRun | NotServing | SettingsUntried | MusterOnTrial | KeyChanging
-        | PasswordsChanging | Unwell | Budget => Known::default(),
+        _ => Known::default(),
     })
 }
 

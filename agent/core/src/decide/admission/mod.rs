@@ -1,12 +1,14 @@
 //! The one table that says which operation may happen under which hazard.
 //!
-//! `running.rs` has the facts of the agent. The other files have those of commands that read their own.
+//! `running.rs` has the facts of the agent, and `queue.rs` the lock for planned operations. The other files have the
+//! facts of commands that read their own.
 //! `acts.rs` has the row of each act, and `commits.rs` that of each write of the ledger. `requirements.rs` has the
 //! further requirements of single commands. The checks that need the status are in `order/check/`.
 
 mod acts;
 pub mod adoption;
 mod commits;
+pub mod queue;
 pub mod requirements;
 mod running;
 pub mod wipe;
@@ -21,7 +23,7 @@ pub(in crate::decide) use running::{waits, waits_to_ask};
 
 pub use crate::types::Hazard;
 use crate::types::receipt::Blocker;
-use crate::types::{Known, Rule, Why, described};
+use crate::types::{Known, Planned, Rule, Why, described};
 
 described! {
     /// A change of a machine or of the cluster.
@@ -89,39 +91,50 @@ impl Operation {
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  NotServing
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  SettingsUntried
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  K3sOnTrial
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  MusterOnTrial
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  KeyChanging
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  PasswordsChanging
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Unwell
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Budget
-            Self::Restart         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
-            Self::RenewSoon       => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, A, A, A, A],
-            Self::RenewNow        => [R, W, W, W, A, A, A, A, W, A, A, A, A, A, A, A, A, A, A, A, A],
-            Self::Reboot          => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, W, A],
-            Self::UpgradeK3s      => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, W, A, W, A, A, W, A],
-            Self::UpgradeMuster   => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, A, W, W, A, A, W, A],
-            Self::ChangeSettings  => [R, R, R, R, R, A, A, W, A, W, A, A, A, A, A, A, R, R, W, A, A],
-            Self::RotateKey       => [R, W, W, R, R, A, A, W, W, W, A, A, A, A, A, A, W, A, W, A, A],
-            Self::LoadKey         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, A, A, A, A],
-            Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
-            Self::AddPasswords    => [R, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, W, A, A, A],
-            Self::Heal            => [R, W, W, W, W, A, A, W, A, A, A, A, A, A, A, A, A, A, A, A, A],
-            Self::HandOver        => [R, W, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
-            Self::Rejoin          => [R, W, W, A, W, A, A, W, W, A, W, A, A, A, W, W, A, W, A, A, A],
-            Self::TakeOver        => [A, W, A, A, A, A, R, W, R, W, A, A, A, A, A, A, A, A, A, W, A],
-            Self::Undo            => [A, R, A, A, A, A, A, A, R, A, A, A, A, A, A, R, A, A, A, A, A],
-            Self::Leave           => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, W, W],
-            Self::LeaveAtOnce     => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, W],
-            Self::LeaveUnattended => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, A, A, W],
-            Self::Remove          => [R, R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A],
-            Self::Wipe            => [R, R, A, R, A, A, A, A, A, A, R, R, A, A, A, A, A, A, A, A, A],
-            Self::GiveUp          => [R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A, A, A],
-            Self::DeleteDiscarded => [A, R, A, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A],
-            Self::Recover         => [R, A, A, A, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
-            Self::Drill           => [R, R, R, A, A, A, A, A, R, R, A, A, A, A, A, A, R, R, A, A, A],
-            Self::Repair          => [R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Busy
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Unwell
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Budget
+            Self::Restart         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, W, A],
+            Self::RenewSoon       => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, A, A],
+            Self::RenewNow        => [R, W, W, W, A, A, A, A, W, A, A, A, A, A, A, A, A, A, A],
+            Self::Reboot          => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, W, W, A],
+            Self::UpgradeK3s      => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, W, A, W, W, A],
+            Self::UpgradeMuster   => [R, W, W, W, R, A, A, W, W, W, A, A, A, A, A, W, W, W, A],
+            Self::ChangeSettings  => [R, R, R, R, R, A, A, W, A, W, A, A, A, A, A, A, W, A, A],
+            Self::RotateKey       => [R, W, W, R, R, A, A, W, W, W, A, A, A, A, A, A, W, A, A],
+            Self::LoadKey         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, A, A],
+            Self::RotateToken     => [R, A, A, A, R, R, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::AddPasswords    => [R, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, W, A, A],
+            Self::Heal            => [R, W, W, W, W, A, A, W, A, A, A, A, A, A, A, A, A, A, A],
+            Self::HandOver        => [R, W, W, W, W, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::Rejoin          => [R, W, W, A, W, A, A, W, W, A, W, A, A, A, W, W, A, A, A],
+            Self::TakeOver        => [A, W, A, A, A, A, R, W, R, W, A, A, A, A, A, A, A, W, A],
+            Self::Undo            => [A, R, A, A, A, A, A, A, R, A, A, A, A, A, A, R, A, A, A],
+            Self::Leave           => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, W, W],
+            Self::LeaveAtOnce     => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, W],
+            Self::LeaveUnattended => [R, W, A, W, A, A, A, A, A, W, W, A, A, A, A, A, A, A, W],
+            Self::Remove          => [R, R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A],
+            Self::Wipe            => [R, R, A, R, A, A, A, A, A, A, R, R, A, A, A, A, A, A, A],
+            Self::GiveUp          => [R, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A, A, A],
+            Self::DeleteDiscarded => [A, R, A, A, A, A, A, A, A, A, A, A, A, R, A, A, A, A, A],
+            Self::Recover         => [R, A, A, A, R, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
+            Self::Drill           => [R, R, R, A, A, A, A, A, R, R, A, A, A, A, A, A, R, A, A],
+            Self::Repair          => [R, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A, A],
         };
         row[hazard as usize]
+    }
+
+    /// The entry of the queue to which it belongs. It does not wait for the lock while that entry holds it.
+    fn queued_as(self) -> Option<Planned> {
+        match self {
+            Self::AddPasswords => Some(Planned::RotatePasswords),
+            Self::Reboot => Some(Planned::Reboot),
+            Self::ChangeSettings => Some(Planned::Revision),
+            Self::UpgradeK3s => Some(Planned::UpgradeK3s),
+            Self::UpgradeMuster => Some(Planned::UpgradeMuster),
+            Self::RotateKey => Some(Planned::RotateKey),
+            _ => None,
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::{
-    Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to, watched,
+    Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, queue, recovery, to, watched,
 };
 use crate::decide::change::rollback::has_given_up;
 use crate::decide::change::settings::may_have_changed;
@@ -40,9 +40,12 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         Needed if is_server => quorum_needs_it(seen),
         SettingsUntried => waits(Rule::K3sSettingsChanged, settings_are_untried(seen)),
         K3sOnTrial => waits(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
-        MusterOnTrial | KeyChanging | PasswordsChanging => features::find_hazard(seen, hazard),
-        Unwell if is_server => found(server_is_unwell(seen)),
-        Unwell => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
+        Busy => queue::find_holder(seen, None),
+        Unwell => match features::find_hazard(seen, hazard) {
+            Known::Absent if is_server => found(server_is_unwell(seen)),
+            Known::Absent => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
+            trial => trial,
+        },
         Budget => found(budget_holds(seen).or_else(|| pods::find_hold(seen))),
         Split | KeysDiffer | ServerLeaving | Needed => Known::Absent,
         // The command has ruled it out before it gave the order.
@@ -52,8 +55,13 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     }
 }
 
+/// The same for one operation, which is no hazard to itself.
+fn hazard_to(seen: &Observed, operation: Operation, one: Hazard) -> Known<Why> {
+    if one == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, one) }
+}
+
 pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
-    admit(operation, Moment::Act, |one| hazard(seen, one))
+    admit(operation, Moment::Act, |one| hazard_to(seen, operation, one))
 }
 
 /// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
@@ -62,7 +70,8 @@ pub fn admit_revision(
     seen: &Observed,
     overrides_pause: bool,
 ) -> Result<Admitted<to::ChangeSettings>, Refusal> {
-    admit_change(to::ChangeSettings, Operation::ChangeSettings, |one| match hazard(seen, one) {
+    let operation = Operation::ChangeSettings;
+    admit_change(to::ChangeSettings, operation, |one| match hazard_to(seen, operation, one) {
         _ if one == Hazard::Paused && overrides_pause => Known::Absent,
         Known::Unknown(_) if !seen.is_ready(Role::Server) => Known::Absent,
         found => found,
@@ -77,7 +86,7 @@ pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<
 /// What an operation waits for before it asks for its turn. It keeps asking during another machine's turn, so
 /// that the order of the turns holds.
 pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
-    let find = |one| if one == Hazard::Unwell { Known::Absent } else { hazard(seen, one) };
+    let find = |one| if one == Hazard::Unwell { Known::Absent } else { hazard_to(seen, operation, one) };
     admit(operation, Moment::Act, find).err().map(|refusal| refusal.why.next)
 }
 

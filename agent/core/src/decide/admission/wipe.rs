@@ -61,9 +61,7 @@ impl WipeFacts {
             KeysDiffer => self.has_only_key(),
             Needed => found(self.is_needed(wipe)),
             WouldFound => found(self.would_found()),
-            Split | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart | ServerLeaving
-            | MayRun | NotServing | SettingsUntried | K3sOnTrial | MusterOnTrial | KeyChanging
-            | PasswordsChanging | Unwell | Budget => Known::default(),
+            _ => Known::default(),
         })
     }
 
@@ -149,9 +147,7 @@ pub fn admit_deletion(data: &Data, serves: &Known<bool>) -> Result<Admitted<to::
     admit_change(to::DeleteDiscarded, Operation::DeleteDiscarded, |hazard| match hazard {
         Recovery => recovery(data),
         NotServing => serves.clone().and_then(not_serving),
-        Watched | Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
-        | ServerLeaving | Needed | WouldFound | MayRun | SettingsUntried | K3sOnTrial | MusterOnTrial
-        | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
+        _ => Known::default(),
     })
 }
 
@@ -163,8 +159,6 @@ pub fn admit_removal(record: &Record, may_run: Option<&Why>) -> Result<Admitted<
         Watched => watched(record.adopting().map_or(Known::Absent, |_| Known::Yes(()))),
         Recovery => recovery(&record.data),
         MayRun => found(may_run.cloned()),
-        Split | KeysDiffer | ServerWatched | AgentWatched | Unmanaged | Paused | WouldNotStart
-        | ServerLeaving | Needed | WouldFound | NotServing | SettingsUntried | K3sOnTrial | MusterOnTrial
-        | KeyChanging | PasswordsChanging | Unwell | Budget => Known::default(),
+        _ => Known::default(),
     })
 }

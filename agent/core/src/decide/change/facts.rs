@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::feature::PodResult;
 use crate::gossip::Unwell;
-use crate::types::{Known, Unread};
+use crate::types::{Known, Planned, Unread};
 
 /// The release of k3s on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,6 +36,8 @@ pub struct RestartSeen {
     pub servers: usize,
     pub wellness: Wellness,
     pub settings: SettingsSeen,
+    /// The planned operations that have lost the lock, because they make no progress.
+    pub stalled: Vec<Planned>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

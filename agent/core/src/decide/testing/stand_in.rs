@@ -6,13 +6,14 @@ use crate::decide::admission::Operation;
 use crate::decide::{Act, Observed};
 use crate::feature::{Declaration, Due, Feature, FeatureStep, Features, Guard, Patience, Retry, Step, View};
 use crate::gossip::Role;
-use crate::types::{Hazard, Known, Rule, Why};
+use crate::types::{Hazard, Known, QueueEntry, Rule, Why};
 
 #[derive(Debug, Clone, Default)]
 pub struct StandIn {
     pub hazard: Option<(Hazard, Known<Why>)>,
     /// The row of a restart that is due.
     pub due: Option<Operation>,
+    pub planned: Option<QueueEntry>,
 }
 
 impl StandIn {
@@ -43,6 +44,10 @@ impl Feature for StandIn {
             patience: Patience::All,
             act: None,
         })
+    }
+
+    fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
+        seen.own.planned.map_or(Known::Absent, Known::Yes)
     }
 
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {

@@ -22,7 +22,7 @@ fn a_revision_waits_or_is_refused_as_the_table_says() {
         .state
     };
 
-    for hazard in [Hazard::Paused, Hazard::ServerLeaving, Hazard::PasswordsChanging] {
+    for hazard in [Hazard::Paused, Hazard::ServerLeaving, Hazard::Busy] {
         assert!(matches!(state_under(hazard), State::Waiting(blocker) if blocker.hazard == Some(hazard)));
     }
     assert!(matches!(state_under(Hazard::Split), State::Refused(_)));

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use crate::host::Host;
+use crate::lab::Lab;
 use crate::scenarios::Scenario;
 use crate::scenarios::address::floating::{self, ADDRESS};
 use crate::scenarios::context::Context;
@@ -27,6 +28,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "secrets-rotate",
         "muster secrets rotate: every server can read old and new Secrets all the time, and ends with the new key",
         new_key,
+    ).long(),
+    Scenario::new(
+        "queue",
+        "a reboot and a settings change wait for a rotation of the key; once that is cancelled, the change runs and Secrets stay readable",
+        queue,
     ).long(),
     Scenario::new(
         "upgrade-muster",
@@ -135,18 +141,86 @@ fn reboots(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }
 
-fn new_key(ctx: &mut Context) -> Result<()> {
+fn start_encrypting(ctx: &mut Context) -> Result<Lab> {
     // A later table replaces the lab's table completely.
     let flags = ctx.conf().render_server_flags();
-    let lab = ctx
-        .cluster()
+    ctx.cluster()
         .servers(3)
         .default_waits()
         .file(
             "/etc/muster/conf.d/70-secrets.toml",
             format!("[k3s.server-config]\nsecrets-encryption = true\n{flags}"),
         )
-        .up()?;
+        .up()
+}
+
+fn read_keys(host: &Host) -> Option<Vec<u8>> {
+    host.read("/var/lib/rancher/k3s/server/cred/encryption-config.json")
+}
+
+fn queue(ctx: &mut Context) -> Result<()> {
+    const LIMIT: Duration = Duration::from_secs(900);
+    let lab = start_encrypting(ctx)?;
+    let (driver, other) = (&lab.hosts[0], &lab.hosts[1]);
+    let secret = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "before" } });
+    post(driver, "namespaces/default/secrets", &secret)?;
+    let read_everywhere = |ctx: &Context| {
+        ctx.until("every server reads the Secret", 90, || {
+            Ok(lab
+                .hosts
+                .iter()
+                .all(|host| host.shell("kubectl get secret before -o json").is_ok())
+                .then_some(()))
+        })
+    };
+    let start = |host: &Host, line: &'static str| {
+        let host = host.clone();
+        std::thread::spawn(move || host.inside(&["sh", "-c", line], LIMIT))
+    };
+
+    let old = read_keys(driver);
+    let rotation = start(driver, "muster secrets rotate");
+    ctx.until("the rotation has taken a step", 120, || Ok((read_keys(driver) != old).then_some(())))?;
+    ctx.until("the reboot is ordered", 60, || {
+        Ok(other.shell(&format!("muster reboot --yes {}", lab.hosts[2].name)).ok())
+    })?;
+    let shown = ctx.until("the status shows the queue", 90, || {
+        let words = other.shell("muster status | xargs -d '\\n' | tr -s ' '").unwrap_or_default();
+        Ok(words.contains("key for Secrets (running); reboot (waiting, 1 machine left)").then_some(words))
+    })?;
+    ctx.fact("status", shown);
+
+    let change = start(other, "muster config set healing.pod-test off --yes");
+    std::thread::sleep(Duration::from_secs(20));
+    ensure!(
+        !change.is_finished(),
+        "the settings change has not waited: {:?}",
+        change.join().ok().map(|done| done.map(|done| done.stderr))
+    );
+    ensure!(cordoned(&lab.hosts)?.is_empty(), "the reboot has not waited");
+    ctx.until("the reboot is cancelled", 60, || Ok(other.shell("muster reboot --cancel").ok()))?;
+
+    driver.shell("muster secrets rotate --cancel")?;
+    let cancelled = rotation.join().ok().context("the rotation's thread")??;
+    ensure!(!cancelled.success(), "a cancelled rotation reports success: {}", cancelled.stdout);
+    let changed = change.join().ok().context("the change's thread")??;
+    ensure!(changed.success(), "{}{}", changed.stdout, changed.stderr);
+    ctx.fact("change_said", changed.stderr + &changed.stdout);
+    read_everywhere(ctx)?;
+
+    let resumed = driver.inside(&["muster", "secrets", "rotate"], LIMIT)?;
+    ensure!(resumed.success(), "{}{}", resumed.stdout, resumed.stderr);
+    read_everywhere(ctx)?;
+    let new = read_keys(driver);
+    ensure!(
+        new != old && lab.hosts.iter().all(|host| read_keys(host) == new),
+        "not every server has the new key"
+    );
+    Ok(())
+}
+
+fn new_key(ctx: &mut Context) -> Result<()> {
+    let lab = start_encrypting(ctx)?;
     let write = |host: &Host, name: &str| {
         post(
             host,
@@ -157,10 +231,9 @@ fn new_key(ctx: &mut Context) -> Result<()> {
     let read = |host: &Host, name: &str| {
         host.inside(&["kubectl", "get", "secret", name, "-o", "json"], Duration::from_secs(40))
     };
-    let keys = |host: &Host| host.read("/var/lib/rancher/k3s/server/cred/encryption-config.json");
     let (driver, mut names) = (lab.hosts[0].clone(), vec!["before".to_owned()]);
     write(&driver, "before")?;
-    let (old, began, mut reads) = (keys(&driver), Instant::now(), 0);
+    let (old, began, mut reads) = (read_keys(&driver), Instant::now(), 0);
     let command =
         std::thread::spawn(move || driver.inside(&["muster", "secrets", "rotate"], Duration::from_secs(900)));
     for (round, writer) in lab.hosts.iter().cycle().enumerate().take_while(|_| !command.is_finished()) {
@@ -180,8 +253,11 @@ fn new_key(ctx: &mut Context) -> Result<()> {
     ctx.fact("said", done.stderr + &done.stdout);
     ensure!(reads > names.len(), "only {reads} reads succeeded");
     ctx.formed(&lab, &lab.hosts, 3, 60)?;
-    let new = keys(&lab.hosts[0]);
-    ensure!(new != old && lab.hosts.iter().all(|host| keys(host) == new), "not every server has the new key");
+    let new = read_keys(&lab.hosts[0]);
+    ensure!(
+        new != old && lab.hosts.iter().all(|host| read_keys(host) == new),
+        "not every server has the new key"
+    );
     for (name, host) in names.iter().zip(lab.hosts.iter().cycle()) {
         let answer = read(host, name)?;
         ensure!(answer.success(), "{name} is lost: {}", answer.stderr);

@@ -13,7 +13,7 @@ use crate::decide::tests::{etcd_voter, pause, record};
 use crate::feature::Guard;
 use crate::k3s::damage::DamagedFile;
 use crate::order::check::removal::SilentNode;
-use crate::types::NodeReady;
+use crate::types::{NodeReady, QueueEntry, QueueState};
 
 thread_local! {
     /// The cells that differ from the table in this test.
@@ -86,7 +86,7 @@ fn prepare(operation: Operation) -> Observed {
 }
 
 /// Adds the facts of a hazard. Only commands have those of the last four.
-fn add_hazard(seen: &mut Observed, hazard: Hazard) {
+fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
     let now = seen.now;
     let born = seen.record.certificate.clone().unwrap();
     let cluster = born.cluster_id.clone();
@@ -99,7 +99,13 @@ fn add_hazard(seen: &mut Observed, hazard: Hazard) {
                 Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
         }
         Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Duration::ZERO)].into(),
-        Hazard::KeysDiffer | Hazard::MusterOnTrial | Hazard::KeyChanging | Hazard::PasswordsChanging => {
+        Hazard::Busy => {
+            let is_reboot = operation == Operation::Reboot;
+            let operation = if is_reboot { Planned::Revision } else { Planned::Reboot };
+            StandIn::of(seen).planned =
+                Some(QueueEntry { state: QueueState::Running, operation, machines_left: 1 });
+        }
+        Hazard::KeysDiffer => {
             StandIn::of(seen).hazard = Some((hazard, Known::Yes(Why::new(Rule::RemedyFailed, "", ""))));
         }
         Hazard::ServerWatched => claim_of(seen, 5).adoption = Some(Box::new(watched)),
@@ -141,7 +147,7 @@ fn add_hazard(seen: &mut Observed, hazard: Hazard) {
 fn begins(operation: Operation, hazard: Hazard) -> bool {
     use Operation::*;
     let mut seen = prepare(operation);
-    add_hazard(&mut seen, hazard);
+    add_hazard(&mut seen, operation, hazard);
 
     let role = Role::Server;
     let performs = |act| admit_act(&seen, &act).is_ok();
@@ -248,7 +254,7 @@ fn flipping_any_cell_changes_what_happens() {
 fn accepts_request(operation: Operation, hazard: Hazard) -> Option<bool> {
     use Operation::*;
     let mut seen = prepare(operation);
-    add_hazard(&mut seen, hazard);
+    add_hazard(&mut seen, operation, hazard);
 
     match operation {
         UpgradeK3s | UpgradeMuster | ChangeSettings | RotateKey | RotateToken | Recover | Drill => {
@@ -316,7 +322,7 @@ fn the_ledger_takes_no_change_whose_rule_has_ignored_the_table() {
         let next = *plan.commit.unwrap();
         assert!(admit_commit(&seen, &ours, next.clone(), plan.discarded_by).is_ok(), "{operation:?}");
 
-        add_hazard(&mut seen, hazard);
+        add_hazard(&mut seen, operation, hazard);
         assert_eq!(admit_commit(&seen, &ours, next, plan.discarded_by).unwrap_err().hazard, hazard);
         assert!(admit_commit(&seen, &ours, (*seen.record).clone(), None).is_ok(), "facts are still saved");
     }

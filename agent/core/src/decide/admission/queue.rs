@@ -1,0 +1,96 @@
+//! The lock under which one planned operation runs at a time.
+//!
+//! Nothing is stored or sent for it. Each feature derives its operation's state from the claims, and the operation
+//! that has begun holds the lock. One that has not begun holds nothing, so it can wait for anything without
+//! delaying others. Only servers ask: an agent follows what its servers have begun.
+
+use std::time::Duration;
+
+use crate::decide::features;
+use crate::decide::observed::Observed;
+use crate::types::{Known, Planned, QueueEntry, QueueState, Why};
+
+/// An operation gives up the lock after this time without progress. A trial of k3s takes half as long at most.
+pub const STALL_LIMIT: Duration = Duration::from_secs(600);
+
+/// The queue of this server's cluster. The holder of the lock comes first.
+pub fn list(seen: &Observed) -> Vec<QueueEntry> {
+    let mut queue = list_reported(seen);
+    for entry in &mut queue {
+        if entry.state == QueueState::Running && seen.heal.restart.stalled.contains(&entry.operation) {
+            entry.state = QueueState::Blocked;
+        }
+    }
+    queue.sort();
+
+    for entry in queue.iter_mut().skip(1) {
+        if entry.state == QueueState::Running {
+            entry.state = QueueState::Waiting;
+        }
+    }
+    queue
+}
+
+fn list_reported(seen: &Observed) -> Vec<QueueEntry> {
+    let mut reported = Vec::new();
+    for answer in features::list_planned(seen) {
+        reported.extend(answer.yes().copied());
+    }
+    reported.sort();
+    reported
+}
+
+/// Why this operation must wait for another one. With `None`, any operation counts as another.
+pub(super) fn find_holder(seen: &Observed, asking: Option<Planned>) -> Known<Why> {
+    for entry in list(seen) {
+        if entry.holds_lock() && Some(entry.operation) != asking {
+            return Known::Yes(entry.operation.explain_wait());
+        }
+    }
+    for answer in features::list_planned(seen) {
+        if let Known::Unknown(unread) = answer {
+            return Known::Unknown(unread);
+        }
+    }
+    Known::Absent
+}
+
+/// Times the holder of the lock. A restart of Muster gives a stalled operation its time again.
+#[derive(Debug, Default)]
+pub struct StallTimer {
+    /// The holder as it was at its last progress, and when that was.
+    holder: Option<(QueueEntry, Duration)>,
+    stalled: Vec<QueueEntry>,
+}
+
+impl StallTimer {
+    /// Returns the operations that have stalled, and have not advanced since.
+    pub fn observe(&mut self, seen: &Observed) -> Vec<Planned> {
+        let mut queue = list_reported(seen);
+        self.holder.take_if(|(entry, _)| !stands_still(entry, &queue));
+        if let Some((entry, since)) = self.holder
+            && entry.state == QueueState::Running
+            && seen.age(since) >= STALL_LIMIT
+        {
+            self.stalled.push(entry);
+        }
+        self.stalled.retain(|entry| stands_still(entry, &queue));
+        let stalled = Vec::from_iter(self.stalled.iter().map(|entry| entry.operation));
+
+        queue.retain(|entry| entry.holds_lock() && !stalled.contains(&entry.operation));
+        self.holder = match (queue.first(), self.holder) {
+            (Some(first), Some((holder, _))) if first.operation == holder.operation => self.holder,
+            (Some(first), _) => Some((*first, seen.now)),
+            (None, _) => None,
+        };
+        stalled
+    }
+}
+
+/// A machine that comes and goes changes the count, and is no progress. So only a lower count is.
+fn stands_still(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
+    queue.iter().any(|now| {
+        (now.operation, now.state) == (earlier.operation, earlier.state)
+            && now.machines_left >= earlier.machines_left
+    })
+}

@@ -1,0 +1,89 @@
+//! A planned operation in the queue, as features report it and the status shows it.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Rule, Why, counted};
+
+/// If several have begun, as after a race, the first of these continues. Passwords come first because they may
+/// answer a leak. The key comes last because it counts as begun from its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Planned {
+    RotatePasswords,
+    Reboot,
+    Revision,
+    UpgradeK3s,
+    UpgradeMuster,
+    RotateKey,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum QueueState {
+    /// In a step that no other operation may overlap. Such a step must be able to end without the lock.
+    Critical,
+    Running,
+    Waiting,
+    /// It has failed or stalled, and has given up the lock.
+    Blocked,
+}
+
+/// The order of the fields is the order of the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct QueueEntry {
+    pub state: QueueState,
+    pub operation: Planned,
+    /// 0 if the operation does not count machines.
+    pub machines_left: usize,
+}
+
+impl QueueEntry {
+    pub fn holds_lock(&self) -> bool {
+        self.state <= QueueState::Running
+    }
+}
+
+impl Planned {
+    fn describe(self) -> &'static str {
+        match self {
+            Self::RotatePasswords => "rotation of k3s's passwords",
+            Self::Reboot => "reboot",
+            Self::Revision => "settings change",
+            Self::UpgradeK3s => "k3s upgrade",
+            Self::UpgradeMuster => "Muster upgrade",
+            Self::RotateKey => "rotation of the key for Secrets",
+        }
+    }
+
+    /// The reason that other operations give while this one holds the lock.
+    pub fn explain_wait(self) -> Why {
+        let rule = match self {
+            Self::RotatePasswords => Rule::K3sPasswordsChanging,
+            Self::Reboot => Rule::Rebooting,
+            Self::Revision => Rule::SettingsChanging,
+            Self::UpgradeK3s => Rule::K3sUpgrade,
+            Self::UpgradeMuster => Rule::MusterUpgrade,
+            Self::RotateKey => Rule::SecretsKeyChanging,
+        };
+        let name = self.describe();
+        let next = format!("waits for the {name}, because one planned operation runs at a time");
+        Why::new(rule, format!("a {name} is under way"), next)
+    }
+}
+
+impl fmt::Display for QueueEntry {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = match self.state {
+            QueueState::Critical | QueueState::Running => "running",
+            QueueState::Waiting => "waiting",
+            QueueState::Blocked => "blocked",
+        };
+        let name = self.operation.describe();
+        match self.machines_left {
+            0 => write!(out, "{name} ({state})"),
+            left => write!(out, "{name} ({state}, {} left)", counted(left, "machine")),
+        }
+    }
+}
