@@ -46,7 +46,7 @@ pub(super) struct RotateArgs {
     /// Keep k3s's passwords and the worker token, so that k3s is not restarted. The old token then still opens k3s.
     #[arg(long, conflicts_with_all = ["leaked", "passwords"])]
     keep_passwords: bool,
-    /// Fail if k3s's passwords cannot be changed, instead of keeping them.
+    /// Change k3s's passwords even while a server is not upgraded. With --leaked, fail if they cannot be changed.
     #[arg(long)]
     passwords: bool,
     /// Stay until k3s's passwords are changed. This is the default on a terminal.
@@ -113,8 +113,12 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
         return Ok(false);
     }
     if let Some(obstacle) = passwords::obstacle(&server.settings) {
-        if args.passwords {
-            bail!("k3s's passwords cannot be changed: {obstacle}. Nothing was changed");
+        // After a leak, a partial rotation is better than none.
+        if args.passwords || !args.leaked {
+            bail!(
+                "k3s's passwords cannot be changed: {obstacle}. Nothing was changed. To rotate only the token, so that \
+                 the old one still opens k3s: muster token rotate --keep-passwords"
+            );
         }
         eprintln!("k3s's passwords cannot be changed: {obstacle}.");
         return Ok(false);

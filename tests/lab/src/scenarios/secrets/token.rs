@@ -97,6 +97,8 @@ fn by_hand(ctx: &mut Context) -> Result<()> {
     step(ctx, &lab, &servers, "true")?;
     step(ctx, &lab, &servers, "mv token token-old && mv token-2 token && mv token-old token-2")?;
     step(ctx, &lab, &servers, "rm token-2 && sed -i /previous-token-file/d conf.d/60-token.toml")?;
+    let refusal = servers[0].refuses("muster token rotate")?;
+    ensure!(refusal.contains("--keep-passwords"), "the passwords come from files: {refusal}");
 
     let began = Instant::now();
     let image = old_image(ctx, &mut lab, 4, &old)?;
