@@ -309,7 +309,7 @@ rules! {
             | "gives it to every member. No machine sends with the new token until the others accept it"
             | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
         AccessNotUpdated "access-not-updated" Either [Alert]:
-            "a server cannot write the binding `muster-admins`, or the record of removed machines"
+            "a server cannot write the binding `muster-admins`, or cannot read or write the record of removed machines"
             | "tries again. Until then, kubeconfigs from before a rotation keep their rights, and new ones have none"
             | "correct the error that `muster why` shows, such as an admission webhook. `kubectl` as root on a server needs no binding";
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
