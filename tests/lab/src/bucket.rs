@@ -610,7 +610,7 @@ mod tests {
 
         store.prune(&restored.ca, NOW, None).await.unwrap();
         let contents = store.read_contents(None, &mut Default::default()).await.unwrap();
-        assert_eq!(contents.line, [restored.info(), yesterday.info()]);
+        assert_eq!(contents.lineage, [restored.info(), yesterday.info()]);
         assert_eq!(contents.foreign, [foreign.info()]);
         assert_eq!(contents.unreadable, [torn.id].into());
     }
@@ -650,12 +650,12 @@ mod tests {
         };
 
         let contents = read([archived, well], None).await.unwrap();
-        assert_eq!(contents.line, [new.info()]);
+        assert_eq!(contents.lineage, [new.info()]);
         assert_eq!(contents.unreadable, [old.id.clone()].into());
 
         let error = read([well, archived], None).await.unwrap_err();
         assert!(!matches!(error, StoreError::Denied(_)), "a denial may pass for an empty store: {error}");
-        assert_eq!(read([well, archived], Some(&old.id)).await.unwrap().line, [old.info()]);
+        assert_eq!(read([well, archived], Some(&old.id)).await.unwrap().lineage, [old.info()]);
     }
 
     async fn ids(store: &Store) -> Vec<String> {

@@ -284,16 +284,16 @@ impl World {
         last.zip(self.store.as_ref()).is_some_and(|(last, store)| last != store.ca)
     }
 
-    /// The intact backups of the first cluster's line that a machine can get, the newest first.
+    /// The intact backups of the first cluster's lineage that a machine can get, the newest first.
     fn list_usable_backups(&self, number: u8) -> impl Iterator<Item = &Backup> {
-        let line = self.store.as_ref().map(|store| &store.ca);
+        let lineage = self.store.as_ref().map(|store| &store.ca);
         let has_copy = move |holder: u8| {
             let is_crash_planned = self.heals.as_ref().is_some_and(|heals| heals.crash_at.is_some());
             self.linked(number, holder) && !is_crash_planned
         };
         let all = self.cloud.iter().flat_map(|cloud| cloud.bucket.backups.iter().rev());
         all.filter(move |one| {
-            Some(&one.info.ca) == line
+            Some(&one.info.ca) == lineage
                 && !one.is_damaged
                 && !one.is_given_up
                 && (one.is_stored || one.copy_on.is_some_and(has_copy))

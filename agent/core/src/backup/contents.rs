@@ -1,4 +1,4 @@
-//! What a store knows of a cluster: its line of backups, its heartbeat, and who has restored it.
+//! What a store knows of a cluster: its lineage of backups, its heartbeat, and who has restored it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ const MAX_CLOCK_DIFFERENCE: i64 = 30 * 60;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StoreContents {
     /// The backups that lead up to the cluster of the heartbeat, the newest first.
-    pub line: Vec<BackupInfo>,
+    pub lineage: Vec<BackupInfo>,
     /// All others, in the order of their names: of unrelated clusters, of copies, and those that a person gave up.
     pub foreign: Vec<BackupInfo>,
     /// The backups whose description is damaged.
@@ -50,7 +50,7 @@ fn describe(id: &str) -> String {
 }
 
 impl StoreContents {
-    /// The line is that of the `named` backup, or else of the cluster that writes the heartbeat. Without either,
+    /// The lineage is that of the `named` backup, or else of the cluster that writes the heartbeat. Without either,
     /// it is that of the last backup.
     pub fn new(mut backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, named: Option<&str>) -> Self {
         backups.sort_by(|one, other| one.id.cmp(&other.id));
@@ -63,11 +63,11 @@ impl StoreContents {
             .or_else(|| of_roster(roster?))
             .or_else(|| Some(backups.last()?.ca.clone()));
 
-        Self::of_line(backups, heartbeat, ca.as_ref())
+        Self::of_lineage(backups, heartbeat, ca.as_ref())
     }
 
-    /// The line is the one with this CA. `backups` are in the order of their names.
-    pub fn of_line(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
+    /// The lineage is the one with this CA. `backups` are in the order of their names.
+    pub fn of_lineage(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
         let all = Self { foreign: backups, heartbeat, ..Self::default() };
         let is_of_roster = all.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
         let continues = |backup: &BackupInfo| {
@@ -75,9 +75,9 @@ impl StoreContents {
                 && !(is_of_roster && all.is_given_up(backup.rank(), &backup.cluster, backup.version))
         };
 
-        let (mut line, foreign): (Vec<_>, Vec<_>) = all.foreign.iter().cloned().partition(continues);
-        line.sort_by(|one, other| other.rank().cmp(&one.rank()));
-        Self { line, foreign, ..all }
+        let (mut lineage, foreign): (Vec<_>, Vec<_>) = all.foreign.iter().cloned().partition(continues);
+        lineage.sort_by(|one, other| other.rank().cmp(&one.rank()));
+        Self { lineage, foreign, ..all }
     }
 
     /// The backup that continues the cluster that ran last. Every `latest` means this one.
@@ -87,7 +87,7 @@ impl StoreContents {
         }
 
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
-        match (self.line.first(), self.list_rivals().max_by_key(|rival| rival.taken_unix), rewind) {
+        match (self.lineage.first(), self.list_rivals().max_by_key(|rival| rival.taken_unix), rewind) {
             (Some(own), Some(other), _) => {
                 Err(Ambiguity::TwoHistories { own: own.id.clone(), other: other.id.clone() })
             }
@@ -96,11 +96,11 @@ impl StoreContents {
         }
     }
 
-    /// The backups of other clusters that clients may have used after the line's last one.
+    /// The backups of other clusters that clients may have used after the lineage's last one.
     pub fn list_rivals(&self) -> impl Iterator<Item = &BackupInfo> {
         self.list_all().filter(|other| {
             let is_fork = Some(&other.ca) == self.ca() && self.is_fork(&other.cluster, other.version);
-            let Some(own) = self.line.first() else { return is_fork };
+            let Some(own) = self.lineage.first() else { return is_fork };
             let lead = other.taken_unix.saturating_sub(own.taken_unix);
 
             if other.ca != own.ca {
@@ -134,10 +134,10 @@ impl StoreContents {
     }
 
     pub fn list_all(&self) -> impl Iterator<Item = &BackupInfo> {
-        self.line.iter().chain(&self.foreign)
+        self.lineage.iter().chain(&self.foreign)
     }
 
-    /// The backups with the line's CA, including those that are given up.
+    /// The backups with the lineage's CA, including those that are given up.
     fn list_related(&self) -> impl Iterator<Item = &BackupInfo> {
         self.list_all().filter(|backup| Some(&backup.ca) == self.ca())
     }
@@ -153,19 +153,19 @@ impl StoreContents {
     }
 
     pub fn ca(&self) -> Option<&CaHash> {
-        self.line.first().map(|backup| &backup.ca).or_else(|| self.roster()?.ca.as_ref())
+        self.lineage.first().map(|backup| &backup.ca).or_else(|| self.roster()?.ca.as_ref())
     }
 
     /// A backup that shows that there was a cluster.
     pub fn name_any_backup(&self) -> Option<&str> {
-        let readable = self.line.first().or(self.foreign.last()).map(|backup| &backup.id);
+        let readable = self.lineage.first().or(self.foreign.last()).map(|backup| &backup.id);
         readable.or(self.unreadable.last()).map(String::as_str)
     }
 
-    /// Whether a backup whose description cannot be fetched may have newer data than the line. Its name has only the
+    /// Whether a backup whose description cannot be fetched may have newer data than the lineage. Its name has only the
     /// time by its maker's clock.
     pub fn may_be_newest(&self, id: &str) -> bool {
-        let newest = self.line.first().and_then(|backup| made_at(&backup.id));
+        let newest = self.lineage.first().and_then(|backup| made_at(&backup.id));
         newest.zip(made_at(id)).is_none_or(|(newest, made)| made + MAX_CLOCK_DIFFERENCE >= newest)
     }
 
@@ -178,7 +178,7 @@ impl StoreContents {
             || self.list_related().any(|backup| backup.cluster == *id)
     }
 
-    /// The last era in which a cluster of the line has served.
+    /// The last era in which a cluster of the lineage has served.
     pub fn last_era(&self) -> u64 {
         self.backup_era().max(self.roster().map_or(0, |roster| roster.era))
     }
@@ -187,7 +187,7 @@ impl StoreContents {
         self.list_related().map(|backup| backup.version.era).max().unwrap_or_default()
     }
 
-    /// The machine that restores the line's last cluster, with the era that it has begun.
+    /// The machine that restores the lineage's last cluster, with the era that it has begun.
     pub fn pending_restorer(&self) -> Option<(&Restorer, u64)> {
         let restorer = self.restorer.as_ref()?;
         // Muster 0.4.0 writes no era.
@@ -204,14 +204,14 @@ impl StoreContents {
         }
     }
 
-    /// The folder with the marker for a restore into this era. Within a line, it does not depend on the `chosen`
+    /// The folder with the marker for a restore into this era. Within a lineage, it does not depend on the `chosen`
     /// backup, or on what a cluster of this era stores later: all rivals must meet at one marker.
     pub fn find_marker_folder(&self, era: u64, chosen: Option<&str>) -> Option<String> {
-        let other_line =
+        let other_lineage =
             self.foreign.iter().find(|backup| Some(&*backup.id) == chosen).map(|backup| &backup.ca);
         let earlier = self
             .list_all()
-            .filter(|backup| Some(&backup.ca) == other_line.or(self.ca()) && backup.version.era < era);
+            .filter(|backup| Some(&backup.ca) == other_lineage.or(self.ca()) && backup.version.era < era);
 
         let stored = earlier.max_by_key(|backup| backup.rank()).map(|backup| &backup.cluster);
         stored.or_else(|| Some(&self.roster().filter(|roster| roster.era < era)?.cluster)).map(folder)
@@ -231,11 +231,11 @@ mod tests {
     use crate::backup::Rewind;
     use crate::founding::testing::certificate;
 
-    fn backup(id: &str, line: u8, (era, recovery, revision): (u64, u64, u64)) -> BackupInfo {
+    fn backup(id: &str, lineage: u8, (era, recovery, revision): (u64, u64, u64)) -> BackupInfo {
         BackupInfo {
             id: id.to_owned(),
-            cluster: ClusterId::from_digest(&[10 * line + era as u8; 32]),
-            ca: CaHash::from_digest(&[line; 32]),
+            cluster: ClusterId::from_digest(&[10 * lineage + era as u8; 32]),
+            ca: CaHash::from_digest(&[lineage; 32]),
             version: DataVersion { era, recovery, revision },
             taken_unix: 0,
             sequence: 0,
@@ -265,7 +265,7 @@ mod tests {
             Some(Roster { rewind: Some(Rewind { backup: "b".into(), since }), ..roster_of(&target) });
 
         assert_eq!(read(&[&older, &target, &undone], roster.clone()).find_latest(), Ok(Some(&target)));
-        assert_eq!(names(&read(&[&older, &target, &undone, &next], roster.clone()).line), ["d", "b", "a"]);
+        assert_eq!(names(&read(&[&older, &target, &undone, &next], roster.clone()).lineage), ["d", "b", "a"]);
         assert_eq!(read(&[&older, &undone], roster).find_latest(), Err(Ambiguity::Unstored("b".into())));
     }
 
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn the_order_of_a_line_survives_wrong_clocks_and_rolled_back_disks() {
+    fn the_order_of_a_lineage_survives_wrong_clocks_and_rolled_back_disks() {
         let mut all = vec![BackupInfo { sequence: 9_000, ..backup("e", 1, (1, 4, 900)) }];
         for (id, version, now, known) in [
             ("d", (2, 1, 70), 500, None),
@@ -304,7 +304,7 @@ mod tests {
                 ..backup(id, 1, version)
             });
         }
-        assert_eq!(names(&StoreContents::new(all, None, None).line), ["c", "b", "d", "e"]);
+        assert_eq!(names(&StoreContents::new(all, None, None).lineage), ["c", "b", "d", "e"]);
     }
 
     #[test]
@@ -316,8 +316,8 @@ mod tests {
             let read =
                 |named| StoreContents::new(vec![blue.clone(), green.clone()], Some(heartbeat.clone()), named);
 
-            assert_eq!(names(&read(None).line), ["a"]);
-            assert_eq!(names(&read(Some("b")).line), ["b"]);
+            assert_eq!(names(&read(None).lineage), ["a"]);
+            assert_eq!(names(&read(Some("b")).lineage), ["b"]);
         }
     }
 

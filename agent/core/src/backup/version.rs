@@ -21,7 +21,7 @@ pub struct DataVersion {
 pub struct BackupInfo {
     pub id: String,
     pub cluster: ClusterId,
-    /// A restored cluster keeps its CA, so this identifies a line of backups.
+    /// A restored cluster keeps its CA, so this identifies a lineage of backups.
     pub ca: CaHash,
     pub version: DataVersion,
     /// By its maker's clock, in seconds since 1970.
@@ -36,7 +36,7 @@ impl BackupInfo {
     }
 }
 
-/// The order in which the backups of a line were made. The greatest one is the latest.
+/// The order in which the backups of a lineage were made. The greatest one is the latest.
 ///
 /// Neither etcd's revision nor the number of the recovery is part of it: both go back with a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -114,7 +114,7 @@ impl BackupDir {
         Known::Yes(found)
     }
 
-    /// Deletes the expired backups of the line with this CA, except the one in `never`. Backups of other clusters
+    /// Deletes the expired backups of the lineage with this CA, except the one in `never`. Backups of other clusters
     /// stay, whatever their age.
     pub fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };

@@ -17,7 +17,7 @@ fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// Selects the backups of one line to keep: the latest, and those of `kept_by_age`.
+/// Selects the backups of one lineage to keep: the latest, and those of `kept_by_age`.
 pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
     let newest = all.clone().into_iter().map(About::rank).max();
     let mut kept = kept_by_age(all, now_unix);

@@ -240,24 +240,24 @@ impl Store {
         fetched.map_err(|error| failed(format!("{}: {error}", stored.id)))
     }
 
-    /// Deletes the expired backups of the line with this CA, except the one in `never`. If that is not permitted, a
+    /// Deletes the expired backups of the lineage with this CA, except the one in `never`. If that is not permitted, a
     /// rule of the bucket must do it.
     pub async fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Result<(), StoreError> {
         let heartbeat = unless_denied(self.read_heartbeat().await)?;
         let all = unless_denied(self.describe_all(&mut DescriptionCache::default()).await)?;
-        let contents = StoreContents::of_line(list_intact(&all), heartbeat, Some(ca));
+        let contents = StoreContents::of_lineage(list_intact(&all), heartbeat, Some(ca));
 
-        let line: Vec<(&StoredBackup, &About)> = all
+        let lineage: Vec<(&StoredBackup, &About)> = all
             .iter()
             .filter_map(|one| Some((&one.stored, one.about.as_ref().filter(|about| about.ca == *ca)?)))
             .collect();
-        let mut kept = rule::kept_by_age(line.iter().map(|(_, about)| *about), now_unix);
+        let mut kept = rule::kept_by_age(lineage.iter().map(|(_, about)| *about), now_unix);
         kept.extend(
-            contents.line.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
+            contents.lineage.first().into_iter().chain(contents.list_rivals()).map(|backup| &*backup.id),
         );
 
         for (one, _) in
-            line.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
+            lineage.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
         {
             match self.bucket.delete(&self.place(one)).await {
                 Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the store"),

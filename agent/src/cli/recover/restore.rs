@@ -105,7 +105,7 @@ pub(super) fn living(
     follow_recovery(ctx, args, request.after)
 }
 
-/// The newest backup that a machine has, if the store lacks it and it is of the store's line.
+/// The newest backup that a machine has, if the store lacks it and it is of the store's lineage.
 fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
     let id = ctx.status().ok()?.backup?.id;
     if contents.list_all().any(|backup| backup.id == id) {
@@ -153,7 +153,7 @@ pub(super) fn all_lost(
     let copy = find_unstored_copy(ctx, &settings, &contents);
     let continued =
         copy.iter().filter(|copy| !contents.is_given_up(copy.rank(), &copy.cluster, copy.version));
-    let newest = contents.line.iter().chain(continued).max_by_key(|backup| backup.rank());
+    let newest = contents.lineage.iter().chain(continued).max_by_key(|backup| backup.rank());
     let found = if named.is_some() {
         contents.list_all().chain(&copy).find(|backup| backup.id == id)
     } else {

@@ -143,7 +143,7 @@ pub(super) fn list_gone_servers(seen: &Observed) -> BTreeSet<String> {
 pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
     heartbeat(seen).ok_or(Doubt::NoHeartbeat)?;
     let roster = stored_roster(seen).ok_or(Doubt::NoRoster)?;
-    check_line(seen)?;
+    check_lineage(seen)?;
     if let Some(claim) = find_unidentified_server(seen, roster) {
         return Err(Doubt::Unidentified(claim.name.clone()));
     }
@@ -161,8 +161,8 @@ pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
     check_silence(seen, HEARTBEAT_SILENCE)
 }
 
-/// A restore next to a living cluster forks the line. Only a person knows which side counts.
-fn check_line(seen: &Observed) -> Result<(), Doubt> {
+/// A restore next to a living cluster forks the lineage. Only a person knows which side counts.
+fn check_lineage(seen: &Observed) -> Result<(), Doubt> {
     let Some(store) = store(seen) else { return Ok(()) };
     let copy = store.list_rivals().find(|rival| Some(&rival.ca) == store.ca());
     copy.map_or(Ok(()), |copy| Err(Doubt::RestoredCopy(copy.id.clone())))
@@ -183,7 +183,7 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
         return Err(Doubt::Paused);
     }
     if !needs_proof(seen, settings) {
-        check_line(seen)?;
+        check_lineage(seen)?;
         check_silence(seen, UNPROVEN_SILENCE)?;
         // An outage that this machine has shared says nothing: the servers may be booting, too.
         let watched = seen.age(seen.watch.store_read_since).min(heartbeat.age);

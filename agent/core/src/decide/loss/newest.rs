@@ -6,23 +6,23 @@ use crate::decide::observed::Observed;
 use crate::types::ClusterId;
 use crate::types::recovery::number;
 
-/// Every backup of the line that is within reach, damaged or not.
+/// Every backup of the lineage that is within reach, damaged or not.
 fn list_backups(seen: &Observed) -> impl Iterator<Item = (Rank<'_>, DataVersion)> {
     let store = store(seen);
-    let line = move || store.into_iter().flat_map(|store| &store.line);
-    let is_of_line = move |cluster: &ClusterId| {
+    let lineage = move || store.into_iter().flat_map(|store| &store.lineage);
+    let is_of_lineage = move |cluster: &ClusterId| {
         store.and_then(|store| store.roster()).is_some_and(|roster| roster.cluster == *cluster)
-            || line().any(|backup| backup.cluster == *cluster)
+            || lineage().any(|backup| backup.cluster == *cluster)
     };
 
     let own = seen.condition.backups.as_ref();
     let copies = seen.live().filter_map(|claim| claim.backup.as_ref()).chain(own).filter_map(move |held| {
-        let data = held.data.as_ref().filter(|data| is_of_line(&data.cluster))?;
+        let data = held.data.as_ref().filter(|data| is_of_lineage(&data.cluster))?;
         let rank = held.rank(data.version.era)?;
         let is_given_up = store?.is_given_up(rank, &data.cluster, data.version);
         (!is_given_up).then_some((rank, data.version))
     });
-    line().map(|backup| (backup.rank(), backup.version)).chain(copies)
+    lineage().map(|backup| (backup.rank(), backup.version)).chain(copies)
 }
 
 /// The backup that was made last, except those that this machine has found damaged.

@@ -258,7 +258,7 @@ fn a_denial_or_a_heartbeat_forbids_an_empty_cluster() {
     let find_rule = |fate, seconds, is_denied: bool| {
         let mut seen = after_a_loss([4, 5, 6], fate, seconds);
         hears(&mut seen, claim(2, &ours), &ours);
-        store_of(&mut seen).line.clear();
+        store_of(&mut seen).lineage.clear();
         if is_denied {
             seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
         }
@@ -302,7 +302,7 @@ fn a_late_upload_replaces_an_automatic_choice_and_never_a_persons() {
     let ours = restoring();
     let find_restored = |mut seen: Observed| {
         nominate(&mut seen);
-        store_of(&mut seen).line.insert(0, backup(6));
+        store_of(&mut seen).lineage.insert(0, backup(6));
         let changed = decide(&seen, &ours).commit.map_or_else(|| seen.record.data.clone(), |next| next.data);
         let Data::Provisional { restores, .. } = changed else { panic!("{changed:?}") };
         restores.unwrap()
@@ -391,7 +391,7 @@ fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
     };
 
     assert_eq!(find_doubt(|_| {}), None);
-    assert_eq!(find_doubt(|store| store.line[1].taken_unix = 3_600), Some(Doubt::OutdatedHeartbeat));
+    assert_eq!(find_doubt(|store| store.lineage[1].taken_unix = 3_600), Some(Doubt::OutdatedHeartbeat));
 
     let add_copy = |store: &mut StoreContents| {
         let version = DataVersion { era: 2, recovery: 0, revision: 6 };
