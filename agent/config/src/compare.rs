@@ -1,10 +1,11 @@
 //! Compares settings: between machines, between revisions, and between a file and a running cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 
 use muster_core::config::compared::{Compared, DIGEST_LENGTH, REGISTRIES, SERVER_CONFIG, list_parts};
 use muster_core::config::k3s_flags::{plain_key, procedures};
-use muster_core::config::revisions::Revision;
+use muster_core::config::revisions::{PRUNE, Revision};
 use muster_core::founding::Parameters;
 use muster_core::identity::GroupToken;
 use muster_core::k3s::facts::digest_of;
@@ -69,25 +70,52 @@ fn find_shown<'a>(shown: &'a [ShownSetting], name: &str) -> Option<&'a Value> {
     flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
 }
 
-/// One line for each difference. A file's content is never shown, because any part of it may be a secret.
-pub fn describe_differences(before: &Revision, after: &Revision, here: Option<&Loaded>) -> Vec<String> {
-    let describe = |revision: &Revision, name: &str| {
-        let file = revision.files.get(name).map(|text| format!("{} bytes", text.len()));
-        file.or_else(|| Some(masked(name, revision.values.get(name)?)))
+/// A key or a file that differs. Secrets are masked, and a file is shown by its size, because any part of it may be one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct Difference {
+    pub name: String,
+    pub is_file: bool,
+    pub before: Option<Value>,
+    pub after: Option<Value>,
+}
+
+impl fmt::Display for Difference {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.name;
+        match (&self.before, &self.after) {
+            (Some(old), Some(new)) if self.is_file => {
+                write!(out, "{name}: replaced, {old} bytes -> {new} bytes")
+            }
+            (Some(old), Some(new)) => write!(out, "{name}: {old} -> {new}"),
+            (None, Some(new)) if self.is_file => write!(out, "{name}: {new} bytes"),
+            (None, Some(new)) => write!(out, "{name}: {new}"),
+            (_, None) => write!(out, "{name}: removed"),
+        }
+    }
+}
+
+pub fn list_differences(before: &Revision, after: &Revision) -> Vec<Difference> {
+    let show = |revision: &Revision, name: &str| match (revision.files.get(name), revision.values.get(name)) {
+        (Some(text), _) => Some(Value::from(text.len())),
+        (None, Some(files)) if name == PRUNE => Some(files.clone()),
+        (None, value) => Some(masked(name, value?)),
     };
 
-    let line = |name: &str| {
-        let old = describe(before, name).or_else(|| Some(find_value(here?, name)?.to_string()));
-        match (old, describe(after, name)) {
-            (Some(old), Some(new)) if before.files.contains_key(name) => {
-                format!("{name}: replaced, {old} -> {new}")
-            }
-            (Some(old), Some(new)) => format!("{name}: {old} -> {new}"),
-            (None, Some(new)) => format!("{name}: {new}"),
-            (_, None) => format!("{name}: removed"),
-        }
-    };
-    before.differences(after).into_iter().map(line).collect()
+    let mut differences = Vec::new();
+    for name in before.differences(after) {
+        let is_file = before.files.contains_key(name) || after.files.contains_key(name);
+        differences.push(Difference {
+            name: name.to_owned(),
+            is_file,
+            before: show(before, name),
+            after: show(after, name),
+        });
+    }
+    differences
+}
+
+pub fn describe_differences(before: &Revision, after: &Revision) -> Vec<String> {
+    list_differences(before, after).iter().map(ToString::to_string).collect()
 }
 
 /// A machine's settings without their secrets. A server publishes them for `muster user-data --kubeconfig`.
@@ -153,7 +181,7 @@ impl PublishedSettings {
             let values = names.iter().filter_map(|name| Some(((*name).clone(), own.read_value(name)?)));
             Revision { values: values.collect(), ..Revision::default() }
         };
-        describe_differences(&with_defaults(self), &with_defaults(new), None)
+        describe_differences(&with_defaults(self), &with_defaults(new))
     }
 }
 

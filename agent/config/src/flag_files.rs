@@ -1,16 +1,100 @@
-//! Which of k3s's flags, and of the arguments of its components, name a file to read.
+//! The files that settings name: Muster's keys, k3s's flags, the arguments of its components, and registries.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
-use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::k3s_flags::{is_for_agents, plain_key};
 use serde_json::Value;
 
+use super::files::file_kinds::{Directories, FileKind, REGISTRIES};
+use super::files::yaml::read_flags;
+use super::sources::revision::{check_key, is_for_workers};
 use super::{argument_name, items};
 
 /// k3s's flags that name a file to read (`pkg/cli/cmds`), besides those that end in `-file` or `-config`.
 const FILE_FLAGS: [&str; 5] =
     ["etcd-s3-endpoint-ca", "flannel-cni-conf", "flannel-conf", "private-registry", "resolv-conf"];
 const WRITTEN_FILES: [&str; 2] = ["lock-file", "log-file"];
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NamedFile {
+    /// The key, flag or argument that names it.
+    pub setting: String,
+    pub path: PathBuf,
+    pub is_for_agents: bool,
+}
+
+impl NamedFile {
+    /// Its name in a revision, if a revision may write to its place.
+    pub fn name_in_revision(&self, paths: &impl Directories) -> Option<String> {
+        let kind = if self.is_for_agents { FileKind::File } else { FileKind::ServerFile };
+        FileKind::AuditPolicy.name_of(paths, &self.path).or_else(|| kind.name_of(paths, &self.path))
+    }
+
+    /// Whether machines usually have their own version, as of a certificate and its key.
+    pub fn is_personal(&self) -> bool {
+        ["cert", "key", "kubeconfig", "vpn-auth"].iter().any(|word| self.setting.contains(word))
+    }
+}
+
+/// Collects the files that a person has to provide, each once.
+pub struct NamedFiles<'a, D> {
+    paths: &'a D,
+    files: Vec<NamedFile>,
+}
+
+impl<'a, D: Directories> NamedFiles<'a, D> {
+    pub fn new(paths: &'a D) -> Self {
+        Self { paths, files: Vec::new() }
+    }
+
+    pub fn finish(self) -> Vec<NamedFile> {
+        self.files
+    }
+
+    /// Takes one of Muster's own keys.
+    pub fn add_key(&mut self, key: &str, value: &Value) {
+        if let Some(path) = value.as_str()
+            && (key.ends_with("-file") || key == "k3s.checksums")
+            && check_key(key).is_ok()
+        {
+            self.add_path(key, path, is_for_workers(key, [].into_iter()));
+        }
+    }
+
+    pub fn add_flags(&mut self, flags: &BTreeMap<String, Value>, reach_agents: bool) {
+        for file in named_by_flags(flags) {
+            self.add_path(&file.setting, file.path, reach_agents && is_for_agents(file.flag));
+        }
+    }
+
+    pub fn add_registries(&mut self, text: &str) {
+        let keys = read_flags(text).unwrap_or_default();
+        for (key, path) in keys.get("configs").into_iter().flat_map(named_by_registries) {
+            self.add_path(&format!("{key} in {REGISTRIES}"), path, true);
+        }
+    }
+
+    fn add_path(&mut self, setting: &str, value: &str, is_for_agents: bool) {
+        let Some(relative) = value.strip_prefix('/') else { return };
+        let path = self.paths.root().join(relative);
+
+        let data = self.paths.k3s_data();
+        let is_made_by_k3s = path.starts_with(data) && path.parent() != Some(&data.join("server"))
+            || value == "/etc/rancher/k3s/k3s.yaml";
+        let is_optional = path == FileKind::Registries.place(self.paths);
+        // Muster's service has temporary directories of its own.
+        let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
+        if is_made_by_k3s || is_optional || is_hidden {
+            return;
+        }
+
+        match self.files.iter_mut().find(|file| file.path == path) {
+            Some(known) => known.is_for_agents |= is_for_agents,
+            None => self.files.push(NamedFile { setting: setting.to_owned(), path, is_for_agents }),
+        }
+    }
+}
 
 pub struct FlagFile<'a> {
     pub flag: &'a str,

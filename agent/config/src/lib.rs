@@ -5,9 +5,9 @@
 //! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
 //!     < kernel < MUSTER_* < flags < the cluster's revision < /etc/muster/override.toml
 //!
-//! sources/ --> merge.rs (value + origin) --> check/ --> Settings
-//!                  |
-//!                  +--> show.rs: `muster config show`, secrets masked
+//! sources/ --> merge.rs (this machine's own) --> effective.rs (with a revision) --> check/ --> Settings
+//!                                                    |
+//!                                                    +--> show.rs: `muster config show`, secrets masked
 //! ```
 //!
 //! Files in a directory are read in the order of their names. As in systemd, a file in a later directory
@@ -26,6 +26,8 @@
 mod changes;
 mod check;
 pub mod compare;
+pub mod description;
+mod effective;
 mod explicit;
 pub mod files;
 pub mod flag_files;
@@ -34,7 +36,6 @@ pub mod fuzz;
 mod keys;
 mod load;
 mod merge;
-mod overridden;
 mod problem;
 mod show;
 pub mod sources;
@@ -53,6 +54,7 @@ pub use check::k3s_keys::{
 pub use check::names::is_flag;
 pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::nearest_row;
+pub use effective::{Effective, Overridden, Setting, Sources};
 pub use explicit::{ExplicitSetting, explicit_settings_with};
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
 pub use keys::group_keys::{
@@ -62,7 +64,6 @@ pub use keys::group_keys::{
 use load::load;
 pub use load::{Loaded, TokenSource, load_making_token_with, load_with, load_without_token_with};
 pub use merge::SetBy;
-pub use overridden::Overridden;
 pub use problem::{ConfigError, ConfigErrors, Remark};
 pub use show::{ShownSetting, key_of, table};
 pub use sources::fingerprint::SourceStamps;

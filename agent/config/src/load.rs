@@ -12,9 +12,9 @@ use muster_sys::edge::fs;
 use muster_sys::edge::os::MetadataExt;
 
 use super::check::{self, Secrets};
+use super::effective::{Effective, Overridden, Sources};
 use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
-use super::overridden::{Overridden, find_overridden};
 use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
 use super::show::{ShownSetting, masked_text, shown, token_row};
 use super::sources::fingerprint::SourceStamps;
@@ -71,14 +71,10 @@ pub struct Loaded {
     /// Files that other users can change, with the command that corrects them. Only a machine that has run
     /// before accepts them.
     pub unprotected: Vec<(String, String)>,
-    /// The settings that come from k3s's own files.
-    pub inherited: Inherited,
-    /// Keys that are lost because a later file replaces their table. That may be meant, so it is no finding.
-    pub dropped: Vec<String>,
     /// The cluster's settings that are part of these.
     pub revision: revisions::Revision,
-    /// The keys that this machine overrides on purpose.
-    pub overrides: Vec<String>,
+    /// What this machine adds to that, or to any other revision.
+    pub sources: Sources,
 }
 
 impl Loaded {
@@ -109,26 +105,16 @@ pub fn load_with(
 ) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
-    let SourceValues {
-        mut merged,
-        mut problems,
-        mut doubts,
-        mut notes,
-        emptied,
-        dropped,
-        revision,
-        overrides,
-    } = places.merge(env, flags, &mut fingerprint);
-    let past = Past::of(&places, &merged);
-    let inherited =
-        Inherited::read(k3s_files, &places, &merged, &mut fingerprint).unwrap_or_else(|problem| {
-            problems.push(problem);
-            Inherited::default()
-        });
-    inherited.apply(&mut merged);
+    let SourceValues { merged: mut own, mut problems, mut doubts, mut notes, emptied, revision, overrides } =
+        places.merge(env, flags, &mut fingerprint);
+    let past = Past::of(&places, &own);
+    let inherited = Inherited::read(k3s_files, &places, &own, &mut fingerprint).unwrap_or_else(|problem| {
+        problems.push(problem);
+        Inherited::default()
+    });
     for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
         let counts = if past == Past::Ran {
-            merged.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
+            own.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
                 key.name()
@@ -138,6 +124,9 @@ pub fn load_with(
         };
         notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
     }
+    let sources = Sources { own, inherited, overrides };
+    let Effective { merged, overridden, .. } = sources.resolve(&revision);
+
     // If the directory is missing, so is everything else, and those errors add nothing.
     let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
     if !problems.is_empty() || doubts.iter().any(lost) {
@@ -212,13 +201,11 @@ pub fn load_with(
                 fingerprint,
                 notes,
                 doubted: remarks,
-                overridden: find_overridden(&merged),
+                overridden,
                 kept,
                 unprotected,
-                inherited,
-                dropped,
                 revision,
-                overrides,
+                sources,
             })
         }
         (checked, _) => {
@@ -327,7 +314,7 @@ pub fn load_making_token_with(
 ) -> Result<Loaded, ConfigErrors> {
     let saved = |loaded: Loaded| {
         let state = Places::of(root, env, flags).beneath(&loaded.settings.state_dir);
-        match loaded.inherited.save(&state) {
+        match loaded.sources.inherited.save(&state) {
             Ok(()) => Ok(loaded),
             Err(source) => {
                 let problems = vec![ConfigError::KeepInherited { source }];
@@ -386,9 +373,9 @@ pub fn load_without_token_with(
 /// The merged values, including those from k3s's own files. A source that cannot be read is left out.
 pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Merged {
     let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
-    let mut merged = places.merge(env, flags, &mut stamps).merged;
-    Inherited::read(k3s_files, &places, &merged, &mut stamps).unwrap_or_default().apply(&mut merged);
-    merged
+    let SourceValues { merged: own, revision, overrides, .. } = places.merge(env, flags, &mut stamps);
+    let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
+    Sources { own, inherited, overrides }.resolve(&revision).merged
 }
 
 struct Tokens<'a> {

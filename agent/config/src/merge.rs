@@ -4,9 +4,6 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use muster_core::config::k3s_flags::plain_key;
-use muster_core::types::brief;
-
 use super::check::words::spelt;
 use super::keys::{Key, Value};
 
@@ -32,6 +29,16 @@ pub enum SetBy {
     Override,
     /// The built-in default.
     Default,
+}
+
+impl SetBy {
+    /// Whether the value is a default of Muster or of the image.
+    pub fn is_default(&self) -> bool {
+        match self {
+            SetBy::File { path, .. } => path.starts_with("/usr/lib/muster"),
+            other => *other == SetBy::Default,
+        }
+    }
 }
 
 impl fmt::Display for SetBy {
@@ -86,30 +93,6 @@ impl Merged {
         }
     }
 
-    /// Names the keys that this file drops by replacing a table. An empty table is meant to do that.
-    pub(super) fn dropped_by(&self, path: &Path, fragment: &Fragment) -> Vec<String> {
-        let dropped = |(key, (value, line)): (&Key, &(Value, usize))| {
-            let (Value::Table(later), Set { value: Value::Table(earlier), origin }) =
-                (value, self.get(*key)?)
-            else {
-                return None;
-            };
-            let is_kept = |name: &str| later.keys().any(|other| plain_key(other) == name);
-            let lost: Vec<&str> =
-                earlier.keys().map(|name| plain_key(name)).filter(|name| !is_kept(name)).collect();
-            (!lost.is_empty() && !later.is_empty()).then(|| {
-                format!(
-                    "{}:{line} replaces the whole table {} of {origin}, so these keys have no effect: {}. To keep them, \
-                     repeat them in the later file",
-                    path.display(),
-                    key.name(),
-                    brief(&lost.join(", "))
-                )
-            })
-        };
-        fragment.iter().filter_map(dropped).collect()
-    }
-
     /// Sets one value, trims it, and normalises the case of keywords.
     pub(super) fn set(&mut self, key: Key, value: Value, origin: SetBy) {
         let value = match value {
@@ -122,6 +105,14 @@ impl Merged {
         };
         let earlier = self.values.insert(key, Set { value, origin });
         self.replaced.entry(key).or_default().extend(earlier);
+    }
+
+    /// Goes back to an earlier value of a key, or to none.
+    pub(super) fn reset(&mut self, key: Key, earlier: Option<Set>) {
+        match earlier {
+            Some(set) => self.values.insert(key, set),
+            None => self.values.remove(&key),
+        };
     }
 
     /// Every value that a key was given. The last one counts.

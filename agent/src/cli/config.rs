@@ -69,7 +69,6 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
                 loaded.kept.map(|kept| kept.why()).map(|why| format!("{}; {}", why.detail, why.next)),
             );
             remarks.extend(loaded.notes);
-            remarks.extend(loaded.dropped);
             remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
             let open = loaded.unprotected.iter();
             remarks.extend(open.map(|(what, command)| format!("{what}. Run: {command}")));

@@ -151,11 +151,15 @@ fn execute(mut cli: Cli) -> ExitCode {
     }
     let code = match cli.command {
         Command::Run => service::run::run(&ctx.flags),
-        Command::Up { detail, no_wait, yes } => match revisions::confirm_fewer_servers(ctx, yes) {
-            Ok(()) if no_wait => up::install_and_start(ctx, detail).map(|_| DONE),
-            Ok(()) => up::up(ctx, detail),
-            Err(refusal) => Err(refusal),
-        },
+        Command::Up { detail, no_wait, yes, settings } => {
+            match up::description::install(ctx, settings.as_deref())
+                .and_then(|()| revisions::confirm_fewer_servers(ctx, yes))
+            {
+                Ok(()) if no_wait => up::install_and_start(ctx, detail).map(|_| DONE),
+                Ok(()) => up::up(ctx, detail),
+                Err(refusal) => Err(refusal),
+            }
+        }
         Command::Adopt(args) => adopt::adopt(ctx, &args),
         Command::Plan(args) => host::plan(ctx, &args.root),
         Command::Apply(args) => host::apply(ctx, &args.root),

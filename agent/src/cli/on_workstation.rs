@@ -12,7 +12,7 @@ use super::revisions::RevisionCommand;
 pub(super) fn refuse_history(ctx: &Invocation, command: &Command) -> anyhow::Result<()> {
     let reads_history = matches!(
         command,
-        Command::Config(ConfigCommand::Cluster(RevisionCommand::History | RevisionCommand::Diff))
+        Command::Config(ConfigCommand::Cluster(RevisionCommand::History | RevisionCommand::Diff { .. }))
             | Command::Drill(DrillCommand::Last)
     );
     ensure!(!reads_history || !ctx.is_on_workstation(), ON_WORKSTATION);

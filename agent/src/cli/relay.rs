@@ -174,6 +174,8 @@ fn make_staging(state_dir: &Path) -> anyhow::Result<TempDir> {
 fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
     match command {
         Command::Config(ConfigCommand::Cluster(RevisionCommand::Apply { file, .. })) => vec![file],
+        Command::Config(ConfigCommand::Cluster(RevisionCommand::Diff { file })) => file.iter_mut().collect(),
+        Command::Up { settings, .. } => settings.iter_mut().collect(),
         Command::Config(ConfigCommand::Cluster(RevisionCommand::Put { put, .. })) => vec![&mut put.file],
         Command::Upgrade { command: Some(UpgradeCommand::Muster { files, .. }) } => {
             files.iter_mut().collect()
@@ -201,6 +203,7 @@ fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
 fn find_result(command: &mut Command) -> Option<&mut PathBuf> {
     match command {
         Command::Backup(BackupCommand::Get { to, .. } | BackupCommand::Save { to, .. }) => Some(to),
+        Command::Config(ConfigCommand::Cluster(RevisionCommand::Export { to })) => to.as_mut(),
         Command::Support(args) => {
             Some(args.to.get_or_insert_with(|| format!("{}.tar.gz", support::name_archive()).into()))
         }

@@ -15,7 +15,7 @@ use muster_config::{Env, Flags, Loaded};
 use muster_core::config::K3sSettings;
 use muster_core::config::compared::list_other_parts;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::config::revisions::{PRUNE, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::{Fault, shared_settings};
 use muster_core::engine::Outcome;
@@ -82,9 +82,9 @@ impl RevisionStore for Disk<'_> {
         let is_server = record.role() == Some(Role::Server) || matches!(record.data, Data::Recovering { .. });
 
         // A spare has the servers' other files already. Its kubelet would run their pods.
-        let mut files = revision.files.clone();
-        files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
-        cluster_files::put(self.paths, &files)
+        let mut part = revision.clone();
+        part.files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
+        cluster_files::put(self.paths, &part)
     }
 
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String> {
@@ -151,7 +151,7 @@ impl Driver for RevisionDriver {
         let applied = APPLIED.read(state).assume_absent("the change is then tried again").unwrap_or_default();
         let mut keeper = RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none());
         keeper.running = launch.loaded.revision.values.clone();
-        keeper.claim.overrides = brief(&launch.loaded.overrides.join(", "));
+        keeper.claim.overrides = brief(&launch.loaded.sources.list_overrides().join(", "));
         Self {
             exchange: Arc::new(exchange),
             keeper,
@@ -388,24 +388,24 @@ impl RevisionDriver {
     }
 }
 
-/// The keys of the revision that override a file which was written after they were set.
+/// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
 fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
-    let is_ignored = |name: &&String| {
+    let mut keys = Vec::new();
+    for line in loaded.overridden.iter().filter(|line| line.is_by_revision) {
+        let concerns_it = |name: &String| plain_key(name) == line.key || name == PRUNE;
         let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
-        let Some(change) = changes.find(|change| change.names.contains(name)).or(stored.history.first())
-        else {
-            return false;
-        };
+        let change = changes.find(|change| change.names.iter().any(concerns_it)).or(stored.history.first());
 
-        let lines =
-            loaded.overridden.iter().filter(|line| line.is_by_revision && line.key == plain_key(name));
-        let mut files = lines.filter_map(|line| {
-            fs::known_metadata(&paths.root.join(line.path.strip_prefix("/").ok()?))
-                .assume_absent("it only gives a warning")
-        });
-        files.any(|file| file.mtime() > change.at_unix)
-    };
-    stored.in_force().values.keys().filter(is_ignored).take(MOST_IGNORED_KEYS).cloned().collect()
+        let file = paths.root.join(line.path.strip_prefix("/").unwrap_or(&line.path));
+        let file = fs::known_metadata(&file).assume_absent("it only gives a warning");
+        if change.zip(file).is_some_and(|(change, file)| file.mtime() > change.at_unix)
+            && !keys.contains(&line.key)
+        {
+            keys.push(line.key.clone());
+        }
+    }
+    keys.truncate(MOST_IGNORED_KEYS);
+    keys
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use hyper::body::Bytes;
 use hyper::{Request, Response};
+use muster_config::description::MAX_BYTES;
 use muster_config::files::file_kinds::agents_need;
 use muster_config::sources::revision::{FILE, is_for_workers};
 use muster_core::config::Settings;
@@ -31,15 +32,17 @@ use ring::signature::Ed25519KeyPair;
 
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The most that one revision may hold, as JSON. A copy has at most four times that, and is sent in hexadecimal.
-pub(crate) const MAX_BYTES: usize = 4 << 20;
 
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
         let all: Vec<String> = revision.values.keys().cloned().collect();
+        let pruned = revision.is_complete().then(|| revision.pruned_files());
         revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
         revision.files.retain(|name, _| agents_need(name));
+        if let Some(pruned) = pruned {
+            revision.complete(pruned.into_iter().filter(|name| agents_need(name)).collect());
+        }
     }
     for change in &mut copy.history {
         change.lines.clear();
@@ -126,6 +129,7 @@ impl Exchange {
     pub(crate) async fn fetch(&self, http: &Http, from: SocketAddr) -> anyhow::Result<Revisions> {
         let at = usize::from(self.keys[0].is_none());
         let url = format!("http://{from}{}", PATHS[at]);
+        // A copy has at most four times the size of a revision, and is sent in hexadecimal.
         let answer = http.get(&HttpRequest::anonymous(&url, TIMEOUT, 8 * MAX_BYTES)).await?;
         ensure!(answer.status == 200, "{url} answers {}", answer.status);
         self.open(at, &answer.body).context("the answer is not from a member")

@@ -1,12 +1,17 @@
 //! The files that this machine relies on, and that no revision carries. Machines compare their names, so that one
 //! that lacks a file is reported before it replaces one that has it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use muster_config::Loaded;
-use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind};
+use muster_config::description::Cluster;
+use muster_config::files::content::{Flaw, check_content};
+use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
+use muster_core::config::revisions::Revision;
 use muster_core::k3s::facts::digest_of;
 use muster_k3s::Paths;
+use muster_k3s::config::cluster_files;
 use muster_sys::edge::fs;
 
 use super::named_files::{is_carried, list_named};
@@ -16,6 +21,8 @@ const MOST_FILES: usize = 24;
 const DIGITS: usize = 4;
 /// `certs.d/HOST/hosts.toml` lies deepest.
 const MOST_LEVELS: usize = 3;
+/// `muster user-data` adds this file by itself, so no description lists it.
+const NO_LOCAL_PATH: &str = "manifests/local-storage.yaml.skip";
 
 pub(crate) struct LocalFile {
     pub(crate) path: PathBuf,
@@ -86,6 +93,42 @@ pub(crate) fn list_local(paths: &Paths, loaded: &Loaded) -> Vec<LocalFile> {
 
     let all = named.chain(list_implicit(paths));
     all.filter(|file| !is_carried(paths, &loaded.revision, &file.path)).take(MOST_FILES).collect()
+}
+
+/// The cluster as this server knows it. `expected` has the names of further files that are about to be compared.
+pub(crate) fn read_cluster<'a>(
+    paths: &Paths,
+    loaded: &'a Loaded,
+    expected: &BTreeSet<String>,
+) -> Cluster<'a> {
+    let mut names = expected.clone();
+    names.extend(loaded.revision.files.keys().cloned());
+    names.extend(loaded.revision.pruned_files());
+    let places: Vec<PathBuf> = names.iter().filter_map(|name| path_of(paths, name).ok()).collect();
+
+    let read = |name: &str| cluster_files::read_with(paths, &Revision::default(), name);
+    let mut own_files = BTreeMap::new();
+    for name in names {
+        own_files.extend(read(&name).map(|text| (name, text)));
+    }
+
+    for kind in FileKind::all().filter(|kind| !kind.needs_setting() && *kind != FileKind::StaticPod) {
+        for path in find_files(&kind.place(paths), MOST_LEVELS) {
+            let Some(name) = kind.name_of(paths, &path) else { continue };
+            if places.contains(&path) || is_generated(&path) || name == NO_LOCAL_PATH {
+                continue;
+            }
+            let text = read(&name).filter(|text| could_be_carried(paths, &name, text));
+            own_files.extend(text.map(|text| (name, text)));
+        }
+    }
+    Cluster { sources: &loaded.sources, own_files, lacked: BTreeSet::new() }
+}
+
+/// k3s's own manifests and a drop-in with this machine's address are no part of the cluster's description.
+fn could_be_carried(paths: &Paths, name: &str, text: &str) -> bool {
+    matches!(check_content(name, text, [].into_iter()), Ok(()) | Err(Flaw::Ignored(_)))
+        && cluster_files::check(paths, name, text).is_ok()
 }
 
 pub(crate) fn encode_names(files: &[LocalFile]) -> String {

@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
+use muster_config::compare::{Difference, list_differences};
 use muster_config::files::content::list_objects;
-use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_config::files::file_kinds::{FileKind, REGISTRIES};
 use muster_config::{Loaded, items};
 use muster_core::config::DatastoreSettings;
 use muster_core::config::revisions::Revision;
@@ -14,12 +15,19 @@ use muster_k3s::Paths;
 use muster_k3s::config::own;
 use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
 use muster_k3s::config::started::is_read_at_start;
+use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::named_files::{read_drop_ins, read_registries};
+use super::local_files::read_cluster;
+use super::named_files::read_drop_ins;
 
-#[derive(Debug, Default, PartialEq, Eq)]
+/// This is also the JSON of `--dry-run` and of `muster config diff FILE`.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Effects {
+    /// The values and files in force that change, wherever they come from.
+    pub(crate) changes: Vec<Difference>,
+    /// The machines that differ from this server now, and get the same values and files.
+    pub(crate) aligned: Vec<String>,
     pub(crate) restarts_servers: bool,
     pub(crate) restarts_agents: bool,
     /// Muster restarts for any new value, and it carries the connections to the API at the floating address.
@@ -34,17 +42,23 @@ pub(crate) struct Effects {
 
 /// Everything that k3s reads only when it starts.
 #[derive(PartialEq)]
-struct Rendered<'a> {
+struct Rendered {
     flags: BTreeMap<String, Vec<Value>>,
     /// All of it goes into the endpoint. Its password file may not be in place yet.
     database: Option<DatastoreSettings>,
-    files: BTreeMap<&'a String, &'a String>,
+    files: BTreeMap<String, String>,
 }
 
 impl Effects {
     pub(crate) fn of(paths: &Paths, ca: &CaHash, before: &Loaded, after: &Loaded) -> anyhow::Result<Self> {
-        let differs = |role| anyhow::Ok(render(paths, ca, before, role)? != render(paths, ca, after, role)?);
+        let cluster = read_cluster(paths, before, &after.revision.files.keys().cloned().collect());
+        let (was, will_be) = (cluster.state(&before.revision), cluster.state(&after.revision));
+
+        let differs = |role| {
+            anyhow::Ok(render(paths, ca, before, &was, role)? != render(paths, ca, after, &will_be, role)?)
+        };
         let mut effects = Self {
+            changes: list_differences(&was, &will_be),
             restarts_servers: differs(K3sRole::Server)?,
             restarts_agents: differs(K3sRole::Agent)?,
             closes_api_connections: before.settings.floating_address.is_some()
@@ -59,14 +73,14 @@ impl Effects {
 
         // An older Muster has accepted manifests that do not parse. k3s has made no objects from them.
         let objects_in = |text: &String| list_objects(text).unwrap_or_default();
-        for name in before.revision.differences(&after.revision) {
+        for name in was.differences(&will_be) {
             let kind = FileKind::of(name);
             if !matches!(kind, Some(FileKind::Manifest | FileKind::ServerPod | FileKind::StaticPod)) {
                 continue;
             }
 
-            let old = read_placed(paths, &before.revision, name).as_ref().map(objects_in).unwrap_or_default();
-            match after.revision.files.get(name).map(objects_in) {
+            let old = was.files.get(name).map(objects_in).unwrap_or_default();
+            match will_be.files.get(name).map(objects_in) {
                 None if kind == Some(FileKind::Manifest) => effects.orphaned.extend(old),
                 new => effects.deleted.extend(&old - &new.unwrap_or_default()),
             }
@@ -75,15 +89,14 @@ impl Effects {
     }
 }
 
-/// The file that a revision has under a name, or else this machine's own file in that place.
-pub(crate) fn read_placed(paths: &Paths, revision: &Revision, name: &str) -> Option<String> {
-    let own = || {
-        muster_sys::edge::fs::known_text(&path_of(paths, name).ok()?).assume_absent("it is not replaced then")
-    };
-    revision.files.get(name).cloned().or_else(own)
-}
-
-fn render<'a>(paths: &Paths, ca: &CaHash, loaded: &'a Loaded, role: K3sRole) -> anyhow::Result<Rendered<'a>> {
+/// `state` has all files that are in force.
+fn render(
+    paths: &Paths,
+    ca: &CaHash,
+    loaded: &Loaded,
+    state: &Revision,
+    role: K3sRole,
+) -> anyhow::Result<Rendered> {
     let Loaded { settings, revision, .. } = loaded;
     // No revision changes a machine's name or address, so any will do.
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
@@ -98,13 +111,23 @@ fn render<'a>(paths: &Paths, ca: &CaHash, loaded: &'a Loaded, role: K3sRole) -> 
     };
 
     let mut text =
-        json!([spec.keys, read_drop_ins(paths, revision), read_registries(paths, revision)]).to_string();
+        json!([spec.keys, read_drop_ins(paths, revision), state.files.get(REGISTRIES)]).to_string();
     let mut database = None;
     if role == K3sRole::Server {
         database = k3s.datastore.map(|all| DatastoreSettings { backup_within: Default::default(), ..all });
         let rows = loaded.shown.iter().filter(|row| row.key.starts_with("k3s.datastore."));
         text.extend(rows.map(|row| row.value.to_string()));
     }
+
+    // As in k3s's start record, a file of another kind counts only if a revision carries or prunes it.
+    let is_always_recorded =
+        |name: &str| matches!(FileKind::of(name), Some(FileKind::Registries | FileKind::DropIn));
+    let mut files = state.files.clone();
+    files.retain(|name, _| is_always_recorded(name) || revision.files.contains_key(name));
+    for name in revision.pruned_files().into_iter().filter(|name| !is_always_recorded(name)) {
+        files.insert(name, String::new());
+    }
+    files.retain(|name, _| is_read_at_start(paths, name, &text));
 
     Ok(Rendered {
         flags: spec
@@ -113,7 +136,7 @@ fn render<'a>(paths: &Paths, ca: &CaHash, loaded: &'a Loaded, role: K3sRole) -> 
             .map(|(flag, value)| (flag.clone(), items(value).cloned().collect()))
             .collect(),
         database,
-        files: revision.files.iter().filter(|(name, _)| is_read_at_start(paths, name, &text)).collect(),
+        files,
     })
 }
 
@@ -150,6 +173,25 @@ mod tests {
                 after.values
             );
         }
+    }
+
+    #[test]
+    fn only_what_changes_in_force_is_shown_and_restarts_k3s() {
+        let server = Server::with_settings("healing = { grace-s = 900, drain-s = 9 }");
+        server.write("etc/rancher/k3s/registries.yaml", "mirrors: {}\n");
+        server.write(
+            "var/lib/rancher/k3s/server/manifests/web.yaml",
+            "apiVersion: v1\nkind: Secret\nmetadata: {name: web}",
+        );
+
+        let mut after = revision("healing.drain-s = 9", &[("registries.yaml", "mirrors: {}\n")]);
+        after.complete(["manifests/web.yaml".to_owned()].into());
+        let found = effects(&server, &Revision::default(), &after);
+
+        let lines = Vec::from_iter(found.changes.iter().map(ToString::to_string));
+        assert_eq!(lines, ["healing.grace-s: 900 -> 300", "manifests/web.yaml: removed"]);
+        assert_eq!(Vec::from_iter(found.orphaned), ["Secret web"]);
+        assert!(!found.restarts_servers && !found.restarts_agents);
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> any
         tracing::warn!("k3s restores the backup with this machine's settings: {cause:#}");
         None
     });
-    cluster_files::put(checker.paths, &loaded.map(|loaded| loaded.revision.files).unwrap_or_default())
+    cluster_files::put(checker.paths, &loaded.map(|loaded| loaded.revision).unwrap_or_default())
 }
 
 /// k3s's settings after [`apply`]; `None` if this machine's own ones count.
@@ -68,6 +68,9 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
             lost.path.display()
         );
         part.values.retain(|_, value| !value.to_string().contains(&*path));
+    }
+    if whole.is_complete() {
+        part.complete(whole.pruned_files());
     }
     checker.load_with(&part)
 }

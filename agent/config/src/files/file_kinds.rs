@@ -92,6 +92,16 @@ impl FileKind {
         !matches!(self, Self::Registries | Self::AuditPolicy | Self::DropIn | Self::Manifest)
     }
 
+    /// The name in a revision for a file name, or for the full path of a file that a setting names.
+    pub fn name_for(self, given: &str) -> String {
+        let rest = match self {
+            Self::Registries | Self::AuditPolicy => String::new(),
+            Self::Kubelet => Path::new(given).with_extension("conf").display().to_string(),
+            _ => given.to_owned(),
+        };
+        format!("{}{}", self.prefix(), rest.trim_start_matches('/'))
+    }
+
     /// The name in a revision of a file that lies where this kind belongs.
     pub fn name_of(self, paths: &impl Directories, file: &Path) -> Option<String> {
         let rest = file.strip_prefix(self.place(paths)).ok()?.to_str()?;

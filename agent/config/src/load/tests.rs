@@ -911,10 +911,10 @@ fn the_keys_that_a_later_table_drops_are_named() {
     let loaded = root.loaded();
     assert_eq!(loaded.settings.k3s.server_config.len(), 1);
     assert_eq!(loaded.why(), []);
-    let [output] = loaded.dropped.as_slice() else { panic!("{:?}", loaded.dropped) };
-    assert!(output.contains("10.toml") && output.contains("no effect: node-label."), "{output}");
-    root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\ndebug = false\nnode-label = []\n");
-    assert!(root.loaded().dropped.is_empty());
+    let output = &loaded.overridden.iter().find(|line| line.key.ends_with("node-label")).unwrap().text;
+    assert!(output.contains("10.toml:1 has no effect, because /etc/muster/conf.d/20.toml"), "{output}");
+    root.put("/etc/muster/conf.d/20.toml", "[k3s.server-config]\n");
+    assert!(root.loaded().overridden.is_empty());
 }
 
 #[test]

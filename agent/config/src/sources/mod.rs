@@ -170,6 +170,7 @@ enum SourceFile {
 /// The values from the sources, and their problems.
 #[derive(Default)]
 pub(super) struct SourceValues {
+    /// Without the revision and the overrides.
     pub(super) merged: Merged,
     /// The first problem of each file and of the environment.
     pub(super) problems: Vec<ConfigError>,
@@ -179,11 +180,9 @@ pub(super) struct SourceValues {
     pub(super) notes: Vec<String>,
     /// Lists that a file sets, and the empty variables of their names.
     pub(super) emptied: Vec<(Key, String)>,
-    /// Keys that are lost because a later file replaces their table.
-    pub(super) dropped: Vec<String>,
     pub(super) revision: Revision,
-    /// The keys of `override.toml`.
-    pub(super) overrides: Vec<String>,
+    /// The values of `override.toml`.
+    pub(super) overrides: BTreeMap<String, serde_json::Value>,
 }
 
 impl Places {
@@ -362,7 +361,7 @@ impl Places {
     /// Merges everything that is set over the defaults, and collects the problems.
     pub(super) fn merge(&self, env: &Env, flags: &Flags, watched: &mut SourceStamps) -> SourceValues {
         let mut values = SourceValues { doubts: self.misplaced(watched), ..SourceValues::default() };
-        let SourceValues { merged, problems, doubts, dropped, .. } = &mut values;
+        let SourceValues { merged, problems, doubts, .. } = &mut values;
         doubts.extend(self.misnamed(watched));
         for path in self.files(problems) {
             let beneath = self.beneath(&path);
@@ -389,10 +388,7 @@ impl Places {
                     }
                 }
                 Ok(Some(text)) => match fragment::parse(&path, &text) {
-                    Ok(fragment) => {
-                        dropped.extend(merged.dropped_by(&path, &fragment));
-                        merged.lay_file(&path, fragment);
-                    }
+                    Ok(fragment) => merged.lay_file(&path, fragment),
                     Err(problem) => problems.push(problem),
                 },
                 Err(source) => problems.push(ConfigError::Unreadable { path, source }),
@@ -412,7 +408,7 @@ impl Places {
             values.merged.set(key, value, SetBy::Flag(key.flag()));
             values.emptied.retain(|(emptied, _)| *emptied != key);
         }
-        revision::lay(self, env, &mut values, watched);
+        revision::read(self, env, &mut values, watched);
         values
     }
 }

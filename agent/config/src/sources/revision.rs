@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 use muster_core::config::k3s_flags::{Whose, describes_one_machine, plain_key, whose};
-use muster_core::config::revisions::Revisions;
+use muster_core::config::revisions::{PRUNE, Revisions};
 use muster_core::types::Known;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::fs::{self, text};
@@ -132,13 +132,12 @@ pub fn values_of(path: &Path, text: &str) -> Result<BTreeMap<String, Json>, Conf
 }
 
 /// A value for people, with its secrets masked.
-pub fn masked(name: &str, value: &Json) -> String {
+pub fn masked(name: &str, value: &Json) -> Json {
     match split(name) {
         Ok((_, Some(flag))) => show::masked(flag, value),
         Ok((key, None)) => value_of(key, value).map_or(Json::Null, |value| show::json(key, &value)),
         Err(_) => Json::Null,
     }
-    .to_string()
 }
 
 fn value_of(key: Key, value: &Json) -> Option<Value> {
@@ -153,7 +152,7 @@ fn value_of(key: Key, value: &Json) -> Option<Value> {
 }
 
 /// Sets one value. Unlike a file, it leaves the other flags of a table as they are.
-fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: SetBy) -> anyhow::Result<()> {
+pub(crate) fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: SetBy) -> anyhow::Result<()> {
     let (key, flag) = split(name)?;
     let value = match flag {
         None => value_of(key, value).with_context(|| format!("{name} must be {}", key.kind().words()))?,
@@ -168,7 +167,13 @@ fn lay_one(merged: &mut Merged, name: &str, value: &Json, origin: SetBy) -> anyh
     Ok(())
 }
 
-pub(super) fn lay(places: &Places, env: &Env, values: &mut SourceValues, watched: &mut SourceStamps) {
+/// Why a revision or `override.toml` cannot have this value.
+fn find_flaw(name: &str, value: &Json) -> Option<String> {
+    let laid = check_key(name).and_then(|()| lay_one(&mut Merged::default(), name, value, SetBy::Override));
+    laid.err().map(|cause| cause.to_string())
+}
+
+pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watched: &mut SourceStamps) {
     if env.is_without_cluster {
         return;
     }
@@ -191,11 +196,10 @@ pub(super) fn lay(places: &Places, env: &Env, values: &mut SourceValues, watched
         }
         _ => Default::default(),
     };
-    for (name, value) in &revision.values {
-        let origin = SetBy::Revision(revision.number);
-        let laid = check_key(name).and_then(|()| lay_one(merged, name, value, origin));
-        problems.extend(laid.err().map(|cause| unreadable(&path, cause.to_string())));
+    for (name, value) in revision.values.iter().filter(|(name, _)| *name != PRUNE) {
+        problems.extend(find_flaw(name, value).map(|cause| unreadable(&path, cause)));
     }
+
     let (path, beneath) = (Path::new(OVERRIDE), places.beneath(Path::new(OVERRIDE)));
     watched.watch(&beneath);
     let mut is_loose = false;
@@ -208,10 +212,9 @@ pub(super) fn lay(places: &Places, env: &Env, values: &mut SourceValues, watched
         Ok(text) => values_of(path, &text.unwrap_or_default()),
         Err(source) => Err(ConfigError::Unreadable { path: path.to_owned(), source }),
     };
-    for (name, value) in own.map_err(|problem| problems.push(problem)).unwrap_or_default() {
-        let laid = check_key(&name).and_then(|()| lay_one(merged, &name, &value, SetBy::Override));
-        problems.extend(laid.err().map(|cause| unreadable(path, cause.to_string())));
-        overrides.push(name);
+    *overrides = own.map_err(|problem| problems.push(problem)).unwrap_or_default();
+    for (name, value) in &*overrides {
+        problems.extend(find_flaw(name, value).map(|cause| unreadable(path, cause)));
     }
 }
 
@@ -244,7 +247,7 @@ mod tests {
         put("override.toml", "k3s.server-config.v = 3\n");
         let loaded = load(root.path(), &env, &Flags::default()).unwrap();
         assert_eq!((loaded.settings.servers, &loaded.settings.k3s.server_config["v"]), (5, &json!(3)));
-        assert_eq!(loaded.overrides, ["k3s.server-config.v"]);
+        assert_eq!(loaded.sources.list_overrides(), ["k3s.server-config.v"]);
         let own = load(root.path(), &env.without_cluster(), &Flags::default()).unwrap().settings;
         assert_eq!((own.servers, &own.k3s.server_config["v"]), (3, &json!(1)));
     }
@@ -273,7 +276,7 @@ mod tests {
         {
             assert!(check_key(name).is_err(), "{name}");
         }
-        assert_eq!(masked("k3s.server-config.etcd-s3-secret-key", &json!("hunter2")), "\"***\"");
+        assert_eq!(masked("k3s.server-config.etcd-s3-secret-key", &json!("hunter2")), "***");
     }
 
     #[test]

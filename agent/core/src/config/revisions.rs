@@ -21,6 +21,10 @@ const MOST_CHANGES: usize = 100;
 const MOST_OLDER: usize = 9;
 const MOST_OLDER_BYTES: usize = 3 << 20;
 
+/// The value that marks a complete revision. It lists the pruned files. Muster 0.7.0 would silently drop an unknown
+/// field, but it refuses a revision with an unknown value.
+pub const PRUNE: &str = "prune";
+
 /// This list never grows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -66,6 +70,25 @@ impl std::fmt::Debug for Revision {
 }
 
 impl Revision {
+    /// Whether it is the only authority for cluster-wide settings. Otherwise it only overrides those of each machine.
+    pub fn is_complete(&self) -> bool {
+        self.values.contains_key(PRUNE)
+    }
+
+    /// Makes it complete. Machines remove their own files of these names.
+    pub fn complete(&mut self, pruned: BTreeSet<String>) {
+        self.values.insert(PRUNE.to_owned(), Vec::from_iter(pruned).into());
+    }
+
+    pub fn pruned_files(&self) -> BTreeSet<String> {
+        let listed = self.values.get(PRUNE).and_then(Value::as_array).into_iter().flatten();
+        listed
+            .filter_map(Value::as_str)
+            .filter(|name| !self.files.contains_key(*name))
+            .map(str::to_owned)
+            .collect()
+    }
+
     /// The keys and files that are not the same in both.
     pub fn differences<'a>(&'a self, other: &'a Self) -> BTreeSet<&'a str> {
         let keys = self.values.keys().chain(other.values.keys());

@@ -19,10 +19,9 @@ pub(super) fn report(seen: View<'_>) -> Option<Why> {
 fn report_key(own: &RevisionClaim, others: &[&RevisionClaim]) -> Option<Why> {
     let key = own.ignored_keys.iter().find(|key| others.iter().all(|its| its.ignored_keys.contains(key)))?;
 
-    let detail =
-        format!("the files of all servers set {key}, and an earlier muster config set overrides that");
+    let detail = format!("the files of all servers set {key}, and the cluster's revision overrides that");
     let next = format!(
-        "put the cluster's value into the file for new machines. Or, to use the file's, run on a server: muster config unset {key}"
+        "put the cluster's value into the file for new machines, or apply that file with muster config apply. If an earlier muster config set is the cause, you can instead run on a server: muster config unset {key}"
     );
     Some(Why::new(Rule::ChangeIgnored, detail, next))
 }

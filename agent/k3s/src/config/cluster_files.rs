@@ -7,19 +7,22 @@ use anyhow::{Context, bail, ensure};
 use muster_config::files::file_kinds::{DROP_INS, FileKind, PACKAGED, path_of};
 use muster_config::refused_k3s_keys;
 use muster_core::config::k3s_flags::is_for_agents;
+use muster_core::config::revisions::Revision;
 use muster_core::k3s::facts::digest_of;
 use muster_core::types::{Secret, brief};
-use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::fs::{self, text};
 
 use super::config_file::read_mapping;
 use super::place;
 use super::render::WantedFile;
 use crate::Paths;
 
-pub const MAX_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = text::MOST;
+/// What [`PLACED`] has for a file that was pruned.
+const PRUNED: &str = "pruned";
 
-/// The files that Muster has placed, each with the content that it replaced.
+/// The files that Muster has placed or pruned, each with the content that it replaced.
 pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
     StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
 
@@ -59,16 +62,36 @@ pub fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes these the files that Muster has placed. The original of a file is saved before it is replaced, and
+/// The file that this machine has under a name once a revision is in force.
+pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<String> {
+    if revision.files.contains_key(name) || revision.pruned_files().contains(name) {
+        return revision.files.get(name).cloned();
+    }
+
+    let replaced = REPLACED.read(&paths.state_dir).assume_absent("no file changes while it is damaged");
+    match replaced.unwrap_or_default().remove(name) {
+        Some(original) => text::decode(original?.as_bytes()).ok(),
+        None => text::read(&path_of(paths, name).ok()?, MAX_BYTES).ok()?,
+    }
+}
+
+/// Places the files of a revision, and removes those that it prunes. The original of a file is saved before it is replaced, and
 /// forgotten after it is back, so this may be repeated after a crash at any point.
-pub fn put(paths: &Paths, files: &BTreeMap<String, String>) -> anyhow::Result<()> {
-    let state = &paths.state_dir;
+pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
+    let (state, files) = (&paths.state_dir, &revision.files);
+    // The two kinds of pod share a directory, so two names may mean one file.
+    let mut pruned = revision.pruned_files();
+    pruned.retain(|name| files.keys().all(|other| path_of(paths, other).ok() != path_of(paths, name).ok()));
+
     let mut replaced = REPLACED.read(state).into_result()?.unwrap_or_default();
     let mut placed = PLACED.read(state).into_result()?.unwrap_or_default();
     let write =
         |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
 
-    for (name, original) in replaced.clone().into_iter().filter(|(name, _)| !files.contains_key(name)) {
+    for (name, original) in replaced.clone() {
+        if files.contains_key(&name) || pruned.contains(&name) {
+            continue;
+        }
         let path = unlinked(paths, &name)?;
         if placed.remove(&name).is_some() {
             PLACED.write(state, &placed)?;
@@ -80,6 +103,19 @@ pub fn put(paths: &Paths, files: &BTreeMap<String, String>) -> anyhow::Result<()
         }
         replaced.remove(&name);
         REPLACED.write(state, &replaced)?;
+    }
+
+    for name in pruned {
+        let path = unlinked(paths, &name)?;
+        let Some(text) = fs::read_text(&path)? else { continue };
+        // A file that has appeared again is a person's, so it is saved, too.
+        if !replaced.contains_key(&name) || placed.get(&name).is_some_and(|mark| mark == PRUNED) {
+            replaced.insert(name.clone(), Some(text));
+            REPLACED.write(state, &replaced)?;
+        }
+        fs::remove_synced(&path)?;
+        placed.insert(name, PRUNED.to_owned());
+        PLACED.write(state, &placed)?;
     }
 
     for (name, text) in files {
@@ -113,6 +149,34 @@ mod tests {
 
     use super::*;
 
+    fn carrying<const N: usize>(files: [(String, String); N]) -> Revision {
+        Revision { files: files.into(), ..Revision::default() }
+    }
+
+    #[test]
+    fn a_pruned_file_is_removed_and_comes_back_with_an_undo() {
+        let root = tempfile::tempdir().unwrap();
+        let paths = Paths::under(root.path());
+        let file = path_of(&paths, REGISTRIES).unwrap();
+        for directory in [&paths.state_dir, &paths.config_dir()] {
+            fs::create_directory(directory, 0o700).unwrap();
+        }
+        let mut pruning = Revision::default();
+        pruning.complete([REGISTRIES.to_owned()].into());
+
+        for own in ["from the user-data", "written again by hand"] {
+            fs::write_atomic(&file, own.as_bytes(), 0o600).unwrap();
+            put(&paths, &pruning).unwrap();
+            assert_eq!(
+                (fs::read_text(&file).unwrap(), read_with(&paths, &pruning, REGISTRIES)),
+                (None, None)
+            );
+            assert_eq!(read_with(&paths, &Revision::default(), REGISTRIES).as_deref(), Some(own));
+        }
+        put(&paths, &Revision::default()).unwrap();
+        assert_eq!(fs::read_text(&file).unwrap().as_deref(), Some("written again by hand"));
+    }
+
     #[test]
     fn a_file_that_goes_back_leaves_what_was_there_before() {
         let root = tempfile::tempdir().unwrap();
@@ -124,13 +188,13 @@ mod tests {
         fs::write_atomic(&path_of(&paths, REGISTRIES).unwrap(), b"own", 0o600).unwrap();
         for text in ["one", "two"] {
             let files = [REGISTRIES, "manifests/app.yaml"].map(|name| (name.to_owned(), text.to_owned()));
-            put(&paths, &files.into()).unwrap();
+            put(&paths, &carrying(files)).unwrap();
             assert_eq!(read(REGISTRIES).as_deref(), Some(text));
         }
         for file in [path_of(&paths, REGISTRIES).unwrap(), REPLACED.path(&paths.state_dir)] {
             assert_eq!(fs::known_entry(&file).yes().unwrap().mode() & 0o777, 0o600);
         }
-        put(&paths, &BTreeMap::new()).unwrap();
+        put(&paths, &Revision::default()).unwrap();
         assert_eq!((read(REGISTRIES).as_deref(), read("manifests/app.yaml")), (Some("own"), None));
     }
 
@@ -151,7 +215,7 @@ mod tests {
         std::os::unix::fs::symlink(root.path(), paths.config_dir().join("config.yaml.d")).unwrap();
         std::os::unix::fs::symlink(root.path().join("a.yaml"), paths.config_dir().join(REGISTRIES)).unwrap();
         for name in ["config.yaml.d/a.yaml", REGISTRIES, "manifests/../../a.yaml"] {
-            assert!(put(&paths, &[(name.to_owned(), String::new())].into()).is_err(), "{name}");
+            assert!(put(&paths, &carrying([(name.to_owned(), String::new())])).is_err(), "{name}");
         }
         assert!(fs::known_there(&root.path().join("a.yaml")).is_absent());
     }
@@ -163,7 +227,8 @@ mod tests {
         let key = root.path().join("etc/muster/store-key");
         fs::create_directory(&paths.state_dir, 0o700).unwrap();
         let place = |text: &str| {
-            put(&paths, &[("server-files/etc/muster/store-key".to_owned(), text.to_owned())].into()).unwrap();
+            put(&paths, &carrying([("server-files/etc/muster/store-key".to_owned(), text.to_owned())]))
+                .unwrap();
             fs::read_text(&key).unwrap().unwrap()
         };
 

@@ -81,7 +81,8 @@ impl Started {
             let is_listed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
             if !is_listed && is_read_at_start(paths, &name, &settings) {
                 let content = fs::read(&path_of(paths, &name).ok()?).ok()?;
-                parts.extend(content.map(|content| (name, short_hash(&content))));
+                // A pruned file counts as empty, so that its removal is a change.
+                parts.insert(name, short_hash(&content.unwrap_or_default()));
             }
         }
         let reserve = super::memory_reserve::read_if_set(paths).ok()?;

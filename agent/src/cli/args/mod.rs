@@ -75,6 +75,9 @@ pub(super) enum Command {
         /// Lower the number of servers without asking.
         #[arg(long)]
         yes: bool,
+        /// The cluster's description, as for muster config apply. The files that it names are installed, too.
+        #[arg(long, value_name = "FILE")]
+        settings: Option<std::path::PathBuf>,
     },
     /// Print user-data with which new machines create a cluster by themselves. Run it on any machine, without root.
     ///
@@ -563,6 +566,9 @@ impl Command {
         if let Self::Adopt(args) = self {
             return args.only_looks();
         }
+        if let Self::Config(ConfigCommand::Cluster(command)) = self {
+            return command.only_shows();
+        }
         matches!(
             self,
             Self::Plan(_)
@@ -581,9 +587,6 @@ impl Command {
                     BackupCommand::List | BackupCommand::Show { .. } | BackupCommand::Verify { .. }
                 )
                 | Self::Config(ConfigCommand::Show(_) | ConfigCommand::Check)
-                | Self::Config(ConfigCommand::Cluster(
-                    RevisionCommand::Get { .. } | RevisionCommand::Diff | RevisionCommand::History
-                ))
                 | Self::Token(TokenCommand::New { .. } | TokenCommand::Show | TokenCommand::Worker)
                 | Self::Drill(DrillCommand::Last)
                 | Self::Upgrade { command: None }

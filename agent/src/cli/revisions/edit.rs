@@ -1,23 +1,21 @@
-//! Turns the arguments of `set`, `unset`, `apply` and `put` into the next revision.
+//! Turns the arguments of `set`, `unset` and `put` into the next revision.
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, bail};
-use muster_config::compare::find_value;
-use muster_config::files::content::{Flaw, check_content, check_shared_flag, detect_kind, list_objects};
+use anyhow::{Context, bail};
+use muster_config::description::{insert_value, read_file};
+use muster_config::files::content::{Flaw, check_content, detect_kind, list_objects};
 use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
-use muster_config::sources::revision::{check_key, typed, values_of};
+use muster_config::sources::revision::typed;
 use muster_config::{Loaded, argument_name, items};
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
-use muster_k3s::config::cluster_files::MAX_BYTES;
-use muster_k3s::settings::explicit_settings;
-use muster_sys::edge::fs::{self, text};
+use muster_k3s::config::cluster_files::read_with;
+use muster_sys::edge::fs;
 use serde_json::Value;
 
 use crate::revisions::check::Checker;
 use crate::revisions::named_files::{is_carried, list_named};
-use crate::revisions::preview::read_placed;
 
 #[derive(Debug, Default, clap::Args)]
 pub(in crate::cli) struct PutArgs {
@@ -46,18 +44,6 @@ pub(super) struct Draft<'a> {
     pub(super) revision: Revision,
 }
 
-fn read_file(file: &Path) -> anyhow::Result<String> {
-    let text = match text::read(file, MAX_BYTES) {
-        Err(error) if error.kind() == std::io::ErrorKind::FileTooLarge => anyhow::bail!(
-            "{} is larger than 1 MiB. For a large manifest, put a HelmChart that installs it, or use kubectl apply \
-             --server-side",
-            file.display()
-        ),
-        text => text.with_context(|| format!("cannot read {}", file.display()))?,
-    };
-    text.with_context(|| format!("there is no file {}", file.display()))
-}
-
 impl Draft<'_> {
     pub(super) fn set_key(&mut self, given: &str, text: &str, more: &[String]) -> anyhow::Result<()> {
         let key = given.trim_end_matches('+');
@@ -70,56 +56,36 @@ impl Draft<'_> {
             let name_of = |item: &Value| item.as_str().map(argument_name);
             let stays =
                 |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
-            value = items(&self.read_unmasked(key)).filter(stays).chain(items(&value)).cloned().collect();
+            let in_force = self.before.sources.resolve(&self.before.revision);
+            let old = in_force.find(key).map_or(&Value::Null, |setting| &setting.value);
+            value = items(old).filter(stays).chain(items(&value)).cloned().collect();
         }
-        self.insert_value(key.to_owned(), value)
-    }
-
-    fn read_unmasked(&self, key: &str) -> Value {
-        let Checker { paths, env, flags, .. } = self.checker;
-        let found = explicit_settings(&paths.root, env, flags).into_iter().find_map(|setting| {
-            if setting.key == key {
-                return Some(setting.value);
-            }
-            let flag = key.strip_prefix(setting.key)?.strip_prefix('.')?;
-            Some(setting.value.as_object()?.iter().find(|(other, _)| plain_key(other) == flag)?.1.clone())
-        });
-
-        // A default has no secret.
-        found.or_else(|| find_value(self.before, key).cloned()).unwrap_or_default()
-    }
-
-    fn insert_value(&mut self, key: String, value: Value) -> anyhow::Result<()> {
-        check_key(&key)?;
-        if plain_key(&key).ends_with("-arg") {
-            check_shared_flag(&key, &value)?;
-        }
-
-        self.revision.values.retain(|other, _| plain_key(other) != plain_key(&key));
-        self.revision.values.insert(key, value);
-        Ok(())
-    }
-
-    pub(super) fn apply_file(&mut self, file: &Path) -> anyhow::Result<()> {
-        let values = values_of(file, &read_file(file)?).map_err(|problem| anyhow!(problem.line()))?;
-        values.into_iter().try_for_each(|(key, value)| self.insert_value(key, value))
+        insert_value(&mut self.revision, key.to_owned(), value)
     }
 
     /// Removes a key, or a file by its name in the cluster or the one that `put` was given.
     pub(super) fn remove_entry(&mut self, given: &str) -> anyhow::Result<()> {
         let Revision { values, files, .. } = &mut self.revision;
-        let value = values.remove(given).or_else(|| values.remove(plain_key(given)));
-        if value.is_some() || files.remove(given).is_some() {
+        if values.remove(given).or_else(|| values.remove(plain_key(given))).is_some() {
             return Ok(());
         }
 
         let is_meant = |name: &&String| Path::new(name).file_name() == Path::new(given).file_name();
         let meant: Vec<String> = files.keys().filter(is_meant).cloned().collect();
-        match &meant[..] {
+        let name = match &meant[..] {
+            _ if files.contains_key(given) => given,
             [] => bail!("the cluster's settings have no {given}. To list them: muster config diff"),
-            [name] => files.remove(name),
+            [name] => name.as_str(),
             _ => bail!("several files have that name. Choose one: {}", meant.join(", ")),
         };
+        files.remove(name);
+
+        // A machine's own copy must not take its place.
+        if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
+            let mut pruned = self.revision.pruned_files();
+            pruned.insert(name.to_owned());
+            self.revision.complete(pruned);
+        }
         Ok(())
     }
 
@@ -154,7 +120,7 @@ impl Draft<'_> {
             return None;
         }
 
-        let old = list_objects(&read_placed(self.checker.paths, &self.revision, name)?).ok()?;
+        let old = list_objects(&read_with(self.checker.paths, &self.revision, name)?).ok()?;
         (!old.is_empty() && old.is_disjoint(&list_objects(text).ok()?)).then(|| {
             format!("Warning: this replaces {name}, and keeps none of its objects. To keep both, add --name OTHER.yaml.")
         })
@@ -181,15 +147,12 @@ impl Draft<'_> {
             return Ok(name);
         }
 
-        let rest = match kind {
-            FileKind::Registries | FileKind::AuditPolicy => String::new(),
-            FileKind::ServerFile | FileKind::File => {
-                put.name.clone().unwrap_or_else(|| file.display().to_string())
+        Ok(match kind {
+            FileKind::ServerFile | FileKind::File if put.name.is_none() => {
+                kind.name_for(&file.to_string_lossy())
             }
-            FileKind::Kubelet => Path::new(&file_name).with_extension("conf").display().to_string(),
-            _ => file_name,
-        };
-        Ok(format!("{}{}", kind.prefix(), rest.trim_start_matches('/')))
+            _ => kind.name_for(&file_name),
+        })
     }
 
     /// The kind of a file that lies where k3s or a setting expects it.

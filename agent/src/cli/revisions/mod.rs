@@ -1,7 +1,9 @@
 //! The commands of `muster config` that change or compare the settings of the whole cluster.
 
 mod change;
+mod describe;
 mod edit;
+mod preview;
 mod progress;
 mod show;
 mod state;
@@ -15,10 +17,12 @@ use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
 use muster_config::Flags;
+use muster_config::description::Mode;
 use muster_features::revisions::receipt::Machine;
 
-use self::change::{ChangeArgs, change, count_live_servers};
+use self::change::{ChangeArgs, change};
 use self::edit::PutArgs;
+use self::preview::count_live_servers;
 use self::state::read_overview;
 
 #[derive(Debug, clap::Subcommand)]
@@ -50,11 +54,15 @@ pub(super) enum RevisionCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Set all keys of a TOML file as one change.
-    #[command(after_help = "Example:\n  muster config apply changes.toml")]
+    /// Apply a description as one change: the keys of a TOML file, and the files next to it that it names.
+    #[command(after_help = "Examples:\n  muster config apply cluster.toml --prune --dry-run\n  \
+                            muster config apply cluster.toml --prune --yes")]
     Apply {
-        /// A file in the form of muster.toml.
+        /// A file in the form of muster.toml, as for muster user-data --settings.
         file: PathBuf,
+        /// Also remove the keys and files that the description does not have.
+        #[arg(long)]
+        prune: bool,
         #[command(flatten)]
         args: ChangeArgs,
     },
@@ -69,12 +77,37 @@ pub(super) enum RevisionCommand {
     /// Take the last change back. Repeat it to go further back.
     #[command(after_help = "Example:\n  muster config undo")]
     Undo(ChangeArgs),
-    /// Show which machines differ from the cluster's settings, and in what.
-    #[command(after_help = "Example:\n  muster config diff")]
-    Diff,
+    /// Compare the cluster with a description. Without one, show which machines differ from the cluster's settings.
+    #[command(after_help = "Example:\n  muster config diff cluster.toml\n\n\
+                            Exit codes with a file: 0 the cluster matches it, 3 it differs, 1 the file cannot be applied.")]
+    Diff {
+        /// A description, as for muster config apply.
+        file: Option<PathBuf>,
+    },
+    /// Print the cluster's description, to keep it in git. Secrets in settings are masked.
+    #[command(after_help = "Example:\n  muster config export --to cluster")]
+    Export {
+        /// Write it to this new directory, with its files. Manifests and registries.yaml may contain secrets.
+        #[arg(long, value_name = "DIR")]
+        to: Option<PathBuf>,
+    },
     /// List the changes of the cluster's settings. Secrets are masked.
     #[command(after_help = "Example:\n  muster config history")]
     History,
+}
+
+impl RevisionCommand {
+    pub(super) fn only_shows(&self) -> bool {
+        match self {
+            Self::Get { .. } | Self::Diff { .. } | Self::History => true,
+            Self::Export { to } => to.is_none(),
+            Self::Set { args, .. }
+            | Self::Unset { args, .. }
+            | Self::Apply { args, .. }
+            | Self::Put { args, .. }
+            | Self::Undo(args) => args.dry_run,
+        }
+    }
 }
 
 pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<u8> {
@@ -84,10 +117,14 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
             change(ctx, args, &|draft| draft.set_key(&key, &value, &more))
         }
         RevisionCommand::Unset { key, args } => change(ctx, args, &|draft| draft.remove_entry(&key)),
-        RevisionCommand::Apply { file, args } => change(ctx, args, &|draft| draft.apply_file(&file)),
+        RevisionCommand::Apply { file, prune, args } => {
+            describe::apply(ctx, &file, if prune { Mode::Prune } else { Mode::Merge }, args)
+        }
         RevisionCommand::Put { put, args } => change(ctx, args, &|draft| draft.put_file(&put)),
         RevisionCommand::Undo(args) => undo::undo_change(ctx, args),
-        RevisionCommand::Diff => show::print_differences(ctx),
+        RevisionCommand::Diff { file: Some(file) } => describe::diff(ctx, &file),
+        RevisionCommand::Diff { file: None } => show::print_differences(ctx),
+        RevisionCommand::Export { to } => describe::export(ctx, to.as_deref()),
         RevisionCommand::History => show::print_history(ctx),
     }
 }
@@ -105,7 +142,7 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let args = ChangeArgs { yes: true, no_wait: true, no_rehearsal: false };
+    let args = ChangeArgs { yes: true, no_wait: true, no_rehearsal: false, dry_run: false };
     let changed = change(ctx, args, &|draft| draft.set_key("servers", &servers.to_string(), &[]));
     match changed {
         // The flag alone would have no effect.

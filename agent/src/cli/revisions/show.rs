@@ -1,18 +1,13 @@
 //! `muster config get`, `diff` and `history`.
 
-use std::path::Path;
-
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
 use muster_config::compare::{describe_differences, find_value};
 use muster_config::sources::revision::check_name;
-use muster_config::{Env, Loaded, SetBy};
-use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::{Change, Revision, Revisions};
 use muster_core::types::{brief, span};
 use muster_features::revisions::receipt::{Machine, describe_progress};
-use muster_k3s::settings::load;
 use muster_sys::edge::clock;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -24,7 +19,13 @@ pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
     check_name(key)?;
     let loaded = ctx.load()?;
     let value = find_value(&loaded, key);
-    let origin = if value.is_some() { find_origin(ctx, &loaded, key)? } else { SetBy::Default.to_string() };
+    let origin = match loaded.sources.resolve(&loaded.revision).find(key) {
+        Some(setting) => setting.origin.to_string(),
+        // A whole table, or a value that follows from others.
+        None => {
+            loaded.shown.iter().find(|row| row.key == key).map_or("default", |row| &row.origin).to_owned()
+        }
+    };
 
     ctx.print(&json!({ "key": key, "value": value, "origin": origin }), || match value {
         None => String::new(),
@@ -35,24 +36,6 @@ pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
         screen::error(&line.text);
     }
     Ok(DONE)
-}
-
-/// The flags of one table may come from several sources.
-fn find_origin(ctx: &Invocation, loaded: &Loaded, key: &str) -> anyhow::Result<String> {
-    let origin_in =
-        |loaded: &Loaded, key: &str| Some(loaded.shown.iter().find(|row| row.key == key)?.origin.clone());
-    let is_same = |other: &String| plain_key(other) == plain_key(key);
-
-    Ok(if let Some(origin) = origin_in(loaded, key) {
-        origin
-    } else if loaded.overrides.iter().any(is_same) {
-        SetBy::Override.to_string()
-    } else if loaded.revision.values.keys().any(is_same) {
-        SetBy::Revision(loaded.revision.number).to_string()
-    } else {
-        let own = load(Path::new("/"), &Env::of_command().without_cluster(), &ctx.flags)?;
-        key.rsplit_once('.').and_then(|(table, _)| origin_in(&own, table)).unwrap_or_default()
-    })
 }
 
 #[derive(Serialize)]
@@ -78,7 +61,7 @@ pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
     let known = read_stored(ctx)?;
     let overview = read_overview(ctx)?;
     let in_force = known.as_ref().map(Revisions::in_force).cloned().unwrap_or_default();
-    let settings = describe_differences(&Revision::default(), &in_force, None);
+    let settings = describe_differences(&Revision::default(), &in_force);
 
     let mut found = Vec::new();
     for machine in &overview.machines {

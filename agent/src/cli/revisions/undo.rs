@@ -6,13 +6,14 @@ use muster_client::cli::context::Invocation;
 use muster_client::cli::order::reserve_stdout;
 use muster_client::cli::status::current;
 use muster_client::cli::terminal::screen;
-use muster_client::cli::{DONE, FAILED};
+use muster_client::cli::{DONE, FAILED, print_json};
 use muster_config::Env;
-use muster_config::compare::describe_differences;
+use muster_config::compare::list_differences;
 use muster_core::config::revisions::{Revision, Revisions, Stage};
 use muster_sys::edge::clock;
 
-use super::change::{ChangeArgs, add_unchanged, back_up_result, is_healthy, print_effects, require_server};
+use super::change::{ChangeArgs, add_unchanged, back_up_result, require_server};
+use super::preview::{is_healthy, print_effects};
 use super::progress::roll_out;
 use super::state::{find_highest_number, read_overview, read_stored};
 use crate::cli::local_k3s::LocalK3s;
@@ -34,7 +35,15 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     let status = ctx.status().ok();
     let name = status.as_ref().map_or("a server", |status| &status.node.name);
 
-    let lines = describe_differences(known.in_force(), previous, None);
+    let paths = ctx.local_k3s().0;
+    let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
+    let effects = find_effects(&checker, &known, previous).ok();
+    let changes = match &effects {
+        Some(effects) if !effects.changes.is_empty() => effects.changes.clone(),
+        _ => list_differences(known.in_force(), previous),
+    };
+
+    let lines: Vec<String> = changes.iter().map(ToString::to_string).collect();
     let copy = known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
     if known.stamp.stage == Stage::Undone {
         println!("Revision {} was taken back already.", known.stamp.number);
@@ -46,19 +55,23 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     }
     lines.iter().for_each(|line| println!("  {line}"));
 
-    let paths = ctx.local_k3s().0;
-    let checker = Checker { paths: &paths, env: Env::of_command(), flags: &ctx.flags, address: None };
     if let Err(cause) = checker.check_proposal(previous, &ctx.record()?) {
         paragraph!("Warning: {cause:#}.");
     }
-    match find_effects(&checker, &known, previous).ok().zip(status.as_ref()) {
-        Some((effects, status)) => print_effects(&effects, status),
+    match effects.as_ref().zip(status.as_ref()) {
+        Some((effects, status)) => print_effects(effects, status),
         None => println!("k3s restarts where its settings change."),
     }
     if status.as_ref().and_then(current).is_none() {
         paragraph!("Muster does not run here. The undo begins when you start it: systemctl restart muster");
     }
 
+    if args.dry_run {
+        if ctx.json {
+            print_json(&Effects { changes, ..effects.unwrap_or_default() })?;
+        }
+        return Ok(DONE);
+    }
     if !screen::is_confirmed(args.yes) {
         return Ok(FAILED);
     }

@@ -1,6 +1,7 @@
 //! `muster up`: installs the agent as a service of this machine, starts it, and follows it until it serves.
 
 pub(super) mod arrival;
+pub(super) mod description;
 pub(super) mod kept;
 mod reasons;
 

@@ -92,7 +92,7 @@ impl Story for World {
             }
             Case::WasReset => {
                 *record = Record::new("muster");
-                cluster_files::put(&outside.paths, &propose().after.files).unwrap();
+                cluster_files::put(&outside.paths, &propose().after).unwrap();
             }
         }
     }

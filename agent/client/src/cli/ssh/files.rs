@@ -1,11 +1,13 @@
 //! Carries a command's input files to the machine, and its result to the workstation. A file that has not
 //! arrived completely is never used.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use muster_config::description::Description;
 use muster_sys::edge::{fs, os};
 
 use super::protocol::{Reply, Upload, receive, send};
@@ -14,7 +16,12 @@ use crate::cli::saved_backup;
 /// More than any program or setting has.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
 
-pub(super) fn send_input(stream: &mut impl Write, typed: &Path) -> anyhow::Result<()> {
+pub(super) fn send_input(stream: &mut impl Write, typed: &Path, is_description: bool) -> anyhow::Result<()> {
+    let mut nearby = BTreeMap::new();
+    if is_description {
+        nearby.extend(Description::read(typed)?.files.into_iter().map(|file| (file.source, file.text)));
+    }
+
     let mut content = Vec::new();
     let read = File::open(typed).and_then(|file| file.take(MAX_INPUT_BYTES + 1).read_to_end(&mut content));
     let bytes = read.with_context(|| format!("cannot read {}", typed.display()))? as u64;
@@ -22,7 +29,7 @@ pub(super) fn send_input(stream: &mut impl Write, typed: &Path) -> anyhow::Resul
 
     let path = std::path::absolute(typed)?.display().to_string();
     let name = typed.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    send(stream, &Upload { path, name, bytes })?;
+    send(stream, &Upload { path, name, bytes, nearby })?;
     stream.write_all(&content)?;
     Ok(stream.flush()?)
 }
@@ -34,6 +41,13 @@ pub fn receive_input(stream: &mut impl BufRead, directory: &Path) -> anyhow::Res
 
     fs::create_directory(directory, 0o700)?;
     os::set_mode(&receive_file(stream, &path, upload.bytes)?, 0o700)?;
+
+    for (source, text) in &upload.nearby {
+        let place =
+            source.split('/').try_fold(directory.to_owned(), |place, name| join_name(&place, name))?;
+        fs::create_directory(fs::directory_of(&place), 0o700)?;
+        fs::create_new(&place)?.write_all(text.as_bytes())?;
+    }
     Ok((path, upload.path))
 }
 
@@ -155,12 +169,31 @@ mod tests {
         let typed = directory.path().join("my job.yaml");
         std::fs::write(&typed, "kind: Job").unwrap();
         let mut stream = Vec::new();
-        send_input(&mut stream, &typed).unwrap();
+        send_input(&mut stream, &typed, false).unwrap();
 
         let (path, origin) = receive_input(&mut &stream[..], &directory.path().join("1")).unwrap();
         assert_eq!((&path, Path::new(&origin)), (&directory.path().join("1/my job.yaml"), &*typed));
         assert_eq!(std::fs::read(path).unwrap(), b"kind: Job");
         assert!(receive_input(&mut &stream[..stream.len() - 1], &directory.path().join("2")).is_err());
+    }
+
+    #[test]
+    fn a_description_arrives_with_the_files_that_it_names_and_no_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let here = |name: &str| directory.path().join(name);
+        std::fs::create_dir(here("manifests")).unwrap();
+        for name in ["manifests/web.yaml", "store-key", "token"] {
+            std::fs::write(here(name), name).unwrap();
+        }
+        let toml = "files = ['manifests']\ntoken-file = '/etc/muster/token'\nbackup.credentials-file = '/etc/muster/store-key'";
+        std::fs::write(here("cluster.toml"), toml).unwrap();
+        let mut stream = Vec::new();
+        send_input(&mut stream, &here("cluster.toml"), true).unwrap();
+
+        let (path, _) = receive_input(&mut &stream[..], &here("machine")).unwrap();
+        let arrived = Description::read(&path).unwrap().files.into_iter().map(|file| file.text);
+        assert_eq!(Vec::from_iter(arrived), ["manifests/web.yaml", "store-key"]);
+        assert!(!here("machine/token").exists());
     }
 
     #[test]

@@ -115,7 +115,10 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
                 return pass_on(request, &servers, port);
             }
             Reply::NeedFile { typed } if is_wanted_input(&request.arguments, &typed) => {
-                files::send_input(&mut connection.input, Path::new(&typed)).context("nothing was changed")?;
+                let has = |word: &str| request.arguments.iter().any(|argument| argument == word);
+                let is_description = has("up") || has("config") && (has("apply") || has("diff"));
+                files::send_input(&mut connection.input, Path::new(&typed), is_description)
+                    .context("nothing was changed")?;
             }
             Reply::Start { only_shows, prints_secret } => {
                 if prints_secret {
@@ -152,7 +155,9 @@ fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::R
 /// A machine gets only the files that the user has named.
 fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
     arguments.iter().any(|word| {
-        ["", "--from=", "--token-file="].iter().any(|flag| word.strip_prefix(flag) == Some(typed))
+        ["", "--from=", "--settings=", "--token-file="]
+            .iter()
+            .any(|flag| word.strip_prefix(flag) == Some(typed))
     })
 }
 

@@ -10,6 +10,7 @@
 //!
 //! Standard error and the exit code are those of ssh.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead, Read, Write};
 use std::net::IpAddr;
 
@@ -21,7 +22,8 @@ use crate::cli::terminal::Terminal;
 
 /// The number is that of the protocol.
 pub const GREETING: &str = "muster relay 1";
-const MAX_LINE_BYTES: u64 = 4 << 20;
+/// Enough for the files of a description, with their escapes.
+const MAX_LINE_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub struct Request {
@@ -72,6 +74,9 @@ pub struct Upload {
     pub path: String,
     pub name: String,
     pub bytes: u64,
+    /// For a description: the files that it names, by their paths in its directory.
+    #[serde(default)]
+    pub nearby: BTreeMap<String, String>,
 }
 
 pub fn send(stream: &mut impl Write, message: &impl Serialize) -> anyhow::Result<()> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use muster_config::description::Description;
 use muster_config::files::content::{Flaw, check_content, check_flags, detect_kind};
 use muster_config::files::file_kinds::{Directories, FileKind, path_of};
 use muster_config::files::yaml;
@@ -54,6 +55,7 @@ impl Directories for Collector<'_> {
 /// Returns the files, and warnings about those that are missing or will probably not work.
 pub(super) fn collect(
     args: &UserDataArgs,
+    description: Option<&Description>,
     k3s: &K3sSettings,
 ) -> anyhow::Result<(Vec<MachineFile>, Vec<String>)> {
     let mut collector = Collector {
@@ -67,6 +69,9 @@ pub(super) fn collect(
         named_by_servers: BTreeSet::new(),
         warnings: Vec::new(),
     };
+    if let Some(description) = description {
+        collector.add_listed(description)?;
+    }
     for option in &args.file {
         collector.add_option(option)?;
     }
@@ -106,6 +111,22 @@ fn has_flags(path: &str) -> bool {
 }
 
 impl Collector<'_> {
+    fn add_listed(&mut self, description: &Description) -> anyhow::Result<()> {
+        for file in &description.files {
+            let source = description.source_of(file);
+            match file.name.as_deref().and_then(FileKind::of) {
+                Some(kind) if self.args.worker && !kind.is_for_agents() => self.note_left_out(&source),
+                // Every machine gets this user-data, and an agent's kubelet would run the pod, too.
+                Some(FileKind::ServerPod) => self.warnings.push(format!(
+                    "Warning: {} is only for servers, so it is left out. Run muster config apply once the cluster exists.",
+                    source.display()
+                )),
+                _ => self.add(&file.path.to_string_lossy().replace('\\', "/"), &source)?,
+            }
+        }
+        Ok(())
+    }
+
     /// `FILE`, or `PATH=FILE`.
     fn add_option(&mut self, option: &str) -> anyhow::Result<()> {
         if let Some((path, source)) = option.split_once('=').filter(|(path, _)| path.starts_with('/')) {

@@ -4,6 +4,7 @@ use anyhow::{Context, ensure};
 use muster_config::Loaded;
 use muster_config::compare::PublishedSettings;
 use muster_core::config::compared::{Conflict, find_release_conflict, list_conflicts};
+use muster_core::config::revisions::PRUNE;
 use muster_core::gossip::WantedRole;
 use muster_core::k3s::step::Release;
 use muster_kube::reports::ReportKind;
@@ -35,6 +36,7 @@ impl RunningCluster {
         let is_for_workers = loaded.settings.role == WantedRole::Agent;
 
         let mut conflicts = Vec::from_iter(self.find_stranger(loaded, &new));
+        let is_described = self.settings.revised.contains(PRUNE);
         if !is_for_workers {
             let found = self.list_conflicts(loaded, &new);
             conflicts.extend(found.iter().map(|one| format!("{}; {}", one.detail, one.advice)));
@@ -44,6 +46,12 @@ impl RunningCluster {
         if is_for_workers {
             return Ok(vec![format!(
                 "These workers can join {}, but not in the servers' group. Their settings were not compared.",
+                self.name
+            )]);
+        }
+        if is_described {
+            return Ok(vec![format!(
+                "{} takes its settings from a description. To preview this one: muster config diff FILE",
                 self.name
             )]);
         }

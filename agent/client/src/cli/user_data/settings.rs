@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use muster_config::description::{DescribedFile, Description};
 use muster_config::{Env, ExplicitSetting, Flags, Loaded, NoK3sFiles, explicit_settings_with, load_with};
 use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
@@ -45,9 +46,12 @@ pub(super) fn build_settings(
     let root = tempfile::tempdir().context("cannot make a temporary directory")?;
     let root = root.path();
     let env = Env::default();
-    if let Some(path) = &args.settings {
-        write_beneath(root, Path::new(CONFIG_FILE), &read_users_file(path)?)?;
+    let description = args.settings.as_deref().map(Description::read_listed).transpose()?;
+    if let Some(description) = &description {
+        description.refuse_masks()?;
+        write_beneath(root, Path::new(CONFIG_FILE), &description.settings)?;
     }
+    let listed = description.as_ref().map_or(&[][..], |description| &description.files);
     let options = render_options(args, &explicit_settings_with(&NoK3sFiles, root, &env, &flags))?;
     write_beneath(root, Path::new(OPTIONS_FILE), &options)?;
 
@@ -61,7 +65,7 @@ pub(super) fn build_settings(
         GroupToken::Worker(token) => token.expose(),
     };
     write_beneath(root, Path::new(TOKEN_FILE), token)?;
-    for file in read_named_files(args, &settings)? {
+    for file in read_named_files(args, &settings, listed)? {
         write_beneath(root, &file.path, &file.content)?;
     }
     let loaded = load_with(&NoK3sFiles, root, &env, &flags)
@@ -73,9 +77,9 @@ pub(super) fn build_settings(
         settings = keep_for_workers(settings);
     }
     let mut files = vec![render_config(&settings)?];
-    files.extend(read_named_files(args, &settings)?);
+    files.extend(read_named_files(args, &settings, listed)?);
 
-    let (of_k3s, mut warnings) = super::k3s_files::collect(args, &loaded.settings.k3s)?;
+    let (of_k3s, mut warnings) = super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
     // The machines take some of their settings from k3s's files.
     let given = GivenFiles(&of_k3s);
     let on_machine =
@@ -183,13 +187,17 @@ fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
 }
 
 /// The files that the settings name. Each is taken from next to the `--settings` file, or else from its own path.
-fn read_named_files(args: &UserDataArgs, settings: &[ExplicitSetting]) -> anyhow::Result<Vec<MachineFile>> {
+fn read_named_files(
+    args: &UserDataArgs,
+    settings: &[ExplicitSetting],
+    listed: &[DescribedFile],
+) -> anyhow::Result<Vec<MachineFile>> {
     let directory = args.settings.as_deref().map_or(Path::new("."), fs::directory_of);
     let mut files: Vec<MachineFile> = Vec::new();
 
     for setting in settings.iter().filter(|setting| setting.key != "token-file") {
         let Some(path) = setting.file() else { continue };
-        if files.iter().any(|file| file.path == path) {
+        if files.iter().any(|file| file.path == path) || listed.iter().any(|file| file.path == path) {
             continue;
         }
         ensure!(path.iter().all(|part| part != ".."), "{} cannot have .. in its path", setting.key);

@@ -1,0 +1,279 @@
+//! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] is the one function that
+//! decides which value counts. It reads no file, so a preview or a check can call it with any revision.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::Revision;
+use serde_json::Value as Json;
+
+use super::files::content::check_shared_flag;
+use super::keys::{Key, Scope, Value, ValueKind};
+use super::merge::{Merged, Set, SetBy};
+use super::show::key_of;
+use super::sources::inherited::Inherited;
+use super::sources::revision::lay_one;
+
+/// A machine needs these keys to find its cluster, to download k3s and to reach the database. Images and groups may
+/// differ in them, so its own values stay unless the revision sets them.
+const NEEDED_TO_JOIN: [&str; 7] =
+    ["seeds", "founding-until", "discovery.", "k3s.sources", "k3s.checksums", "k3s.sha256", "k3s.datastore."];
+
+/// The value of one key, or of one flag in a table. It has no `Debug`, because the value is not masked.
+#[derive(Clone)]
+pub struct Setting {
+    pub value: Json,
+    pub origin: SetBy,
+    pub(crate) scope: Scope,
+}
+
+/// Settings by their full names, such as `servers` or `k3s.server-config.kubelet-arg`.
+pub type SettingsByName = BTreeMap<String, Setting>;
+
+/// A line of this machine's files that has no effect.
+#[derive(Debug, Clone)]
+pub struct Overridden {
+    /// The full name of a key, or of one flag in a table.
+    pub key: String,
+    pub text: String,
+    /// The file with the line.
+    pub path: PathBuf,
+    pub is_by_revision: bool,
+}
+
+/// Everything that a machine has to say about its own configuration.
+#[derive(Clone, Default)]
+pub struct Sources {
+    /// The defaults, its files, the kernel's command line, the environment and the flags.
+    pub(crate) own: Merged,
+    /// What k3s's files had when the machine joined. It only fills in keys that are unset.
+    pub(crate) inherited: Inherited,
+    /// The values of `override.toml`.
+    pub(crate) overrides: BTreeMap<String, Json>,
+}
+
+impl fmt::Debug for Sources {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("Sources").finish_non_exhaustive()
+    }
+}
+
+pub struct Effective {
+    pub values: SettingsByName,
+    pub overridden: Vec<Overridden>,
+    /// The same values by key, as the checks read them.
+    pub(crate) merged: Merged,
+}
+
+impl Effective {
+    /// A flag is found with or without its `+`.
+    pub fn find(&self, name: &str) -> Option<&Setting> {
+        self.values.iter().find(|(other, _)| plain_key(other) == plain_key(name)).map(|(_, setting)| setting)
+    }
+}
+
+impl Sources {
+    /// The revision wins over this machine's own settings, and only `override.toml` wins over the revision. A
+    /// complete revision also hides the machine's values for the cluster-wide keys that it does not set.
+    pub fn resolve(&self, revision: &Revision) -> Effective {
+        let mut base = self.own.clone();
+        if revision.is_complete() {
+            for key in Key::ALL.iter().filter(|key| is_decided_by_cluster(**key)) {
+                base.reset(*key, keep_machines_part(*key, &self.own));
+            }
+        }
+        self.inherited.apply(&mut base);
+
+        let mut merged = base.clone();
+        let mut origins = BTreeMap::new();
+        let layers =
+            [(&revision.values, SetBy::Revision(revision.number)), (&self.overrides, SetBy::Override)];
+        for (layer, origin) in layers {
+            for (name, value) in layer {
+                // The loader has reported each value that does not fit its key.
+                if lay_one(&mut merged, name, value, origin.clone()).is_ok() {
+                    origins.insert(name, origin.clone());
+                }
+            }
+        }
+
+        let mut values = SettingsByName::new();
+        for key in Key::ALL {
+            let Some(set) = merged.get(*key) else { continue };
+            for (name, setting) in flatten(*key, set) {
+                let origin = origins.get(&name).cloned().unwrap_or_else(|| base.origin(*key));
+                values.insert(name, Setting { origin, ..setting });
+            }
+        }
+
+        let mut effective = Effective { values, overridden: Vec::new(), merged };
+        effective.overridden = self.list_overridden(&effective, revision);
+        effective
+    }
+
+    /// What a revision means for the cluster as a whole, as far as this machine can tell.
+    pub fn resolve_for_cluster(&self, revision: &Revision) -> SettingsByName {
+        Self { overrides: BTreeMap::new(), ..self.clone() }.resolve(revision).values
+    }
+
+    /// The keys that this machine overrides on purpose.
+    pub fn list_overrides(&self) -> Vec<String> {
+        self.overrides.keys().cloned().collect()
+    }
+
+    fn list_overridden(&self, effective: &Effective, revision: &Revision) -> Vec<Overridden> {
+        let mut lines = Vec::new();
+        for key in Key::ALL {
+            let is_hidden = revision.is_complete() && is_decided_by_cluster(*key);
+
+            for layer in self.own.list_layers(*key) {
+                let SetBy::File { path, .. } = &layer.origin else { continue };
+                if layer.origin.is_default() {
+                    continue;
+                }
+
+                for (name, own) in flatten(*key, layer) {
+                    let winner = match effective.find(&name) {
+                        Some(counts) if counts.value == own.value => continue,
+                        Some(counts) if !is_hidden || counts.origin == SetBy::Override => {
+                            counts.origin.clone()
+                        }
+                        _ if is_hidden => SetBy::Revision(revision.number),
+                        // An empty table is meant to drop the earlier flags.
+                        _ if self.own.table(*key).is_empty() => continue,
+                        _ => self.own.origin(*key),
+                    };
+                    lines.push(Overridden::new(*key, &name, &layer.origin, &winner, path.clone()));
+                }
+            }
+        }
+        lines
+    }
+}
+
+impl Overridden {
+    fn new(key: Key, name: &str, line: &SetBy, winner: &SetBy, path: PathBuf) -> Self {
+        let name = match name.rsplit_once('.').filter(|_| key.kind() == ValueKind::Table) {
+            Some((table, flag)) => format!("{table}.{}", key_of(plain_key(flag))),
+            None => name.to_owned(),
+        };
+        let is_by_revision = matches!(winner, SetBy::Revision(_));
+        let advice = if is_by_revision {
+            "Change it with muster config set, or for this machine in /etc/muster/override.toml"
+        } else {
+            "Set it there"
+        };
+
+        let text = format!("{name} in {line} has no effect, because {winner} overrides it. {advice}");
+        Self { key: name, text, path, is_by_revision }
+    }
+}
+
+fn is_decided_by_cluster(key: Key) -> bool {
+    key.scope() == Scope::Cluster && !NEEDED_TO_JOIN.iter().any(|start| key.name().starts_with(start))
+}
+
+/// What is left of a cluster-wide key under a complete revision: the default of the image or of Muster, and the
+/// flags that describe this machine, such as its external address.
+fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
+    let last = own.get(key)?;
+    let Value::Table(table) = &last.value else {
+        return own.list_layers(key).into_iter().rfind(|set| set.origin.is_default()).cloned();
+    };
+
+    // The flags of an image's table that a file has replaced do not come back.
+    let mut table = table.clone();
+    table.retain(|flag, value| last.origin.is_default() || check_shared_flag(flag, value).is_err());
+    let origin = if table.is_empty() { SetBy::Default } else { last.origin.clone() };
+    Some(Set { value: Value::Table(table), origin })
+}
+
+/// A table becomes one setting for each flag.
+pub(crate) fn flatten(key: Key, set: &Set) -> SettingsByName {
+    let origin = &set.origin;
+    let Value::Table(table) = &set.value else {
+        let setting = Setting { value: set.value.json(), origin: origin.clone(), scope: key.scope() };
+        return [(key.name().to_owned(), setting)].into();
+    };
+
+    let mut settings = SettingsByName::new();
+    for (flag, value) in table {
+        let scope = if check_shared_flag(flag, value).is_ok() { key.scope() } else { Scope::Machine };
+        let setting = Setting { value: value.clone(), origin: origin.clone(), scope };
+        settings.insert(format!("{}.{flag}", key.name()), setting);
+    }
+    settings
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::sources::fragment::parse;
+
+    fn read_sources(files: &[(&str, &str)]) -> Sources {
+        let mut sources = Sources::default();
+        for (path, text) in files {
+            sources.own.lay_file(Path::new(path), parse(Path::new(path), text).unwrap());
+        }
+        sources
+    }
+
+    #[test]
+    fn each_flag_of_a_table_has_its_own_origin() {
+        let mut sources =
+            read_sources(&[("/etc/muster/muster.toml", "k3s.server-config = { a = 1, b = 1, c = 1 }")]);
+        sources.overrides.insert("k3s.server-config.c".into(), json!(3));
+        let values =
+            [("k3s.server-config.b".into(), json!(2)), ("k3s.server-config.c".into(), json!(2))].into();
+
+        let effective = sources.resolve(&Revision { number: 4, values, ..Revision::default() });
+        for (flag, value, origin) in [
+            ("a", 1, "/etc/muster/muster.toml:1"),
+            ("b", 2, "revision 4"),
+            ("c", 3, "/etc/muster/override.toml"),
+        ] {
+            let setting = effective.find(&format!("k3s.server-config.{flag}")).unwrap();
+            assert_eq!((&setting.value, &*setting.origin.to_string()), (&json!(value), origin));
+        }
+    }
+
+    #[test]
+    fn a_complete_revision_hides_only_the_cluster_wide_settings_of_a_machine() {
+        let own = "zone = 'a'\nseeds = ['10.0.0.1']\nhealing = { grace-s = 900, drain-s = 9 }\nbackup.bucket = 'old'\n\
+                   [k3s.agent-config]\ndebug = true\nnode-external-ip = '192.0.2.1'";
+        let sources = read_sources(&[
+            ("/usr/lib/muster/conf.d/image.toml", "healing.drain-s = 30"),
+            ("/etc/muster/muster.toml", own),
+        ]);
+        let mut revision = Revision { number: 2, ..Revision::default() };
+        assert!(sources.resolve(&revision).overridden.is_empty());
+
+        revision.complete(BTreeSet::new());
+        let effective = sources.resolve(&revision);
+        for (name, value) in [
+            ("zone", Some(json!("a"))),
+            ("seeds", Some(json!(["10.0.0.1"]))),
+            ("k3s.agent-config.node-external-ip", Some(json!("192.0.2.1"))),
+            ("healing.grace-s", Some(json!(300))),
+            ("healing.drain-s", Some(json!(30))),
+            ("backup.bucket", None),
+            ("k3s.agent-config.debug", None),
+        ] {
+            assert_eq!(effective.find(name).map(|setting| setting.value.clone()), value, "{name}");
+        }
+
+        assert!(effective.overridden.iter().all(|line| line.is_by_revision));
+        let hidden = BTreeSet::from_iter(effective.overridden.iter().map(|line| &*line.key));
+        assert_eq!(
+            hidden,
+            ["backup.bucket", "healing.drain-s", "healing.grace-s", "k3s.agent-config.debug"].into()
+        );
+    }
+}

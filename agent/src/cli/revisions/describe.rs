@@ -1,0 +1,131 @@
+//! `muster config apply`, `diff FILE` and `export`: the commands that work on the cluster's description.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use muster_client::cli::DONE;
+use muster_client::cli::context::Invocation;
+use muster_config::description::{Applied, Description, FILES_KEY, Mode};
+use muster_config::flag_files::NamedFile;
+use muster_config::k3s_version;
+use muster_config::sources::revision::check_key;
+use muster_k3s::Paths;
+use muster_sys::edge::fs;
+use serde_json::{Value, json};
+
+use super::change::{ChangeArgs, add_unchanged, change, preview, require_server};
+use super::edit::Draft;
+use super::preview::list_aligned;
+use super::state::read_overview;
+use crate::revisions::local_files::read_cluster;
+use crate::revisions::named_files::list_named;
+
+/// The exit code of a diff that has found drift. 1 and 2 are errors, as with every command.
+const DIFFERS: u8 = 3;
+
+pub(super) fn apply(ctx: &Invocation, file: &Path, mode: Mode, args: ChangeArgs) -> anyhow::Result<u8> {
+    let description = Description::read(file).map_err(add_unchanged)?;
+    change(ctx, args, &|draft| edit(ctx, draft, &description, mode))
+}
+
+pub(super) fn diff(ctx: &Invocation, file: &Path) -> anyhow::Result<u8> {
+    let description = Description::read(file)?;
+    let differs = preview(ctx, &|draft| edit(ctx, draft, &description, Mode::Prune))?;
+    Ok(if differs { DIFFERS } else { DONE })
+}
+
+/// Leaves the draft as it is if every machine runs as described already.
+fn edit(
+    ctx: &Invocation,
+    draft: &mut Draft<'_>,
+    description: &Description,
+    mode: Mode,
+) -> anyhow::Result<()> {
+    if let Some(named) = description.k3s_version() {
+        let (named, runs) = (k3s_version(named)?, ctx.status()?.k3s.version);
+        ensure!(
+            runs.is_empty() || named == runs,
+            "k3s.version is {named}, and the cluster runs {runs}. Correct the description, or first run: muster \
+             upgrade k3s {named}"
+        );
+    }
+
+    let (paths, current, overview) = (draft.checker.paths, &draft.before.revision, read_overview(ctx)?);
+    let names = description.files.iter().filter_map(|file| file.name.clone()).collect();
+    let mut cluster = read_cluster(paths, draft.before, &names);
+    cluster.lacked = overview.machines.iter().flat_map(|machine| &machine.lacks).map(PathBuf::from).collect();
+
+    let Applied { revision, warnings } = cluster.apply(current, description, mode)?;
+    for warning in warnings {
+        eprintln!("Warning: {warning}.");
+    }
+
+    let changes_this_server = !cluster.state(current).differences(&cluster.state(&revision)).is_empty();
+    if changes_this_server || !list_aligned(paths, current, &revision, &overview).is_empty() {
+        draft.revision = revision;
+    }
+    Ok(())
+}
+
+pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> {
+    require_server(ctx)?;
+    let loaded = ctx.load()?;
+    let paths = Paths::of(&loaded.settings);
+
+    let (mut named, mut secret) = (BTreeSet::new(), BTreeSet::new());
+    for file in list_named(&paths, &loaded) {
+        let names = if may_be_secret(&file) { &mut secret } else { &mut named };
+        names.extend(file.name_in_revision(&paths));
+    }
+    let cluster = read_cluster(&paths, &loaded, &named);
+    let values = cluster.list_described_values(&loaded.revision);
+    let mut files = cluster.state(&loaded.revision).files;
+    files.retain(|name, _| !secret.contains(name));
+
+    let toml = render(&values, &files)?;
+    let mut document = json!({ "settings": values, "files": Vec::from_iter(files.keys()) });
+    let Some(to) = to else {
+        ctx.print(&document, || toml)?;
+        return Ok(DONE);
+    };
+
+    ensure!(
+        fs::known_there(to).is_absent(),
+        "{} exists already. Name a new directory with --to",
+        to.display()
+    );
+    files.insert("cluster.toml".to_owned(), toml);
+    for (name, text) in &files {
+        let path = to.join(name);
+        fs::create_directory(fs::directory_of(&path), 0o700)?;
+        fs::create_new(&path)?.write_all(text.as_bytes())?;
+    }
+
+    document["to"] = to.display().to_string().into();
+    ctx.print(&document, || {
+        format!(
+            "Saved the description in {}. Check its files for secrets before you commit them.\n",
+            to.display()
+        )
+    })?;
+    Ok(DONE)
+}
+
+/// Such a file stays in the cluster while a setting names it, so the description does not need it.
+fn may_be_secret(file: &NamedFile) -> bool {
+    let is_musters = check_key(&file.setting).is_ok();
+    is_musters || file.is_personal() || ["token", "encryption"].iter().any(|word| file.setting.contains(word))
+}
+
+fn render(values: &BTreeMap<String, Value>, files: &BTreeMap<String, String>) -> anyhow::Result<String> {
+    let mut document = json!({});
+    for (name, value) in values {
+        *name.split('.').fold(&mut document, |table, part| &mut table[part]) = value.clone();
+    }
+    if !files.is_empty() {
+        document[FILES_KEY] = json!(Vec::from_iter(files.keys()));
+    }
+    toml::to_string(&document).context("the settings cannot be written as TOML")
+}

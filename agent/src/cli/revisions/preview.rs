@@ -1,0 +1,137 @@
+//! Shows what a change of the cluster's settings would do.
+
+use std::collections::BTreeSet;
+
+use muster_config::Loaded;
+use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_core::config::revisions::Revision;
+use muster_core::decide::heal::quorum::restart_stops_api;
+use muster_core::gossip::Role;
+use muster_core::status::Status;
+use muster_core::types::{Phase, counted, listed};
+use muster_features::revisions::receipt::Overview;
+use muster_k3s::Paths;
+
+use crate::revisions::named_files::list_named;
+use crate::revisions::preview::Effects;
+
+pub(super) fn is_healthy(status: &Status) -> bool {
+    status.phase == Phase::Serving && status.vitals.etcd.as_ref().is_none_or(|etcd| etcd.alarms.is_empty())
+}
+
+/// By the status of one of them.
+pub(super) fn count_live_servers(status: &Status) -> usize {
+    1 + status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count()
+}
+
+pub(super) fn print_effects(effects: &Effects, status: &Status) {
+    let servers = count_live_servers(status);
+
+    match (effects.restarts_servers, effects.restarts_agents) {
+        (true, true) => println!("k3s restarts on the servers, one at a time, then on the agents."),
+        (true, false) => println!("k3s restarts on the servers, one at a time."),
+        (false, true) => println!("k3s restarts on the agents."),
+        (false, false) if effects.servers.is_some() => {}
+        (false, false) => println!("k3s does not restart."),
+    }
+    if effects.restarts_servers && !is_healthy(status) {
+        println!("Servers that are not healthy do not wait for their turn.");
+    } else if effects.restarts_servers && restart_stops_api(servers) {
+        println!("With fewer than three running servers, the API is down for some seconds.");
+    }
+    if effects.closes_api_connections {
+        println!("Muster restarts, which closes connections to the API at the floating address.");
+    }
+
+    match effects.servers {
+        Some(wanted) if wanted < servers => paragraph!(
+            "Muster demotes {}.{}",
+            counted(servers - wanted, "server"),
+            if wanted == 1 { " The cluster then stops when its only server fails." } else { "" }
+        ),
+        Some(wanted) if wanted > servers => {
+            paragraph!("Muster promotes up to {}. k3s restarts there.", counted(wanted - servers, "agent"));
+        }
+        _ => {}
+    }
+
+    if let Some(pause) = status.paused() {
+        paragraph!(
+            "The cluster was paused on {}. This change is an exception: settings and files change now. \
+             Planned restarts, promotions and demotions wait for: muster resume",
+            pause.by
+        );
+    }
+
+    print_list("k3s deletes:", &effects.deleted);
+    print_list("These objects stay until you delete them with kubectl:", &effects.orphaned);
+}
+
+fn print_list(title: &str, items: &BTreeSet<String>) {
+    if !items.is_empty() {
+        println!("{title}");
+        items.iter().for_each(|item| println!("  {item}"));
+    }
+}
+
+pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
+    let after = &loaded.revision;
+    let paths = Paths::of(&loaded.settings);
+    let named = list_named(&paths, loaded);
+
+    for name in before.differences(after).into_iter().filter(|name| after.files.contains_key(*name)) {
+        let Ok(path) = path_of(&paths, name) else { continue };
+        let is_named = named.iter().any(|file| file.path == path);
+        let path = path.display();
+
+        match FileKind::of(name) {
+            Some(FileKind::AuditPolicy) if !is_named => {
+                paragraph!("k3s uses the policy only with this kube-apiserver-arg: audit-policy-file={path}");
+            }
+            Some(FileKind::ServerPod) => {
+                paragraph!("Every server runs this pod. For agents, too: --as static-pod")
+            }
+            Some(FileKind::ServerFile) => {
+                paragraph!("It replaces {path} on all servers and spares.")
+            }
+            Some(FileKind::File) => paragraph!("It replaces {path} on every machine, workers included."),
+            _ => {}
+        }
+    }
+}
+
+/// The machines that differ from this server now, in a value or a file that the next revision sets for all.
+pub(super) fn list_aligned(
+    paths: &Paths,
+    before: &Revision,
+    after: &Revision,
+    overview: &Overview,
+) -> Vec<String> {
+    let changed = before.differences(after);
+    let becomes_complete = after.is_complete() && !before.is_complete();
+    let is_set = |part: &String| becomes_complete || changed.iter().any(|name| name.starts_with(&**part));
+    let is_placed = |path: &String| {
+        changed.iter().any(|name| path_of(paths, name).is_ok_and(|place| *place.as_os_str() == **path))
+    };
+
+    let mut names = Vec::new();
+    for machine in &overview.machines {
+        if machine.differs.iter().any(is_set) || machine.lacks.iter().any(is_placed) {
+            names.push(machine.name.clone());
+        }
+    }
+    names
+}
+
+pub(super) fn print_overrides(effects: &Effects, overview: &Overview) {
+    let mut names = Vec::new();
+    for machine in &overview.machines {
+        let overrides = machine.revision.as_ref().map_or("", |claim| &claim.overrides);
+        if overrides.split(", ").any(|key| effects.changes.iter().any(|change| change.name == key)) {
+            names.push(&*machine.name);
+        }
+    }
+    if !names.is_empty() {
+        paragraph!("These keep the value in their /etc/muster/override.toml: {}.", listed(&names));
+    }
+}

@@ -1,0 +1,46 @@
+//! `muster up --settings`: gives this machine what `muster user-data` would make of a description.
+
+use std::path::Path;
+
+use muster_client::cli::context::{Invocation, require_root};
+use muster_config::description::Description;
+use muster_config::files::file_kinds::FileKind;
+use muster_sys::edge::fs;
+
+/// The flags of `muster up` are saved under a later name, so they win.
+const SETTINGS: &str = "/etc/muster/conf.d/40-description.toml";
+
+pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::Result<()> {
+    let Some(file) = file else { return Ok(()) };
+    require_root("muster up installs a service")?;
+    let description = Description::read(file)?;
+
+    // A script that repeats the command must not change one member behind the cluster's back.
+    if ctx.record().is_ok_and(|record| record.certificate.is_some()) {
+        let file = file.display();
+        eprintln!(
+            "This machine is in a cluster, so {file} is not installed. To apply it: muster config apply {file}"
+        );
+        return Ok(());
+    }
+    description.refuse_masks()?;
+    description.check_files()?;
+
+    for file in &description.files {
+        // This machine may become an agent, whose kubelet would run the pod, too.
+        if file.name.as_deref().and_then(FileKind::of) == Some(FileKind::ServerPod) {
+            eprintln!(
+                "{} is only for servers. Run muster config apply once the cluster exists.",
+                file.source
+            );
+            continue;
+        }
+        write(&file.path, &file.text, 0o600)?;
+    }
+    write(Path::new(SETTINGS), &description.settings, if description.has_secrets() { 0o600 } else { 0o644 })
+}
+
+fn write(path: &Path, text: &str, mode: u32) -> anyhow::Result<()> {
+    fs::create_directory(fs::directory_of(path), 0o755)?;
+    Ok(fs::write_atomic(path, text.as_bytes(), mode)?)
+}
