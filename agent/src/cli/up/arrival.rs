@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::order::{Answer, Follow, Wait, follow_order};
+use muster_client::cli::{DONE, WAITING};
+use muster_core::config::FoundingMode;
 use muster_core::founding::OpenRequest;
 use muster_core::gossip::Role;
 use muster_core::ledger::Record;
@@ -27,11 +28,15 @@ const STEPS: [&str; 5] = [
 /// How long each step may last before its reason is shown. Until then the reasons are ordinary, even those
 /// that quote an error of k3s.
 const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
+/// How long an invitation waits. It runs in pipes and in cloud-init, where nobody can press Ctrl-C.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Follows this machine until it serves, and says what to do next.
 pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     let (mut arrival, began) = (Arrival::default(), clock::wall_seconds());
-    let follow = Follow { prints_receipt: false, ..Follow::default() };
+    let only_joins = ctx.load().is_ok_and(|loaded| loaded.settings.founding == FoundingMode::Never);
+    let timeout = only_joins.then_some(JOIN_TIMEOUT);
+    let follow = Follow { prints_receipt: false, timeout, ..Follow::default() };
     let Answer { code, .. } = follow_order(ctx, follow, &mut |status| {
         // Muster has just been restarted, and the file may still be the one of its last run.
         if status.written_unix < began {
@@ -42,6 +47,8 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     })?;
     if code == DONE {
         print!("\n{}", next_steps(&ctx.status()?));
+    } else if code == WAITING {
+        eprintln!("muster: this machine has not joined yet, and Muster keeps trying. See muster why");
     }
     Ok(code)
 }
