@@ -7,6 +7,7 @@ pub mod kernel;
 pub mod links;
 pub mod multipath;
 pub mod network;
+pub mod nftables;
 pub mod swap;
 pub mod sysctl;
 pub mod template;
@@ -68,14 +69,6 @@ pub struct HostUnit {
     pub wanted: bool,
 }
 
-/// A file of saved iptables rules.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SavedRules {
-    pub path: &'static str,
-    pub ipv6: bool,
-    pub closed: Vec<iptables::ClosedChain>,
-}
-
 /// The files of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileFacts {
@@ -121,10 +114,10 @@ pub struct FileFacts {
     pub ufw_own_rules: Known<BTreeSet<String>>,
     /// Our two firewalld policies.
     pub firewalld_policies: [Known<FileState>; 2],
-    /// The rule files of nftables with a chain that drops packets by default.
-    pub nftables_drops: Known<BTreeSet<String>>,
-    /// The files of iptables rules that are loaded at boot.
-    pub iptables: Known<Vec<SavedRules>>,
+    /// The rules of every firewall that starts at boot.
+    pub firewalls: Known<Vec<firewall::SavedRules>>,
+    /// The file of sudo that sets `secure_path`, if that path lacks `/usr/local/bin`.
+    pub sudo_path_file: Known<String>,
     /// The program that the host's `iptables` links to, such as `xtables-nft-multi`.
     pub iptables_program: Known<String>,
     /// Whether multipathd's configuration excludes some disks; absent if it has none.

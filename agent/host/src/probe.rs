@@ -17,7 +17,7 @@ pub(super) use self::live::{
     default_route, effect_seen, forwarding as switches, is_bridge_of_pods, read_metadata_block, routes,
     sysctl_value,
 };
-use self::services::{enabled, is_openrc, multipath_spares_disks, nftables_drops, saved_iptables};
+use self::services::{enabled, firewalls, is_openrc, multipath_spares_disks};
 use crate::facts::{firewall, kernel, swap, sysctl};
 use crate::{
     FIREWALLD_FILES, FSTAB, FileFacts, FileState, HostFacts, HostUnit, Listener, LiveFacts, Scope,
@@ -87,12 +87,16 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
     let os = tree.text("/etc/os-release").or_else(|| tree.text("/usr/lib/os-release"));
     let enabled = enabled(tree);
     let (builtin, loadable) = module_files(tree, scope);
+    let ufw = tree.text("/etc/ufw/ufw.conf").and_then(|text| {
+        let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
+        if is_enabled { Known::Yes(()) } else { Known::Absent }
+    });
     FileFacts {
         os: os.map(|text| kernel::parse_os_release(&text)),
         fstab: tree.known(FSTAB),
         systemd: any_there(tree, &["/usr/lib/systemd/system", "/lib/systemd/system"]),
         units: units(tree, scope, &enabled),
-        iptables: saved_iptables(tree, &enabled),
+        firewalls: firewalls(tree, &enabled, &ufw),
         iptables_program: iptables_program(tree),
         enabled,
         zram: zram(tree, scope),
@@ -110,14 +114,11 @@ fn files(tree: &Tree, scope: Scope) -> FileFacts {
         logind_file: tree.known(LOGIND_FILE),
         logind_own: logind_own(tree),
         automatic_reboot: automatic_reboot(tree),
-        ufw: tree.text("/etc/ufw/ufw.conf").and_then(|text| {
-            let is_enabled = text.lines().any(|line| line.trim().eq_ignore_ascii_case("enabled=yes"));
-            if is_enabled { Known::Yes(()) } else { Known::Absent }
-        }),
+        ufw,
         ufw_rules: ufw_rules(tree, firewall::parse_ufw),
         ufw_own_rules: ufw_rules(tree, firewall::parse_own_ufw),
         firewalld_policies: FIREWALLD_FILES.map(|path| tree.known(path)),
-        nftables_drops: nftables_drops(tree),
+        sudo_path_file: sudo_path_file(tree),
         multipath_spares_disks: multipath_spares_disks(tree),
         manager: manager(tree),
         packages: Package::ALL.map(|package| (package, package_there(tree, package))).into(),
@@ -278,6 +279,24 @@ fn automatic_reboot(tree: &Tree) -> Known<String> {
             if words.next() == Some("unattended-upgrade::automatic-reboot") {
                 let is_on = matches!(words.next(), Some("true" | "yes" | "on" | "1"));
                 found = if is_on { Known::Yes(path.clone()) } else { Known::Absent };
+            }
+        }
+    }
+    found
+}
+
+/// The last line that sets it wins, and `/etc/sudoers` ends by including the directory.
+fn sudo_path_file(tree: &Tree) -> Known<String> {
+    let names = try_known!(tree.names("/etc/sudoers.d")).unwrap_or_default();
+    let included =
+        names.iter().filter(|name| !name.contains(['.', '~'])).map(|name| format!("/etc/sudoers.d/{name}"));
+
+    let mut found = Known::Absent;
+    for path in ["/etc/sudoers".to_owned()].into_iter().chain(included) {
+        for line in try_known!(tree.text(&path)).unwrap_or_default().lines() {
+            if line.split_whitespace().next() == Some("Defaults") && line.contains("secure_path") {
+                let is_found = line.contains("/usr/local/bin") || line.contains("!secure_path");
+                found = if is_found { Known::Absent } else { Known::Yes(path.clone()) };
             }
         }
     }

@@ -557,7 +557,7 @@ fn blinded(facts: &HostFacts) -> Vec<(&'static str, HostFacts)> {
         })* };
     }
     blind!(files: os, fstab, systemd, units, enabled, zram, builtin, loadable, modules_file, sysctl_file, sysctl_others,
-        network_manager, network_manager_file, logind, logind_file, logind_own, ufw, ufw_rules, ufw_own_rules, nftables_drops, iptables, multipath_spares_disks, manager, selinux_policy, apparmor_parser, machine_id);
+        network_manager, network_manager_file, logind, logind_file, logind_own, ufw, ufw_rules, ufw_own_rules, firewalls, multipath_spares_disks, manager, selinux_policy, apparmor_parser, machine_id);
     blind!(live: container, swaps, loaded, proc_mounts, advertised, k3s, forwarding, noexec, images_mount, containerd_template, programs, kmsg, host_name, memory_kib, cpus, clock, cgroups, route4,
         route6, routes, addresses, metadata_block, vxlan_peers, listeners, name_servers, selinux, apparmor, init_limits, links, product_uuid;);
     for name in facts.live.iter().flat_map(|live| live.effects.keys().copied()) {

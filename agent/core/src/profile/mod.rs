@@ -130,6 +130,8 @@ pub enum Check {
     MemoryReserve,
     /// Whether another program reboots the machine out of turn.
     AutomaticReboot,
+    /// Whether sudo finds the binaries.
+    SudoPath,
     /// Whether another machine has the floating address.
     FloatingAddress,
     /// Programs may run from k3s's data directory.
@@ -341,6 +343,7 @@ impl Check {
             Check::NodeAddress => "doctor: [how it is chosen](host.md#the-nodes-address)".into(),
             Check::MemoryReserve => "doctor: the kubelet's flags and files".into(),
             Check::AutomaticReboot => "with `host.reboots`: `Automatic-Reboot` in `/etc/apt/apt.conf.d`".into(),
+            Check::SudoPath => "`secure_path` in `/etc/sudoers` and `/etc/sudoers.d`".into(),
             Check::FloatingAddress => "doctor: the network is asked who has it; a k3s may".into(),
             Check::Executable => "`/proc/self/mountinfo`: no `noexec` over `k3s.data-dir`".into(),
             Check::Snapshotter => "`k3s.data-dir` is not on NFS or an overlay, or another snapshotter or runtime is set".into(),

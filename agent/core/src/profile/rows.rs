@@ -335,6 +335,12 @@ pub const ROWS: &[Row] = &[
         Muster,
         "unattended-upgrades may reboot several servers at once, and drains none",
     ),
+    wished(
+        "sudo-path",
+        check(SudoPath),
+        Advice,
+        "on RHEL and its rebuilds, sudo does not search /usr/local/bin",
+    ),
     wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
     wished(
         "fast-failover",

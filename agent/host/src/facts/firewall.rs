@@ -2,6 +2,25 @@
 
 use std::collections::BTreeSet;
 
+use super::iptables::{ClosedChain, closed_chain, parse_network};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall {
+    Iptables,
+    Nftables,
+    Ufw,
+    Firewalld,
+}
+
+/// The rules that a firewall loads at boot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SavedRules {
+    pub firewall: Firewall,
+    /// Their file, or the name of a firewall that is changed by commands.
+    pub place: String,
+    pub closed: Vec<ClosedChain>,
+}
+
 /// The plain rules of ufw's `user.rules`, as `ufw allow` takes them: `6443/tcp`, `2379:2380/tcp`,
 /// `from 10.42.0.0/16`, `proto udp from 10.0.0.0/24 to any port 8472`. Rules with more conditions (an interface, a
 /// direction, a refusal) are left out, because they open less than ours.
@@ -34,36 +53,59 @@ pub fn parse_own_ufw(text: &str) -> BTreeSet<String> {
     text.lines().filter(|line| line.ends_with(" comment=6d7573746572")).flat_map(parse_ufw).collect()
 }
 
-/// Whether an nftables.conf(5) has a base chain on input or forward that refuses whatever it has not
-/// accepted: by its policy, or by a rule without conditions. Comments do not count.
-pub fn parse_nftables(text: &str) -> bool {
-    let mut hooked = false;
-    for line in text.lines().map(|line| line.split('#').next().unwrap_or_default()) {
-        let line: String = line.split('"').step_by(2).collect();
-        let mut after_set = false;
-        for part in line.split_inclusive(['{', ';', '}']) {
-            let words: Vec<&str> = part.trim_end_matches(['{', ';', '}']).split_whitespace().collect();
-            if words.first() == Some(&"chain") {
-                hooked = false;
-            }
-            hooked |= words.windows(2).any(|pair| matches!(pair, ["hook", "input" | "forward"]));
-            let by_policy = words.windows(2).any(|pair| pair == ["policy", "drop"]);
-            if hooked && (by_policy || !after_set && refuses_everything(&words)) {
-                return true;
-            }
-            // In `tcp dport { 23, 25 } drop` the verdict belongs to the condition before it.
-            after_set = part.ends_with('}');
-        }
-    }
-    false
+/// The closed chains of ufw, from its `user.rules` or `user6.rules`, and `/etc/default/ufw`.
+pub fn ufw_chains(rules: &str, defaults: &str, ipv6: bool) -> Vec<ClosedChain> {
+    let rules: Vec<&str> = rules.lines().collect();
+    let prefix = if ipv6 { "ufw6-user" } else { "ufw-user" };
+    let drops = setting(defaults, "DEFAULT_INPUT_POLICY") != Some("ACCEPT");
+    // Only ufw's REJECT is a rule, and so comes before those of flannel.
+    let rejects = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
+    let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops);
+    input
+        .into_iter()
+        .chain(closed_chain(&rules, "FORWARD", &format!("{prefix}-forward"), ipv6, rejects))
+        .collect()
 }
 
-/// Whether an nftables rule is `drop` or `reject`, preceded by nothing but counting and logging.
-fn refuses_everything(words: &[&str]) -> bool {
-    let is_statement = |word: &&&str| {
-        matches!(**word, "counter" | "packets" | "bytes" | "log" | "prefix") || word.parse::<u64>().is_ok()
-    };
-    matches!(words.iter().find(|word| !is_statement(word)), Some(&("drop" | "reject")))
+/// The value in a line such as `KEY="value"`.
+pub fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    let value = text.lines().rev().find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='))?;
+    Some(value.trim_matches('"'))
+}
+
+/// The input of firewalld, from the files of its default zone and of the zone `trusted`. It forwards the packets of
+/// trusted sources, and those that k3s has redirected to a pod.
+pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedChain> {
+    let mut rules = Vec::new();
+    for element in trusted.split('<').filter(|element| element.starts_with("source ")) {
+        let source = attribute(element, "address").and_then(parse_network);
+        rules.extend(source.map(|source| format!("-A zone -s {source} -j ACCEPT")));
+    }
+
+    // The conditions of the rich rule that is being read. `None` outside one.
+    let mut rich: Option<String> = None;
+    for element in zone.split('<') {
+        let port = attribute(element, "protocol").zip(attribute(element, "port"));
+        let port = port.map(|(protocol, port)| format!(" -p {protocol} --dport {}", port.replace('-', ":")));
+        let source = attribute(element, "address").filter(|_| !element.contains("invert="));
+        match (element.split([' ', '>']).next().unwrap_or_default(), &mut rich) {
+            ("zone", _) if attribute(element, "target") == Some("ACCEPT") => return None,
+            ("port", None) => rules.extend(port.map(|port| format!("-A zone{port} -j ACCEPT"))),
+            ("rule", _) => rich = Some(String::new()),
+            ("/rule", _) => rich = None,
+            ("port", Some(conditions)) => conditions.extend(port),
+            ("source", Some(conditions)) if source.is_some() => conditions.extend([" -s ", source?]),
+            ("accept" | "accept/", Some(conditions)) => rules.push(format!("-A zone{conditions} -j ACCEPT")),
+            // A rule with a condition that is not read here opens none of the cluster's ports.
+            (_, Some(conditions)) => conditions.push_str(" -i lo"),
+            (_, None) => {}
+        }
+    }
+    closed_chain(&rules, "INPUT", "zone", ipv6, true)
+}
+
+fn attribute<'a>(element: &'a str, name: &str) -> Option<&'a str> {
+    element.split_once(&format!(" {name}=\""))?.1.split('"').next()
 }
 
 /// The absolute paths that rules include. A path may have a `*` in its file name.
@@ -100,34 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn a_chain_that_drops_is_told_from_one_that_accepts() {
-        let debian =
-            "table inet filter {\n\tchain input {\n\t\ttype filter hook input priority filter;\n\t}\n}\n";
-        assert!(!parse_nftables(debian));
-        assert!(parse_nftables(
-            "table inet filter {\n chain input {\n  type filter hook input priority 0; policy drop;\n }\n}\n"
-        ));
-        assert!(!parse_nftables(
-            "table inet f {\n chain o { type filter hook output priority 0; policy drop; }\n}\n"
-        ));
-        assert!(!parse_nftables("# type filter hook input priority 0; policy drop;\n"));
+    fn included_files_are_listed() {
         let rhel = "# include \"/etc/nftables/router.nft\"\ninclude \"/etc/nftables/main.nft\"\ninclude \"/etc/nft/*.nft\";\n";
         assert_eq!(nftables_includes(rhel), ["/etc/nftables/main.nft", "/etc/nft/*.nft"]);
-    }
-
-    #[test]
-    fn an_nftables_rule_without_conditions_closes_a_chain() {
-        for (rule, closes) in [
-            ("reject with icmpx type admin-prohibited", true),
-            ("counter packets 3 bytes 180 log prefix \"in; {x} \" drop", true),
-            ("ct state invalid drop", false),
-            ("tcp dport { 23, 25 } drop", false),
-            ("ct state vmap { established : accept, invalid : drop }", false),
-        ] {
-            let text = format!(
-                "table inet f {{\n chain i {{\n  type filter hook input priority 0;\n  {rule}\n }}\n}}\n"
-            );
-            assert_eq!(parse_nftables(&text), closes, "{rule}");
-        }
     }
 }

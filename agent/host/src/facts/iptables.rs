@@ -1,4 +1,5 @@
-//! Reads the filter table of saved iptables rules, as `iptables-save` writes them.
+//! Reads the filter table of saved iptables rules, as `iptables-save` writes them. The rules of other
+//! firewalls are translated into that form.
 
 use std::ops::RangeInclusive;
 
@@ -15,6 +16,9 @@ const JUMP_LIMIT: usize = 8;
 pub struct ClosedChain {
     /// `INPUT` or `FORWARD`.
     pub name: &'static str,
+    /// Its name in the firewall's own syntax, such as `inet filter input`.
+    pub own_name: String,
+    pub ipv6: bool,
     /// The chain's final verdict: `REJECT`, `DROP` or `policy DROP`.
     pub end: String,
     /// The rules that accept new connections before that end.
@@ -22,13 +26,13 @@ pub struct ClosedChain {
 }
 
 impl ClosedChain {
-    /// Whether a rule accepts this port from some machine. Rules for `cluster` networks alone do not count.
-    pub fn accepts_port(&self, protocol: Protocol, port: u16, cluster: &[IpNet]) -> bool {
+    /// Whether a rule accepts this port from all of a network, whose packets arrive at this interface.
+    pub fn accepts_port(&self, protocol: Protocol, port: u16, from: &IpNet, interface: Option<&str>) -> bool {
         self.accepts.iter().any(|rule| {
             rule.protocol.as_deref().is_none_or(|name| name == protocol.word())
                 && (rule.ports.is_empty() || rule.ports.iter().any(|range| range.contains(&port)))
-                && rule.source.is_none_or(|source| !cluster.iter().any(|network| network.contains(&source)))
-                && !rule.is_for_pods()
+                && rule.source.is_none_or(|source| source.contains(from))
+                && interface.map_or(!rule.is_for_pods(), |name| rule.matches_interface(name))
         })
     }
 
@@ -37,7 +41,7 @@ impl ClosedChain {
         self.accepts.iter().any(|rule| {
             rule.protocol.as_deref() == Some(protocol.word())
                 && rule.ports.iter().any(|range| range.contains(&port))
-                && rule.source.is_none()
+                && rule.source.is_none_or(|source| source.prefix_len() == 0)
                 && rule.interface.is_none()
                 && !rule.has_other
         })
@@ -49,7 +53,16 @@ impl ClosedChain {
             Some(source) => source.contains(network),
             None => rule.interface.is_none() || rule.is_for_pods(),
         };
-        self.accepts.iter().any(|rule| rule.protocol.is_none() && covers(rule))
+        self.accepts.iter().any(|rule| rule.takes_all_ports() && rule.destination.is_none() && covers(rule))
+    }
+
+    /// Whether a rule accepts everything that anybody sends to a network.
+    pub fn accepts_destination(&self, network: &IpNet) -> bool {
+        self.accepts.iter().any(|rule| {
+            rule.takes_all_ports()
+                && (rule.source, &rule.interface) == (None, &None)
+                && rule.destination.is_some_and(|destination| destination.contains(network))
+        })
     }
 }
 
@@ -59,6 +72,7 @@ struct Match {
     protocol: Option<String>,
     ports: Vec<RangeInclusive<u16>>,
     source: Option<IpNet>,
+    destination: Option<IpNet>,
     interface: Option<String>,
     /// Whether it matches only the loopback interface, or only connections that already exist.
     never_new: bool,
@@ -67,28 +81,61 @@ struct Match {
 }
 
 impl Match {
+    fn takes_all_ports(&self) -> bool {
+        self.protocol.is_none() && !self.has_other
+    }
+
+    fn matches_interface(&self, name: &str) -> bool {
+        let Some(patterns) = &self.interface else { return true };
+        patterns.split(',').any(|pattern| match pattern.strip_suffix(['+', '*']) {
+            Some(start) => name.starts_with(start),
+            None => name == pattern,
+        })
+    }
+
     fn is_for_pods(&self) -> bool {
         self.interface.as_ref().is_some_and(|name| name.starts_with("cni") || name.starts_with("flannel"))
     }
 }
 
 /// The chains among `INPUT` and `FORWARD` that end in a refusal.
-pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
+pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     let table = text.lines().map(str::trim).skip_while(|line| *line != "*filter");
-    let lines: Vec<Vec<&str>> = table.take_while(|line| *line != "COMMIT").map(words).collect();
-    let closed = |name: &'static str| {
-        let mut walk = Walk { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
-        let header = format!(":{name}");
-        // Flannel appends its own rules to FORWARD. They come before a policy, but after a final rule.
-        let drops = name == "INPUT" && lines.iter().any(|line| line.starts_with(&[header.as_str(), "DROP"]));
-        let end = match walk.follow(name, &Match::default(), 0) {
-            Some("ACCEPT") => return None,
-            Some(target) => target.to_owned(),
-            None => drops.then(|| "policy DROP".to_owned())?,
-        };
-        Some(ClosedChain { name, end, accepts: walk.accepts })
+    let rules: Vec<&str> = table.take_while(|line| *line != "COMMIT").collect();
+    // Flannel appends its own rules to FORWARD. They come before a policy, but after a final rule.
+    let drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
+    let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, drops);
+    input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, false)).collect()
+}
+
+/// The chain `own_name` of these rules in the place of the built-in chain `name`, if it ends in a refusal. `drops` is
+/// its policy.
+pub(super) fn closed_chain(
+    rules: &[impl AsRef<str>],
+    name: &'static str,
+    own_name: &str,
+    ipv6: bool,
+    drops: bool,
+) -> Option<ClosedChain> {
+    let lines: Vec<Vec<&str>> = rules.iter().map(|line| words(line.as_ref())).collect();
+    let mut walk = Walk { lines: &lines, accepts: Vec::new(), rules_left: RULE_LIMIT };
+    let end = match walk.follow(&own_name.replace(' ', "/"), &Match::default(), 0) {
+        Some("ACCEPT") => return None,
+        Some(target) => target,
+        None => drops.then_some("policy DROP")?,
     };
-    ["INPUT", "FORWARD"].into_iter().filter_map(closed).collect()
+    Some(ClosedChain {
+        name,
+        own_name: own_name.to_owned(),
+        ipv6,
+        end: end.to_owned(),
+        accepts: walk.accepts,
+    })
+}
+
+/// A network, or an address as a network of its own.
+pub fn parse_network(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<std::net::IpAddr>().ok().map(IpNet::from))
 }
 
 /// The words of a line, without quoted text and the counters of `iptables-save -c`.
@@ -144,9 +191,12 @@ fn parse_match(words: &[&str], outer: &Match) -> Match {
             "-p" => found.protocol = Some(value.to_lowercase()).filter(|name| name != "all"),
             "--dport" | "--dports" => found.ports = value.split(',').map(port_range).collect(),
             "-s" => {
-                found.source =
-                    value.parse().ok().or_else(|| value.parse::<std::net::IpAddr>().ok().map(IpNet::from));
+                found.source = parse_network(value);
                 found.has_other |= found.source.is_none();
+            }
+            "-d" => {
+                found.destination = parse_network(value);
+                found.has_other |= found.destination.is_none();
             }
             "-i" if value == "lo" => found.never_new = true,
             "-i" => found.interface = Some(value.to_owned()),
@@ -173,7 +223,7 @@ mod tests {
     use super::*;
 
     fn chains(rules: &str) -> Vec<ClosedChain> {
-        closed_chains(&format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}\nCOMMIT\n"))
+        closed_chains(&format!("*nat\n-A INPUT -j DROP\nCOMMIT\n*filter\n{rules}\nCOMMIT\n"), false)
     }
 
     fn ends(rules: &str) -> Vec<String> {
@@ -213,7 +263,7 @@ mod tests {
 
     #[test]
     fn only_rules_for_new_connections_before_the_end_open_a_port() {
-        let pods = ["10.42.0.0/16".parse().unwrap()];
+        let node = "10.0.0.2/32".parse().unwrap();
         for (rule, opens) in [
             ("-p tcp -m state --state NEW -m tcp --dport 6443", true),
             ("-p tcp -m multiport --dports 22,6000:7000", true),
@@ -221,12 +271,19 @@ mod tests {
             ("-i eth1", true),
             ("-p udp --dport 6443", false),
             ("-p tcp --dport ssh", false),
+            ("-i eth+", true),
+            ("-i docker0", false),
+            ("-s 10.0.0.9", false),
             ("-i lo", false),
             ("-m conntrack --ctstate ESTABLISHED,RELATED", false),
             ("-s 10.42.0.0/16", false),
         ] {
             let rules = format!("-A INPUT {rule} -j ACCEPT\n-A INPUT -j DROP\n-A INPUT -p tcp -j ACCEPT");
-            assert_eq!(chains(&rules)[0].accepts_port(Protocol::Tcp, 6443, &pods), opens, "{rule}");
+            assert_eq!(
+                chains(&rules)[0].accepts_port(Protocol::Tcp, 6443, &node, Some("eth1")),
+                opens,
+                "{rule}"
+            );
         }
     }
 }

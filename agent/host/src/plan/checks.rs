@@ -45,6 +45,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::FloatingAddress => live.and(wanted.foreign.as_ref()).map(reported),
         Check::MemoryReserve => live.and(wanted.missing_reserve).map(machine::memory_reserve),
         Check::AutomaticReboot => machine::automatic_reboot(facts, wanted),
+        Check::SudoPath => machine::sudo_path(facts),
         Check::Discarded => live.and(wanted.aside.as_ref()).map(|aside| {
             RowResult::missing(
                 format!("data that was moved aside takes {aside}"),

@@ -1,26 +1,20 @@
 //! Reports the firewall of the host, or opens it if that is configured.
 
-use std::collections::BTreeSet;
+mod advice;
 
-use ipnet::IpNet;
-use muster_core::profile::Protocol;
 use muster_core::types::Known;
 
 use super::managed_file::managed_file;
 use super::{HostAct, HostVerdict, HostWanted, RowResult, node_networks};
-use crate::facts::SavedRules;
-use crate::facts::iptables::ClosedChain;
+use crate::facts::firewall::Firewall;
 use crate::ports::opens_node_port;
 use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 
 /// There is no row if no firewall starts, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     let files = &facts.files;
-    let enabled = try_fact!(files.enabled);
-    let starts = |unit: &str| enabled.is_some_and(|enabled| enabled.contains(unit));
-    let (firewalld, ufw) = (starts("firewalld.service"), try_fact!(files.ufw).is_some());
-    let drops = try_fact!(files.nftables_drops).filter(|_| starts("nftables.service"));
-    let nftables: Vec<&str> = drops.into_iter().flatten().map(String::as_str).collect();
+    let firewalld = try_fact!(files.enabled).is_some_and(|enabled| enabled.contains("firewalld.service"));
+    let ufw = try_fact!(files.ufw).is_some();
     // An image has no addresses, so its machines open these ports when they boot.
     let live = facts.live.as_ref().filter(|_| wanted.opening.is_some());
     let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
@@ -29,16 +23,6 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
     };
     let opening = wanted.opening.clone().map(|opening| OpenPorts { nodes, ..opening });
     let opening = opening.as_ref();
-    let iptables: Vec<RowResult> = match &files.iptables {
-        Known::Yes(saved) => saved.iter().filter_map(|rules| with_iptables(rules, opening, wanted)).collect(),
-        Known::Absent => Vec::new(),
-        Known::Unknown(unread) => vec![RowResult::unknown(unread)],
-    };
-    if !ufw && !firewalld && nftables.is_empty() && iptables.is_empty() {
-        return wanted
-            .open_firewall
-            .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
-    }
     let mut parts = Vec::new();
     if let Some(opening) = opening.filter(|_| wanted.open_firewall) {
         if firewalld {
@@ -48,123 +32,24 @@ pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
             }
         }
         parts.extend(ufw.then(|| with_ufw(facts, &opening.ufw_rules())));
-    } else if ufw || firewalld {
-        let names: Vec<&str> =
-            ufw.then_some("ufw").into_iter().chain(firewalld.then_some("firewalld")).collect();
-        let next = match opening {
-            Some(opening) => format!("host.firewall = \"open\", or allow by hand: {}", opening.describe()),
-            None => "allow the ports of docs/host.md and the networks of pods and services".to_owned(),
-        };
-        parts.push(RowResult::missing(format!("{} starts at boot", names.join(" and ")), next));
     }
-    if !nftables.is_empty() {
-        // An accept in a table of ours would not overrule a drop in another.
-        let ports = opening.map_or_else(|| "the ports of docs/host.md".to_owned(), OpenPorts::describe);
-        let detail = format!("{} has a chain that drops what it does not know", nftables.join(" and "));
-        let next = format!("accept there, by hand: {ports}");
-        parts.push(RowResult::missing(detail + cannot_open(wanted), next));
-    }
-    Some(merged(parts.into_iter().chain(iptables)))
-}
-
-/// The end of a finding about rules that Muster never changes, if the settings expect it to.
-fn cannot_open(wanted: &HostWanted) -> &'static str {
-    if wanted.open_firewall { " (host.firewall = \"open\" opens only ufw and firewalld)" } else { "" }
-}
-
-/// Names the chains that refuse traffic of the cluster, and the rules that would let it through.
-fn with_iptables(rules: &SavedRules, opening: Option<&OpenPorts>, wanted: &HostWanted) -> Option<RowResult> {
-    if rules.ipv6 && !wanted.ipv6 {
-        return None;
-    }
-    let (mut ends, mut lines) = (Vec::new(), Vec::new());
-    for chain in &rules.closed {
-        let missing = match opening {
-            Some(opening) => missing_rules(chain, opening, rules.ipv6),
-            None => vec!["rules for the ports of docs/host.md".to_owned()],
-        };
-        if !missing.is_empty() {
-            ends.push(format!("{} with {}", chain.name, chain.end));
-            lines.extend(missing);
+    match &files.firewalls {
+        Known::Unknown(unread) => parts.push(RowResult::unknown(unread)),
+        saved => {
+            for rules in saved.yes().into_iter().flatten() {
+                let can_open = matches!(rules.firewall, Firewall::Ufw | Firewall::Firewalld);
+                if !(can_open && wanted.open_firewall && opening.is_some()) {
+                    parts.extend(advice::judge(rules, opening, live, wanted));
+                }
+            }
         }
     }
-    lines.dedup();
-    let (path, family) = (rules.path, if rules.ipv6 { "ip6tables" } else { "iptables" });
-    // Loading the file flushes the rules of a running k3s, which writes them again when it starts.
-    let load = if wanted.k3s_runs { "reboot".to_owned() } else { format!("run {family}-restore < {path}") };
-    let exposed = opening.map(|opening| list_exposed(rules, opening)).unwrap_or_default();
-    if ends.is_empty() && !exposed.is_empty() {
-        return Some(RowResult::missing(
-            format!("{path} accepts {} from every address", exposed.join(" and ")),
-            format!(
-                "give those ports a rule of their own in that file, with -s and the nodes' addresses, then {load}"
-            ),
-        ));
+    if parts.is_empty() && !ufw && !firewalld {
+        return wanted
+            .open_firewall
+            .then(|| RowResult::ok("nothing to open: neither ufw nor firewalld is on"));
     }
-    (!ends.is_empty()).then(|| {
-        RowResult::missing(
-            format!("{path} ends {}{}", ends.join(" and "), cannot_open(wanted)),
-            format!("add these lines to that file, above its other rules, then {load}: {}", lines.join("; ")),
-        )
-    })
-}
-
-/// The ports that only nodes may reach, and that a rule opens to everybody.
-fn list_exposed(rules: &SavedRules, opening: &OpenPorts) -> Vec<String> {
-    let Some(input) = rules.closed.iter().find(|chain| chain.name == "INPUT") else { return Vec::new() };
-    let exposed =
-        opening.node_ports.iter().filter(|(protocol, first, _)| input.exposes_port(*protocol, *first));
-    exposed.map(|(protocol, first, _)| format!("{} {first}", protocol.word().to_uppercase())).collect()
-}
-
-/// The lines that a chain lacks, in the syntax of its file.
-fn missing_rules(chain: &ClosedChain, opening: &OpenPorts, ipv6: bool) -> Vec<String> {
-    let networks = opening.networks.iter().filter_map(|network| network.parse::<IpNet>().ok());
-    let networks: Vec<IpNet> = networks.filter(|network| network.addr().is_ipv6() == ipv6).collect();
-    let mut lines = Vec::new();
-    if chain.name == "INPUT" {
-        lines.extend(
-            list_closed(chain, &opening.ports, &networks).iter().map(|rule| format!("-A INPUT {rule}")),
-        );
-        let mut sources: Vec<&str> =
-            opening.nodes.iter().map(String::as_str).filter(|nodes| nodes.contains(':') == ipv6).collect();
-        if sources.is_empty() {
-            sources.push("ADDRESS-OF-EACH-NODE");
-        }
-        for rule in list_closed(chain, &opening.node_ports, &networks) {
-            lines.extend(sources.iter().map(|source| format!("-A INPUT -s {source} {rule}")));
-        }
-    }
-    for network in networks.iter().filter(|network| !chain.accepts_network(network)) {
-        lines.push(format!("-A {} -s {network} -j ACCEPT", chain.name));
-        if chain.name == "FORWARD" {
-            lines.push(format!("-A FORWARD -d {network} -j ACCEPT"));
-        }
-    }
-    lines
-}
-
-/// The ends of the rules that would accept these ports, one for each protocol with a closed one.
-fn list_closed(
-    chain: &ClosedChain,
-    ports: &BTreeSet<(Protocol, u16, u16)>,
-    networks: &[IpNet],
-) -> Vec<String> {
-    let mut rules = Vec::new();
-    for protocol in [Protocol::Tcp, Protocol::Udp] {
-        let ports =
-            ports.iter().filter(|(of, ..)| *of == protocol).flat_map(|(_, first, last)| *first..=*last);
-        let closed = ports.filter(|port| !chain.accepts_port(protocol, *port, networks));
-        let closed: Vec<String> = closed.map(|port| port.to_string()).collect();
-        if !closed.is_empty() {
-            rules.push(format!(
-                "-p {} -m multiport --dports {} -j ACCEPT",
-                protocol.word(),
-                closed.join(",")
-            ));
-        }
-    }
-    rules
+    Some(merged(parts.into_iter()))
 }
 
 /// Merges the results of all firewalls into that of the row. The worst verdict counts.
@@ -259,7 +144,7 @@ mod tests {
         put(root, "/etc/systemd/system/sysinit.target.wants/nftables.service", "");
         put(root, "/etc/systemd/system/multi-user.target.wants/firewalld.service", "");
         let (steps, findings) = row(root, &wanted(true));
-        let drops = "/etc/nftables.conf has a chain that drops what it does not know";
+        let drops = "/etc/nftables.conf ends INPUT with policy DROP";
         assert_eq!(findings, [format!("{drops} (host.firewall = \"open\" opens only ufw and firewalld)")]);
         assert_eq!(steps[0], "write /etc/firewalld/policies/muster-host.xml");
         assert_eq!(steps.len(), 9);
@@ -272,7 +157,7 @@ mod tests {
         put(rhel.path(), "/etc/sysconfig/nftables.conf", "include \"/etc/nftables/main.nft\"\n");
         put(rhel.path(), "/etc/nftables/main.nft", drops);
         let said = |root: &std::path::Path| row(root, &wanted(false)).1;
-        let named = |file: &str| vec![format!("{file} has a chain that drops what it does not know")];
+        let named = |file: &str| vec![format!("{file} ends INPUT with policy DROP")];
         assert!(!said(rhel.path()).concat().contains("nftables"), "it is not enabled");
         put(rhel.path(), "/etc/systemd/system/multi-user.target.wants/nftables.service", "");
         assert!(said(rhel.path()).contains(&named("/etc/nftables/main.nft")[0]), "{:?}", said(rhel.path()));
@@ -342,6 +227,59 @@ mod tests {
         assert_eq!(row(tree.path(), &wanted(false)).1, [exposed]);
     }
 
+    fn advice(root: &std::path::Path) -> Vec<String> {
+        let judged = judge(&probe_as(&Tree::new(root), Scope::Live), &wanted(false));
+        let Some((_, _, next)) = judged.iter().flat_map(|judged| &judged.findings).next() else {
+            return Vec::new();
+        };
+        next.split_once(": ").unwrap().1.split("; ").map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn the_lines_for_nftables_admit_visitors_and_end_the_finding() {
+        let tree = copy_of("debian-12.cloud-vm.by-hand");
+        put(tree.path(), "/etc/systemd/system/sysinit.target.wants/nftables.service", "");
+        let rules = "table inet wall {\n chain in { type filter hook input priority 0; tcp dport 6443 accept; reject; }\n \
+                     chain through { type filter hook forward priority 0; policy drop; }\n}\n";
+        put(tree.path(), "/etc/nftables.conf", rules);
+        let lines = advice(tree.path());
+        for line in [
+            "insert rule inet wall in tcp dport { 7846,10250 } accept",
+            "insert rule inet wall in ip saddr 10.0.0.0/24 udp dport { 8472 } accept",
+            "insert rule inet wall through ip daddr 10.42.0.0/16 accept",
+        ] {
+            assert!(lines.iter().any(|one| one == line), "{line}: {lines:?}");
+        }
+        put(tree.path(), "/etc/nftables.conf", &format!("{rules}{}\n", lines.join("\n")));
+        assert_eq!(advice(tree.path()), [""; 0]);
+    }
+
+    #[test]
+    fn a_firewall_that_admits_the_whole_network_lacks_only_the_pods() {
+        let ufw = copy_of("ubuntu-22.04.server.by-hand");
+        put(ufw.path(), "/etc/ufw/user.rules", "-A ufw-user-input -s 10.0.0.0/8 -j ACCEPT\n");
+        assert_eq!(advice(ufw.path()), [""; 0]);
+        put(ufw.path(), "/etc/ufw/user.rules", "-A ufw-user-input -s 10.0.0.0/24 -j ACCEPT\n");
+        let pods = ["ufw allow from 10.42.0.0/16 to any", "ufw allow from 10.43.0.0/16 to any"];
+        assert_eq!(advice(ufw.path()), pods);
+
+        let firewalld = copy_of("rocky-9.minimal.by-hand");
+        let zone =
+            "<zone>\n<rule family=\"ipv4\">\n<source address=\"10.0.0.0/24\"/>\n<accept/>\n</rule>\n</zone>";
+        put(firewalld.path(), "/etc/firewalld/zones/public.xml", zone);
+        put(
+            firewalld.path(),
+            "/etc/firewalld/zones/trusted.xml",
+            "<zone><source address=\"10.43.0.0/16\"/></zone>",
+        );
+        let pods =
+            ["firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16", "firewall-cmd --reload"];
+        assert_eq!(advice(firewalld.path()), pods);
+        let only_ssh = zone.replace("<accept/>", "<service name=\"ssh\"/><accept/>");
+        put(firewalld.path(), "/etc/firewalld/zones/public.xml", &only_ssh);
+        assert_eq!(advice(firewalld.path())[0], "firewall-cmd --permanent --add-port=6443/tcp");
+    }
+
     #[test]
     fn private_nodes_are_admitted_by_their_subnet_and_public_ones_one_by_one() {
         let tree = copy_of("debian-12.cloud-vm.by-hand");
@@ -395,6 +333,9 @@ mod tests {
             "/etc/nftables.d/own.nft",
             "chain i {\n type filter hook input priority 0;\n reject\n}\n",
         );
-        assert!(row(tree.path(), &wanted(false)).1[0].starts_with("/etc/nftables.d/own.nft has a chain"));
+        assert!(
+            row(tree.path(), &wanted(false)).1[0]
+                .starts_with("/etc/nftables.d/own.nft ends INPUT with REJECT")
+        );
     }
 }

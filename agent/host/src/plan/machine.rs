@@ -69,6 +69,17 @@ pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option
     ))
 }
 
+/// Only root can read sudo's files, and others need no row that says so.
+pub(super) fn sudo_path(facts: &HostFacts) -> Option<RowResult> {
+    let path = facts.files.sudo_path_file.yes()?;
+    Some(RowResult::missing(
+        "sudo finds neither muster nor k3s, because its secure_path lacks /usr/local/bin",
+        format!(
+            "type sudo /usr/local/bin/muster, or append :/usr/local/bin to secure_path with visudo -f {path}"
+        ),
+    ))
+}
+
 pub(super) fn memory_reserve(cause: MissingReserve) -> RowResult {
     let next = match cause {
         MissingReserve::Off => {

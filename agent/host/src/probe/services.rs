@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use muster_core::types::{Known, try_known, try_yes};
 
-use crate::facts::{SavedRules, firewall, iptables, multipath};
+use crate::facts::firewall::{self, Firewall, SavedRules};
+use crate::facts::{iptables, multipath, nftables};
 use crate::{FileFacts, Tree};
 
 /// The rule files of nftables on Debian and SUSE, on RHEL, and on Alpine.
@@ -24,9 +25,58 @@ const IPTABLES_FILES: [(&str, bool, &str); 8] = [
     ("/etc/iptables/rules6-save", true, "ip6tables"),
 ];
 
+/// The rules of every firewall that starts at boot.
+pub(super) fn firewalls(
+    tree: &Tree,
+    enabled: &Known<BTreeSet<String>>,
+    ufw: &Known<()>,
+) -> Known<Vec<SavedRules>> {
+    let mut all = try_known!(saved_iptables(tree, enabled)).unwrap_or_default();
+    let starts = |unit: &str| enabled.yes().is_some_and(|enabled| enabled.contains(unit));
+    if ufw.yes().is_some() {
+        all.extend(try_known!(saved_ufw(tree)));
+    }
+    if starts("firewalld.service") {
+        all.extend(try_known!(saved_firewalld(tree)));
+    }
+    if starts("nftables.service") {
+        all.extend(try_known!(saved_nftables(tree)).unwrap_or_default());
+    }
+    Known::Yes(all)
+}
+
+fn saved_ufw(tree: &Tree) -> Known<SavedRules> {
+    let defaults = try_known!(tree.text("/etc/default/ufw")).unwrap_or_default();
+    let mut closed = Vec::new();
+    for (path, ipv6) in [("/etc/ufw/user.rules", false), ("/etc/ufw/user6.rules", true)] {
+        closed.extend(firewall::ufw_chains(
+            &try_known!(tree.text(path)).unwrap_or_default(),
+            &defaults,
+            ipv6,
+        ));
+    }
+    Known::Yes(SavedRules { firewall: Firewall::Ufw, place: "ufw".to_owned(), closed })
+}
+
+fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
+    let read = |zone: &str| {
+        let own = tree.text(&format!("/etc/firewalld/zones/{zone}.xml"));
+        own.or_else(|| tree.text(&format!("/usr/lib/firewalld/zones/{zone}.xml")))
+    };
+    let settings = try_known!(tree.text("/etc/firewalld/firewalld.conf")).unwrap_or_default();
+    let zone =
+        try_known!(read(firewall::setting(&settings, "DefaultZone").unwrap_or("public"))).unwrap_or_default();
+    let trusted = try_known!(read("trusted")).unwrap_or_default();
+    let closed = [false, true]
+        .into_iter()
+        .filter_map(|ipv6| firewall::firewalld_chain(&zone, &trusted, ipv6))
+        .collect();
+    Known::Yes(SavedRules { firewall: Firewall::Firewalld, place: "firewalld".to_owned(), closed })
+}
+
 /// A file counts unless its service is installed and disabled. Without the service, a script usually loads
 /// it.
-pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
+fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
     let mut files = Vec::new();
     for (path, ipv6, service) in IPTABLES_FILES {
         let unit = format!("{service}.service");
@@ -40,7 +90,8 @@ pub(super) fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> 
             continue;
         }
         if let Some(text) = try_known!(tree.text(path)) {
-            files.push(SavedRules { path, ipv6, closed: iptables::closed_chains(&text) });
+            let closed = iptables::closed_chains(&text, ipv6);
+            files.push(SavedRules { firewall: Firewall::Iptables, place: path.to_owned(), closed });
         }
     }
     Known::Yes(files)
@@ -73,25 +124,18 @@ fn matching_files(tree: &Tree, pattern: &str) -> Vec<String> {
     names.map(|name| format!("{directory}/{name}")).collect()
 }
 
-/// The rule files of nftables, and the files that they include, that have a chain that drops. Absent where
-/// nftables has no rule file.
-pub(super) fn nftables_drops(tree: &Tree) -> Known<BTreeSet<String>> {
-    let mut drops = BTreeSet::new();
-    let mut there = false;
+/// The rule files of nftables, and the files that they include.
+fn saved_nftables(tree: &Tree) -> Known<Vec<SavedRules>> {
+    let mut files = Vec::new();
     for main in NFTABLES {
         let Some(text) = try_known!(tree.text(main)) else { continue };
-        there = true;
-        for included in firewall::nftables_includes(&text).iter().flat_map(|path| matching_files(tree, path))
-        {
-            if try_known!(tree.text(&included)).is_some_and(|text| firewall::parse_nftables(&text)) {
-                drops.insert(included);
-            }
-        }
-        if firewall::parse_nftables(&text) {
-            drops.insert(main.to_owned());
+        let included = firewall::nftables_includes(&text);
+        for place in included.iter().flat_map(|path| matching_files(tree, path)).chain([main.to_owned()]) {
+            let closed = nftables::closed_chains(&try_known!(tree.text(&place)).unwrap_or_default());
+            files.push(SavedRules { firewall: Firewall::Nftables, place, closed });
         }
     }
-    if there { Known::Yes(drops) } else { Known::Absent }
+    Known::Yes(files)
 }
 
 /// Services of OpenRC's runlevels, by the names that their units have under systemd. On a systemd host,

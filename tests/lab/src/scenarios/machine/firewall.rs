@@ -1,5 +1,5 @@
 //! Firewalls on request, with the real programs: opened by `muster apply`, listed by themselves, closed again
-//! by `muster revert`.
+//! by `muster revert`. And the doctor's advice, for those who open them by hand.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,14 +8,22 @@ use anyhow::{Context as _, Result, ensure};
 
 use crate::conf;
 use crate::host::Host;
+use crate::pods;
 use crate::run::Run;
 use crate::scenarios::Scenario;
+use crate::scenarios::commands::invite::run;
 use crate::scenarios::context::Context;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "firewall-on-request",
     "real ufw and real firewalld: opened by apply, listed by themselves and the kernel, closed by revert",
     on_request,
+)
+.nightly(),
+Scenario::new(
+    "firewall-advice",
+    "nftables, ufw and firewalld deny everything: with exactly the doctor's rules the servers join, and visitors reach their pods",
+    follow_advice,
 )
 .nightly()];
 
@@ -121,5 +129,68 @@ pub(super) fn on_request(ctx: &mut Context) -> Result<()> {
     }
     ensure!(is_only_for_nodes(&open), "firewalld admits others than the nodes: {open}");
     ensure!(rules.contains("dport 6443"), "the kernel has no such rule: {rules}");
+    Ok(())
+}
+
+const NFTABLES: &str = "flush ruleset
+table inet wall {
+  chain input {
+    type filter hook input priority filter; policy drop;
+    iif lo accept; ct state established,related accept
+    tcp dport 22 accept
+  }
+  chain forward {
+    type filter hook forward priority filter; policy drop;
+  }
+}
+";
+
+/// The lines that the doctor prints after these words, if it does.
+fn read_advice(host: &Host, words: &str) -> Result<Vec<String>> {
+    let report = run(host, "muster doctor --output json; true")?;
+    let Some((_, rest)) = report.split_once(words) else { return Ok(Vec::new()) };
+    Ok(rest.split('"').next().unwrap_or_default().split("; ").map(str::to_owned).collect())
+}
+
+fn follow_advice(ctx: &mut Context) -> Result<()> {
+    const LINES: &str = "run each as nft 'LINE': ";
+    const COMMANDS: &str = "run these commands: ";
+    let lab = ctx.cluster().servers(3).default_waits().without_muster().start()?;
+    lab.booted(&lab.hosts, ctx.limit(60))?;
+    let [nftables, ufw, firewalld] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
+    nftables.write("/etc/nftables.conf", NFTABLES)?;
+    nftables.shell("systemctl enable -q --now nftables")?;
+    hand(ufw, "ufw")?;
+    run(ufw, "ufw default deny incoming && ufw default deny routed && ufw --force enable")?;
+    hand(firewalld, "firewalld")?;
+    run(firewalld, "systemctl enable -q --now firewalld && firewall-cmd --set-default-zone=drop")?;
+
+    for (host, words) in [(nftables, LINES), (ufw, COMMANDS), (firewalld, COMMANDS)] {
+        let advice = read_advice(host, words)?;
+        ensure!(!advice.is_empty(), "{} gets no advice", host.name);
+        ctx.fact(&host.name, advice.join("; "));
+        let mut commands = advice.clone();
+        if words == LINES {
+            host.write("/etc/nftables.conf", format!("{NFTABLES}{}\n", advice.join("\n")))?;
+            commands = advice.iter().map(|line| format!("nft '{line}'")).collect();
+            commands.push("nft --check -f /etc/nftables.conf".to_owned());
+        }
+        run(host, &commands.join(" && "))?;
+    }
+    for host in &lab.hosts {
+        host.shell("systemctl enable -q --now muster")?;
+    }
+    ctx.formed(&lab, &lab.hosts, 3, 120)?;
+
+    for host in &lab.hosts {
+        let again = [read_advice(host, LINES)?, read_advice(host, COMMANDS)?].concat();
+        ensure!(again.is_empty(), "{} still gets advice: {again:?}", host.name);
+    }
+    if ctx.binaries.real {
+        pods::start_web(&lab, nftables)?;
+        for host in &lab.hosts {
+            pods::web_answers(&lab, host, 3, ctx.limit(60)).with_context(|| format!("at {}", host.name))?;
+        }
+    }
     Ok(())
 }

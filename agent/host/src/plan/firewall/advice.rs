@@ -1,0 +1,225 @@
+//! Lists the rules that a firewall lacks, in its own syntax.
+
+use std::collections::BTreeSet;
+
+use ipnet::IpNet;
+use muster_core::profile::Protocol;
+
+use crate::facts::firewall::{Firewall, SavedRules};
+use crate::facts::iptables::{ClosedChain, parse_network};
+use crate::plan::machine::interface_name;
+use crate::plan::{HostWanted, RowResult};
+use crate::{LiveFacts, OpenPorts};
+
+/// Traffic that a chain must accept.
+enum Allow {
+    /// From a network, or from everybody.
+    Ports(Protocol, Vec<u16>, Option<IpNet>),
+    From(IpNet),
+    To(IpNet),
+}
+
+/// A network of other machines, and the interface at which its packets arrive.
+type Sender<'a> = (IpNet, Option<&'a str>);
+
+/// `None` if the firewall admits the cluster's traffic, and no stranger to the nodes' own ports.
+pub(super) fn judge(
+    rules: &SavedRules,
+    opening: Option<&OpenPorts>,
+    live: Option<&LiveFacts>,
+    wanted: &HostWanted,
+) -> Option<RowResult> {
+    let closed: Vec<&ClosedChain> = rules.closed.iter().filter(|chain| wanted.ipv6 || !chain.ipv6).collect();
+    let (first, place) = (closed.first()?, &rules.place);
+    let (mut ends, mut lines) = (Vec::new(), Vec::new());
+    for chain in &closed {
+        let missing = opening.map(|opening| list_missing(chain, opening, live, wanted));
+        if missing.as_ref().is_none_or(|missing| !missing.is_empty()) {
+            ends.push(format!("{} with {}", chain.name, chain.end));
+        }
+        for line in missing.iter().flatten().flat_map(|allow| write(rules.firewall, chain, allow)) {
+            if !lines.contains(&line) {
+                lines.push(line);
+            }
+        }
+    }
+    if ends.is_empty() {
+        return report_exposed(place, &closed, opening?);
+    }
+    ends.dedup();
+
+    let detail = match rules.firewall {
+        Firewall::Ufw | Firewall::Firewalld => format!("{place} starts at boot"),
+        _ if wanted.open_firewall => {
+            format!(
+                "{place} ends {} (host.firewall = \"open\" opens only ufw and firewalld)",
+                ends.join(" and ")
+            )
+        }
+        _ => format!("{place} ends {}", ends.join(" and ")),
+    };
+    if lines.is_empty() {
+        return Some(RowResult::missing(
+            detail,
+            "allow the ports of docs/host.md and the networks of pods and services",
+        ));
+    }
+    lines.extend((rules.firewall == Firewall::Firewalld).then(|| "firewall-cmd --reload".to_owned()));
+    // Loading a whole file flushes the rules of a running k3s, which writes them again when it starts.
+    let how = match rules.firewall {
+        Firewall::Ufw | Firewall::Firewalld => {
+            "set host.firewall = \"open\", or run these commands".to_owned()
+        }
+        Firewall::Nftables => "append these lines to that file, and run each as nft 'LINE'".to_owned(),
+        Firewall::Iptables if wanted.k3s_runs => {
+            "add these lines to that file, above its other rules, then reboot".to_owned()
+        }
+        Firewall::Iptables => {
+            let program = if first.ipv6 { "ip6tables" } else { "iptables" };
+            format!(
+                "add these lines to that file, above its other rules, then run {program}-restore < {place}"
+            )
+        }
+    };
+    Some(RowResult::missing(detail, format!("{how}: {}", lines.join("; "))))
+}
+
+/// Reports the ports that only nodes may reach, and that a rule opens to everybody.
+fn report_exposed(place: &str, closed: &[&ClosedChain], opening: &OpenPorts) -> Option<RowResult> {
+    let mut exposed = Vec::new();
+    for (protocol, port, _) in &opening.node_ports {
+        if closed.iter().any(|chain| chain.name == "INPUT" && chain.exposes_port(*protocol, *port)) {
+            exposed.push(format!("{} {port}", protocol.word().to_uppercase()));
+        }
+    }
+    let detail = format!("{place} accepts {} from every address", exposed.join(" and "));
+    let next = "give those ports a rule of their own, with the nodes' addresses as its source";
+    (!exposed.is_empty()).then(|| RowResult::missing(detail, next))
+}
+
+fn list_missing(
+    chain: &ClosedChain,
+    opening: &OpenPorts,
+    live: Option<&LiveFacts>,
+    wanted: &HostWanted,
+) -> Vec<Allow> {
+    let of_family = |texts: &BTreeSet<String>| -> Vec<IpNet> {
+        let networks = texts.iter().filter_map(|text| parse_network(text));
+        networks.filter(|network| network.addr().is_ipv6() == chain.ipv6).collect()
+    };
+    let mut missing = Vec::new();
+    if chain.name == "INPUT" {
+        let nodes = of_family(&opening.nodes);
+        let mut all: Vec<Sender<'_>> =
+            nodes.iter().flat_map(|nodes| list_senders(*nodes, live, wanted)).collect();
+        if all.is_empty() {
+            all.extend(parse_network(if chain.ipv6 { "::/0" } else { "0.0.0.0/0" }).map(|any| (any, None)));
+        }
+        missing.extend(list_closed(chain, &opening.ports, &all, None));
+        for nodes in nodes {
+            missing.extend(list_closed(
+                chain,
+                &opening.node_ports,
+                &list_senders(nodes, live, wanted),
+                Some(nodes),
+            ));
+        }
+    }
+    for network in of_family(&opening.networks) {
+        missing.extend((!chain.accepts_network(&network)).then_some(Allow::From(network)));
+        // A visitor's packets are redirected to a pod before they are filtered.
+        if chain.name == "FORWARD" && !chain.accepts_destination(&network) {
+            missing.push(Allow::To(network));
+        }
+    }
+    missing
+}
+
+/// The known machines in a network of nodes, because rules may name them one by one. Without any, the whole network.
+fn list_senders<'a>(nodes: IpNet, live: Option<&'a LiveFacts>, wanted: &'a HostWanted) -> Vec<Sender<'a>> {
+    let own = live.and_then(|live| live.addresses.yes()?.iter().find(|own| nodes.contains(&own.ip)));
+    let interface = own.map(|own| own.interface.as_str()).or_else(|| interface_name(live?, wanted));
+    let peers = wanted.peers.yes().into_iter().flatten().filter(|peer| nodes.contains(*peer));
+    let peers: Vec<Sender<'a>> = peers.map(|peer| (IpNet::from(*peer), interface)).collect();
+    if peers.is_empty() { vec![(nodes, interface)] } else { peers }
+}
+
+/// One rule for each protocol with a port that some sender cannot reach.
+fn list_closed(
+    chain: &ClosedChain,
+    ranges: &BTreeSet<(Protocol, u16, u16)>,
+    senders: &[Sender<'_>],
+    source: Option<IpNet>,
+) -> Vec<Allow> {
+    let mut missing = Vec::new();
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        let ports =
+            ranges.iter().filter(|(of, ..)| *of == protocol).flat_map(|(_, first, last)| *first..=*last);
+        let is_closed =
+            |port: &u16| senders.iter().any(|(from, by)| !chain.accepts_port(protocol, *port, from, *by));
+        let closed: Vec<u16> = ports.filter(is_closed).collect();
+        missing.extend((!closed.is_empty()).then_some(Allow::Ports(protocol, closed, source)));
+    }
+    missing
+}
+
+fn write(firewall: Firewall, chain: &ClosedChain, allow: &Allow) -> Vec<String> {
+    let (source, destination, ports) = match allow {
+        Allow::Ports(protocol, ports, source) => (*source, None, Some((protocol.word(), ports))),
+        Allow::From(source) => (Some(*source), None, None),
+        Allow::To(destination) => (None, Some(*destination), None),
+    };
+    let list =
+        ports.map(|(protocol, ports)| (protocol, Vec::from_iter(ports.iter().map(u16::to_string)).join(",")));
+    let mut words = Vec::new();
+    match firewall {
+        Firewall::Iptables => {
+            words.push(format!("-A {}", chain.name));
+            words.extend(source.map(|source| format!("-s {source}")));
+            words.extend(destination.map(|destination| format!("-d {destination}")));
+            words.extend(list.map(|(protocol, list)| format!("-p {protocol} -m multiport --dports {list}")));
+            words.push("-j ACCEPT".to_owned());
+        }
+        Firewall::Nftables => {
+            let family = if chain.ipv6 { "ip6" } else { "ip" };
+            words.push(format!("insert rule {}", chain.own_name));
+            words.extend(source.map(|source| format!("{family} saddr {source}")));
+            words.extend(destination.map(|destination| format!("{family} daddr {destination}")));
+            words.extend(list.map(|(protocol, list)| format!("{protocol} dport {{ {list} }}")));
+            words.push("accept".to_owned());
+        }
+        Firewall::Ufw => {
+            let [from, to] =
+                [source, destination].map(|side| side.map_or("any".to_owned(), |side| side.to_string()));
+            words.push(format!(
+                "ufw {} from {from} to {to}",
+                if chain.name == "INPUT" { "allow" } else { "route allow" }
+            ));
+            words.extend(list.map(|(protocol, list)| format!("port {list} proto {protocol}")));
+        }
+        Firewall::Firewalld => return write_for_firewalld(allow),
+    }
+    vec![words.join(" ")]
+}
+
+fn write_for_firewalld(allow: &Allow) -> Vec<String> {
+    let mut options = Vec::new();
+    match allow {
+        Allow::Ports(protocol, ports, None) => {
+            options.extend(ports.iter().map(|port| format!("--add-port={port}/{}", protocol.word())));
+        }
+        Allow::Ports(protocol, ports, Some(source)) => {
+            let family = if source.addr().is_ipv6() { "ipv6" } else { "ipv4" };
+            let rule = format!("rule family={family} source address={source}");
+            for port in ports {
+                options.push(format!(
+                    "--add-rich-rule='{rule} port port={port} protocol={} accept'",
+                    protocol.word()
+                ));
+            }
+        }
+        Allow::From(source) => options.push(format!("--zone=trusted --add-source={source}")),
+        Allow::To(_) => {}
+    }
+    options.iter().map(|option| format!("firewall-cmd --permanent {option}")).collect()
+}
