@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
-use muster_core::decide::Standstill;
 use muster_core::identity::token::TokenError;
-use muster_core::types::{Why, chain};
+use muster_core::types::{Rule, Why, chain};
 
 use super::keys::Key;
 use super::merge::{Merged, SetBy};
@@ -217,6 +216,11 @@ impl ConfigErrors {
 
     /// The reason that a parked agent reports.
     pub fn why(&self) -> Why {
-        Standstill::SettingsRefused.why(self)
+        Why::new(
+            Rule::ConfigurationRefused,
+            self.to_string(),
+            "correct what is named; Muster reads it again when a file changes, and nothing is \
+             lost meanwhile",
+        )
     }
 }

@@ -135,7 +135,6 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
 
 /// Settings that k3s needs and that something has switched off. While k3s runs, these are findings, not
 /// planned steps.
-#[expect(clippy::disallowed_methods, reason = "only muster doctor prints it")]
 fn undone(judged: &HostPlan) -> Vec<HostFinding> {
     let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
     let lacks = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);

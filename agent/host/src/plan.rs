@@ -374,7 +374,6 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
         findings: Vec::new(),
         balances: wanted.balances,
     };
-    #[expect(clippy::disallowed_methods, reason = "it is a line of the plan, and no warning of the service")]
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
         plan.findings.push(HostFinding {
             row: "host.skip".into(),
@@ -435,7 +434,6 @@ fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowS
     RowState { row: row.name.into(), level: row.level, need: row.need, verdict, planned, detail }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the service passes these rows to the core as obstacles")]
 fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &HostWanted) {
     let rule = format!("host.{}", row.name);
     let planned = !judged.steps.is_empty();

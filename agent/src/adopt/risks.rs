@@ -44,7 +44,6 @@ impl Assessment {
         all
     }
 
-    #[expect(clippy::disallowed_methods, reason = "only muster adopt prints it")]
     fn add(&mut self, name: &'static str, detail: impl Into<String>, next: impl Into<String>) {
         self.risks.push(Why::named(name, detail.into(), next.into()));
     }

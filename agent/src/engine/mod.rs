@@ -52,7 +52,8 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::LeaveRequest;
-use muster_core::decide::{Act, Memory, Observed, Standstill};
+use muster_core::decide::standstill::ledger_unwritable;
+use muster_core::decide::{Act, Memory, Observed};
 use muster_core::engine::{Outcome, OwnFacts, Report, World};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
@@ -171,7 +172,7 @@ impl World for Real {
         let (old, new) = {
             let mut ledger = lock(&self.ledger);
             let old = ledger.record().clone();
-            ledger.commit(record).map_err(|error| Standstill::LedgerUnwritable.why(chain(&error)))?;
+            ledger.commit(record).map_err(|error| ledger_unwritable(chain(&error)))?;
             (old, ledger.record().clone())
         };
         self.peers.is_outdated |= old.rolled_back_unix != new.rolled_back_unix;

@@ -8,15 +8,17 @@ use std::time::Duration;
 use muster_config::{Env, Flags, Loaded, ShownSetting};
 use muster_core::config::discovery::SweepNetwork;
 use muster_core::config::{FoundingMode, Seed, Settings};
-use muster_core::decide::standstill::unfit_name;
-use muster_core::decide::{Memory, Standstill, gossips_at_start};
+use muster_core::decide::standstill::{
+    ADD_A_ROUTE, NAME_THE_NODE, ledger_damaged, ledger_unwritable, unfit_name,
+};
+use muster_core::decide::{Memory, gossips_at_start};
 use muster_core::gossip::Signer;
 use muster_core::identity::keys::ClusterKeys;
 use muster_core::identity::successor;
 use muster_core::k3s::ConfigFile;
 use muster_core::k3s::trouble::Trouble;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Known, Unread, Why, chain, lock};
+use muster_core::types::{Known, Rule, Unread, Why, chain, lock};
 use muster_discovery::{Discovery, DiscoveryInputs, GroupSize, SourceInputs};
 use muster_gossip::{DirectoryKeys, Gossip, GossipConfig, GossipKeys, GroupNetwork, Network, UdpNetwork};
 use muster_k3s::Paths;
@@ -81,8 +83,16 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     tracing::info!(address = %chosen, "node address");
     let init = match systemd::detect() {
         Known::Yes(init) => init,
-        Known::Absent => return Err(Standstill::NoInitSystem.why("neither systemd nor OpenRC runs here")),
-        Known::Unknown(unread) => return Err(Standstill::InitSystemUnknown.why(unread)),
+        Known::Absent => {
+            return Err(Why::new(
+                Rule::NoInitSystem,
+                "neither systemd nor OpenRC runs here",
+                "k3s runs as a service of one of them",
+            ));
+        }
+        Known::Unknown(unread) => {
+            return Err(Why::new(Rule::NoInitSystem, unread.to_string(), "Muster looks again by itself"));
+        }
     };
 
     let place = Place { name, network: network(chosen.ip), chosen, peers, init };
@@ -186,13 +196,21 @@ const INTERFACE_TIMEOUT: Duration = Duration::from_secs(60);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn no_address(error: &AddressError) -> Why {
-    let standstill = match error {
-        AddressError::NoRoute => Standstill::NoDefaultRoute,
-        AddressError::NotHere(..) => Standstill::AddressNotHere,
-        AddressError::Late(_) => Standstill::InterfaceLate,
-        _ => Standstill::NoAddress,
+    let (rule, next) = match error {
+        AddressError::NoRoute => (Rule::NoDefaultRoute, ADD_A_ROUTE),
+        AddressError::NotHere(..) => {
+            (Rule::NoNodeAddress, "give the machine that address, or change or delete node-ip")
+        }
+        AddressError::Late(_) => {
+            (Rule::NoNodeAddress, "continues when the interface is up. To use another one, set interface")
+        }
+        _ => (
+            Rule::NoNodeAddress,
+            "set interface or node-ip in the configuration, or give the machine the address; \
+             Muster looks again by itself",
+        ),
     };
-    standstill.why(error)
+    Why::new(rule, error.to_string(), next)
 }
 
 /// Adds the places of the settings that choose the address to an error about it.
@@ -353,26 +371,37 @@ pub(crate) fn node_name(settings: &Settings) -> Result<String, Why> {
         Some(name) => name,
         None => nix::unistd::gethostname()
             .map_err(|error| {
-                Standstill::HostNameUnreadable.why(format!("the host name cannot be read: {error}"))
+                Why::new(Rule::HostName, format!("the host name cannot be read: {error}"), "set node-name")
             })?
             .to_string_lossy()
             .into_owned(),
     };
     muster_config::node_name_of_host(&name)
-        .map_err(|reason| Standstill::HostNameUnfit.why(unfit_name(&name, &reason.to_string())))
+        .map_err(|reason| Why::new(Rule::HostName, unfit_name(&name, &reason.to_string()), NAME_THE_NODE))
+}
+
+fn no_ledger(error: &LedgerError) -> Why {
+    let cause = chain(error);
+    match error {
+        LedgerError::Damaged { newer: true, .. } => Why::new(
+            Rule::LedgerNewer,
+            cause,
+            "put the newer program back: it reads this file. Leave the state directory where it \
+             is, because it records this machine's cluster. k3s keeps running",
+        ),
+        LedgerError::Damaged { .. } => ledger_damaged(cause),
+        LedgerError::Held { .. } => Why::new(
+            Rule::AlreadyRunning,
+            cause,
+            "if you started one by hand, stop that one, and not the service",
+        ),
+        LedgerError::Io(_) | LedgerError::Key(_) => ledger_unwritable(cause),
+    }
 }
 
 fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
-    let mut ledger =
-        Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint()).map_err(|error| {
-            let standstill = match error {
-                LedgerError::Damaged { newer: true, .. } => Standstill::LedgerNewer,
-                LedgerError::Damaged { .. } => Standstill::LedgerDamaged,
-                LedgerError::Held { .. } => Standstill::LedgerHeld,
-                LedgerError::Io(_) | LedgerError::Key(_) => Standstill::LedgerUnwritable,
-            };
-            standstill.why(chain(&error))
-        })?;
+    let mut ledger = Ledger::open(&settings.state_dir, &settings.cluster, &fingerprint())
+        .map_err(|error| no_ledger(&error))?;
     if let Some(part) = ledger.cloned_from {
         tracing::warn!(
             differs = part,
@@ -385,7 +414,7 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
 }
 
 fn signer(ledger: &Ledger) -> Result<Signer, Why> {
-    let damaged = |_| Standstill::LedgerDamaged.why("the node key in the ledger is damaged");
+    let damaged = |_| ledger_damaged("the node key in the ledger is damaged");
     Ed25519KeyPair::from_pkcs8(ledger.key().pkcs8()).map(Signer::new).map_err(damaged)
 }
 
@@ -400,7 +429,7 @@ async fn start_gossip(
     let next = Arc::clone(ledger);
     let next_generation = move || lock(&next).next_generation().map_err(Into::into);
     let generation = next_generation().map_err(|error: Box<dyn std::error::Error + Send + Sync>| {
-        Standstill::LedgerUnwritable.why(chain(error.as_ref()))
+        ledger_unwritable(chain(error.as_ref()))
     })?;
     let any: IpAddr = if address.is_ipv4() { [0, 0, 0, 0].into() } else { [0_u16; 8].into() };
     let config = GossipConfig {
@@ -416,7 +445,13 @@ async fn start_gossip(
         interval: Duration::from_millis(settings.timing.gossip_interval_ms),
         network,
     };
-    Gossip::start(config).await.map_err(|error| Standstill::GossipPortTaken.why(chain(&error)))
+    Gossip::start(config).await.map_err(|error| {
+        Why::new(
+            Rule::GossipPortTaken,
+            chain(&error),
+            "free the port, or set gossip-port on every machine; tried again by itself",
+        )
+    })
 }
 
 /// Starts discovery in the background. It greets peers over gossip, and wakes the loop on news.

@@ -520,7 +520,6 @@ impl World {
     }
 
     /// The problems that k3s or its gate reports.
-    #[expect(clippy::disallowed_methods, reason = "it plays the gate's refusal")]
     fn k3s_says(&self, machine: &Machine) -> Vec<Trouble> {
         if machine.disk.tombstone && machine.k3s.is_none() && machine.k3s_again.is_none() {
             return vec![Trouble::Gated(Why::new(

@@ -7,8 +7,9 @@ use std::time::Duration;
 use muster_core::decide::admission::{Admitted, admit_act};
 use muster_core::decide::guard::{GuardFacts, Question};
 use muster_core::decide::heal::HealSeen;
+use muster_core::decide::standstill::ledger_unwritable;
 use muster_core::decide::{
-    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings, Standstill,
+    Act, DiscoverySeen, HealReadings, HostSeen, K3sWanted, NodeFacts, Observed, Readings,
 };
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
@@ -264,7 +265,7 @@ impl Door for One<'_> {
         let recovers = self.world.recovers.is_some() && matches!(record.data, Kept::Recovering { .. });
         let adopts = record.adoption != self.world.machine(self.number).record.adoption;
         if self.heal_point(recovers || adopts) || self.effect() {
-            return Err(Standstill::LedgerUnwritable.why("the power is cut"));
+            return Err(ledger_unwritable("the power is cut"));
         }
         self.settled = false;
         let fails = self.world.dice.chance(500);
@@ -299,7 +300,7 @@ impl Door for One<'_> {
             self.world.machine(number).in_doubt = true;
             self.world.coverage.fault("ledger-write-failed");
             self.world.say(number, || format!("cannot write its ledger: {cause}"));
-            return Err(Standstill::LedgerUnwritable.why(cause));
+            return Err(ledger_unwritable(cause));
         }
         if self.world.control == Control::PublishedFirst {
             let now = self.world.now;
@@ -315,7 +316,7 @@ impl Door for One<'_> {
         machine.in_doubt = false;
         self.world.durable(number);
         if self.heal_point(adopts) || self.effect() {
-            Err(Standstill::LedgerUnwritable.why("the power is cut"))
+            Err(ledger_unwritable("the power is cut"))
         } else {
             Ok(record)
         }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::decide::{Memory, Standstill};
+use muster_core::decide::Memory;
+use muster_core::decide::standstill::{ledger_damaged, ledger_unwritable};
 use muster_core::types::Phase;
 
 use crate::advice::Words;
@@ -37,15 +38,15 @@ impl World {
             return;
         }
         let standstill = if machine.disk.damaged {
-            Some(Standstill::LedgerDamaged)
+            Some(ledger_damaged(""))
         } else {
-            (machine.writes != Writes::Succeed).then_some(Standstill::LedgerUnwritable)
+            (machine.writes != Writes::Succeed).then(|| ledger_unwritable(""))
         };
         if let Some(standstill) = standstill {
             // The agent cannot run without its ledger. It retries automatically.
             machine.agent_again = Some(now + Duration::from_secs(2));
             machine.phase = Some(Phase::Parked);
-            machine.why = vec![standstill.why("")];
+            machine.why = vec![standstill];
             return;
         }
         machine.agent_again = None;

@@ -90,7 +90,6 @@ pub use retired::is_used_by_most;
 pub use retries::{Attempt, Retries};
 pub(crate) use server_count::count_wanted_servers;
 pub use since::{Since, lasts};
-pub use standstill::Standstill;
 pub use view::is_server;
 
 use founding::{annul, trust};

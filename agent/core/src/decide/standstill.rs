@@ -1,4 +1,4 @@
-//! The causes that keep Muster's loop from running, and the advice for each.
+//! The advice for causes that keep a machine from starting, where several crates report the same one.
 
 use crate::types::{Rule, Why};
 
@@ -15,77 +15,20 @@ pub fn unfit_name(name: &str, reason: &str) -> String {
     format!("the host name {name:?} cannot be the node's name: {reason}")
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standstill {
-    BootUrlUnfetched,
-    SettingsRefused,
-    HostNameUnreadable,
-    HostNameUnfit,
-    NoDefaultRoute,
-    /// `node-ip` is on no interface.
-    AddressNotHere,
-    InterfaceLate,
-    NoAddress,
-    NoInitSystem,
-    InitSystemUnknown,
-    LedgerNewer,
-    LedgerDamaged,
-    LedgerHeld,
-    LedgerUnwritable,
-    GossipPortTaken,
+pub fn ledger_damaged(cause: impl ToString) -> Why {
+    Why::new(
+        Rule::LedgerUnreadable,
+        cause.to_string(),
+        "undo the change, if somebody edited the ledger; otherwise make this machine a new \
+         node: muster reset",
+    )
 }
 
-impl Standstill {
-    pub fn why(self, cause: impl ToString) -> Why {
-        let (rule, next) = match self {
-            Self::BootUrlUnfetched => (
-                Rule::BootUrlUnfetched,
-                "have the boot server answer there; Muster asks again by itself, and needs it once a boot",
-            ),
-            Self::SettingsRefused => (
-                Rule::ConfigurationRefused,
-                "correct what is named; Muster reads it again when a file changes, and nothing is lost \
-                 meanwhile",
-            ),
-            Self::HostNameUnreadable => (Rule::HostName, "set node-name"),
-            Self::HostNameUnfit => (Rule::HostName, NAME_THE_NODE),
-            Self::NoDefaultRoute => (Rule::NoDefaultRoute, ADD_A_ROUTE),
-            Self::AddressNotHere => {
-                (Rule::NoNodeAddress, "give the machine that address, or change or delete node-ip")
-            }
-            Self::InterfaceLate => {
-                (Rule::NoNodeAddress, "continues when the interface is up. To use another one, set interface")
-            }
-            Self::NoAddress => (
-                Rule::NoNodeAddress,
-                "set interface or node-ip in the configuration, or give the machine the address; Muster \
-                 looks again by itself",
-            ),
-            Self::NoInitSystem => (Rule::NoInitSystem, "k3s runs as a service of one of them"),
-            Self::InitSystemUnknown => (Rule::NoInitSystem, "Muster looks again by itself"),
-            Self::LedgerNewer => (
-                Rule::LedgerNewer,
-                "put the newer program back: it reads this file. Leave the state directory where it is, \
-                 because it records this machine's cluster. k3s keeps running",
-            ),
-            Self::LedgerDamaged => (
-                Rule::LedgerUnreadable,
-                "undo the change, if somebody edited the ledger; otherwise make this machine a new node: \
-                 muster reset",
-            ),
-            Self::LedgerHeld => {
-                (Rule::AlreadyRunning, "if you started one by hand, stop that one, and not the service")
-            }
-            Self::LedgerUnwritable => (
-                Rule::LedgerUnwritable,
-                "make the state directory writable, with room for a few kilobytes. Until then Muster \
-                 changes nothing, and tries again by itself",
-            ),
-            Self::GossipPortTaken => (
-                Rule::GossipPortTaken,
-                "free the port, or set gossip-port on every machine; tried again by itself",
-            ),
-        };
-        Why::new(rule, cause.to_string(), next)
-    }
+pub fn ledger_unwritable(cause: impl ToString) -> Why {
+    Why::new(
+        Rule::LedgerUnwritable,
+        cause.to_string(),
+        "make the state directory writable, with room for a few kilobytes. Until then Muster \
+         changes nothing, and tries again by itself",
+    )
 }

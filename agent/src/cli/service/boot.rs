@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use muster_config::{Flags, ToFetch, to_fetch};
-use muster_core::decide::Standstill;
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use muster_sys::edge::{fs, http};
 
 use super::parked::{Parking, ready_and_alive};
@@ -54,7 +53,11 @@ pub(crate) async fn fetched(flags: &Flags) {
 
 fn why(wanted: &ToFetch, cause: &anyhow::Error) -> Why {
     let what = if wanted.secret { "muster.token-url" } else { "muster.config-url" };
-    Standstill::BootUrlUnfetched.why(format!("{what}={} on the kernel's command line: {cause:#}", wanted.url))
+    Why::new(
+        Rule::BootUrlUnfetched,
+        format!("{what}={} on the kernel's command line: {cause:#}", wanted.url),
+        "have the boot server answer there; Muster asks again by itself, and needs it once a boot",
+    )
 }
 
 /// Tries once, and returns whether anything was fetched. The error never quotes the content.
