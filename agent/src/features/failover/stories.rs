@@ -11,13 +11,17 @@ use muster_core::ledger::{Data, Record};
 use muster_core::types::labels::FAST_FAILOVER;
 use muster_features::failover::Failover;
 use muster_sys::edge::clock;
+use muster_sys::edge::http::HttpResponse;
 use serde_json::json;
 
 use crate::engine::testing::Need::Own;
-use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, claims_of, survives_every_fault};
+use crate::engine::testing::{
+    Expected, Machine, Outside, OwnFact, Request, Story, claims_of, reply, survives_every_fault,
+};
 
 const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const PODS: &str = "/api/v1/namespaces/shop/pods";
+const API_SLICE: &str = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices/kubernetes";
 const SLICE: &str = "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices/web-x";
 
 #[derive(Default)]
@@ -27,6 +31,8 @@ struct World {
     is_hidden: bool,
     /// It dies after its first answer to each run of Muster, which acts only on a machine that it has reached.
     is_dead: bool,
+    /// Whether server 3 has a pod that an admission policy protects, and an endpoint of the API.
+    has_policy: bool,
     closed: Vec<String>,
 }
 
@@ -70,9 +76,15 @@ impl Story for World {
 
         let claim = json!([{ "persistentVolumeClaim": { "claimName": "data" } }]);
         let mut endpoints = Vec::new();
-        for (name, node, volumes) in
-            [("dead", "node3", json!([])), ("db", "node3", claim), ("well", "node2", json!([]))]
-        {
+        let mut pods =
+            vec![("dead", "node3", json!([])), ("db", "node3", claim), ("well", "node2", json!([]))];
+        if self.has_policy {
+            pods.push(("a-protected", "node3", json!([])));
+            let labels = json!({ "kubernetes.io/service-name": "kubernetes" });
+            let servers = json!([{ "addresses": [address(3)] }, { "addresses": [address(2)] }]);
+            api.put(API_SLICE, json!({ "metadata": { "labels": labels }, "endpoints": servers }));
+        }
+        for (name, node, volumes) in pods {
             let pod = json!({
                 "metadata": { "uid": name }, "spec": { "nodeName": node, "volumes": volumes },
                 "status": { "conditions": [{ "type": "Ready", "status": "True" }] },
@@ -103,6 +115,10 @@ impl Story for World {
             claim.failover = Some(Box::new(FailoverClaim { unreachable: vec![address(3)] }));
         }
         Arc::make_mut(&mut readings.peers).peers.get_mut(&id(3)).unwrap().live = !self.is_dead;
+    }
+
+    fn answer(&mut self, _: &mut Outside, request: &Request) -> Option<HttpResponse> {
+        request.uri().path().ends_with("/a-protected/status").then(|| reply(403, "denied"))
     }
 
     fn run_command(&mut self, _: &mut Outside, line: &str) -> Option<String> {
@@ -148,4 +164,17 @@ fn the_silence_of_a_machine_that_never_answered_means_nothing() {
         machine.tick();
     }
     assert_eq!(machine.effects()[1..], [format!("PATCH {NAMESPACE}")]);
+}
+
+#[test]
+fn a_refused_patch_keeps_only_its_own_pod_in_service() {
+    let mut machine = Machine::new(World { has_policy: true, ..World::default() });
+    machine.run_until("the other pod is marked", |machine| {
+        machine.effects().contains(&format!("PATCH {SLICE}"))
+    });
+
+    let effects = machine.effects();
+    let first = effects.iter().find(|call| call.contains("endpointslices") || call.contains(PODS));
+    assert_eq!(first, Some(&format!("PATCH {API_SLICE}")));
+    machine.with_story(|_, outside| assert!(!is_endpoint_ready(outside, 0) && is_endpoint_ready(outside, 3)));
 }
