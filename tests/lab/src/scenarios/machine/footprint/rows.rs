@@ -110,6 +110,7 @@ pub(super) const ROWS: &[Row] = &[
         end: End::Uninstalled,
         modes: &[("644", "/etc/systemd/logind.conf.d/*muster* /etc/*.d/*muster.conf")],
     },
+    row("They are [restored after", End::PlayedBy("pods-ingress")),
     row("k3s or your volumes need them", End::PlayedBy("package-on-request")),
     Row {
         why: "k3s is installed",
