@@ -65,8 +65,8 @@ fn find_shown<'a>(shown: &'a [ShownSetting], name: &str) -> Option<&'a Value> {
         return Some(&row.value).filter(|value| !value.is_null());
     }
 
-    let (table, flag) = name.rsplit_once('.')?;
-    let mut flags = row_of(table)?.value.as_object()?.iter();
+    let (table, flag) = Key::of_entry(name)?;
+    let mut flags = row_of(table.name())?.value.as_object()?.iter();
     flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
 }
 

@@ -1,6 +1,7 @@
 //! `muster config show`: the merged result with the origin of every value, secrets masked.
 
-use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::k3s_flags::{is_for_agents, plain_key};
+use muster_core::config::pools::is_applied_through_api;
 use muster_core::identity::GroupToken;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -85,12 +86,24 @@ pub(super) fn json(key: Key, value: &Value) -> Json {
 
 /// A k3s key for display. An invalid one is cut before anything that could be a value.
 pub fn key_of(name: &str) -> String {
-    if is_flag(plain_key(name)) { name.to_owned() } else { flag_begin(name) }
+    let is_of_pool =
+        |(pool, key)| is_flag(pool) && (is_applied_through_api(key) || is_for_agents(plain_key(key)));
+    if is_flag(plain_key(name)) || name.split_once('.').is_some_and(is_of_pool) {
+        name.to_owned()
+    } else {
+        flag_begin(name)
+    }
 }
 
 /// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an
 /// environment), and so may the arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
 pub(super) fn masked(name: &str, value: &Json) -> Json {
+    // A pool's labels and taints are public, and its name says nothing about its flags.
+    let name = match name.split_once('.') {
+        Some((_, key)) if is_applied_through_api(key) => return value.clone(),
+        Some((_, flag)) if is_for_agents(plain_key(flag)) => flag,
+        _ => name,
+    };
     // `secrets-encryption = true` reveals no secret.
     let tells = !matches!(value, Json::Bool(_) | Json::Null);
     if tells && is_secret(name) {

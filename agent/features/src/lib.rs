@@ -18,6 +18,7 @@ pub mod k3s_upgrade;
 pub mod leftovers;
 pub mod local_volumes;
 pub mod muster_upgrade;
+pub mod node_pools;
 pub mod node_protection;
 pub mod passwords;
 pub mod pod_tests;
@@ -59,5 +60,6 @@ pub fn list() -> Features {
         .with::<pruning::Pruning>()
         .with::<leftovers::Leftovers>()
         .with::<node_protection::NodeProtection>()
+        .with::<node_pools::NodePools>()
         .with::<consent::Consents>()
 }

@@ -2,11 +2,9 @@
 //! keeps the labels, taints and cordon that people have given it.
 
 use muster_core::types::NodeId;
-use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED, WantedLabels};
+use muster_core::types::labels::{IDENTITY, SCALE_DOWN_DISABLED};
 use serde_json::{Value, json};
 
-use super::objects::node::Node;
-use super::taints::TaintChange;
 use super::{ETCD_ADDRESS, ETCD_NAME, NodeInfo, ROLE_PREFIX};
 
 /// Replaces [`IDENTITY`], so that a repeated request for the name does not delete the Node. A spare gets it with
@@ -19,13 +17,11 @@ pub fn belongs_to(node: &NodeInfo, machine: &NodeId) -> bool {
     identities.next().is_some_and(|identity| identity == machine.as_str())
 }
 
-/// The patch that removes everything that marks a Node as a server's.
-pub fn for_an_agent(node: &Node, machine: &NodeId, taints: &TaintChange, labels: &WantedLabels) -> Value {
-    let mut patch = taints.build_patch(node);
-
-    let roles = ["etcd", "control-plane", "master"].map(|role| format!("{ROLE_PREFIX}{role}"));
-    for label in roles.iter().chain(labels.server.keys()) {
-        patch["metadata"]["labels"][label] = Value::Null;
+/// The patch that removes everything that marks a Node as a server's. The labels and taints of its pools follow later.
+pub fn for_an_agent(machine: &NodeId) -> Value {
+    let mut patch = json!({});
+    for role in ["etcd", "control-plane", "master"] {
+        patch["metadata"]["labels"][format!("{ROLE_PREFIX}{role}")] = Value::Null;
     }
 
     patch["metadata"]["annotations"] = json!({

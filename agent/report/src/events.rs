@@ -36,7 +36,7 @@ fn reason(remedy: &Remedy) -> Option<&'static str> {
         Remedy::Settle { .. } | Remedy::Readmit { .. } => "BackInService",
         Remedy::Free { .. } => "VolumesFreed",
         Remedy::Forget { .. } => "MachineGone",
-        Remedy::Label { .. } | Remedy::MarkSilent { .. } => return None,
+        Remedy::MarkSilent { .. } => return None,
     })
 }
 

@@ -64,6 +64,12 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     if args.worker {
         refuse_shared_password(&own.k3s)?;
     }
+    if let Some(pool) = &ctx.flags.pool {
+        ensure!(
+            own.pools.find_named(pool).is_some(),
+            "the cluster has no pool {pool}. To create it: muster config set pools.{pool}.labels '[]'"
+        );
+    }
     let keys = own.cluster_keys().context("this machine has no cluster token")?;
     let token =
         own.token.cluster().filter(|_| !args.worker).map_or(keys.worker_token.expose(), Secret::expose);
@@ -137,6 +143,9 @@ fn files(
     let mut document = json!({ "founding": "never", "token-file": TOKEN_FILE, "seeds": [] });
     if worker {
         document["role"] = "agent".into();
+    }
+    if let Some(pool) = &flags.pool {
+        document["pool"] = pool.as_str().into();
     }
     let [own, all] =
         [&env.clone().without_cluster(), env].map(|env| copied(explicit_settings(root, env, flags), worker));

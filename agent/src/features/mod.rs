@@ -13,6 +13,7 @@ mod k3s_upgrade;
 mod leftovers;
 mod local_volumes;
 pub(crate) mod muster_upgrade;
+mod node_pools;
 mod node_protection;
 mod passwords;
 mod pod_tests;
@@ -49,6 +50,7 @@ pub fn list() -> DriverList {
         .with::<pruning::PruningDriver>()
         .with::<leftovers::LeftoverDriver>()
         .with::<node_protection::ProtectionDriver>()
+        .with::<node_pools::PoolDriver>()
         .with::<consent::ConsentDriver>()
 }
 

@@ -1,6 +1,6 @@
 //! Muster's writes to the Kubernetes API.
 
-use muster_core::footprint::Field::{Annotation, Condition, ConfiguredLabels, Finalizers, Label, Spec};
+use muster_core::footprint::Field::{Annotation, Condition, Finalizers, Label, Spec};
 use muster_core::footprint::Verb::{Create, Delete, Patch, Update};
 use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
@@ -80,21 +80,12 @@ const WRITES: &[Write] = &[
                 Label("node-role.kubernetes.io/master"),
                 Annotation(ETCD_NAME),
                 Annotation(ETCD_ADDRESS),
-                Spec("taints"),
             ],
         )],
         purpose: Purpose {
-            why: "A machine keeps its Node when its role changes. Only the taints of `node-taint` are exchanged",
+            why: "A machine keeps its Node when its role changes",
             stopped_by: NO_HEALING,
             undone: "With the next change of its role",
-        },
-    },
-    Write {
-        requests: &[patch("nodes", "*", &[Label(muster_core::types::zones::LABEL), ConfiguredLabels])],
-        purpose: Purpose {
-            why: "A kubelet may not set every label itself",
-            stopped_by: NO_HEALING,
-            undone: "Change the setting, then remove the label",
         },
     },
     Write {

@@ -20,7 +20,7 @@ fn render_table(rows: Vec<(String, Purpose)>) -> String {
 fn describe_field(field: &Field<'_>) -> String {
     match field {
         Field::Label(key) => format!("label `{key}`"),
-        Field::ConfiguredLabels => "the labels of `labels.on-servers` and `labels.on-agents`".to_owned(),
+        Field::ConfiguredLabels => "the labels of `pools` and `node-label`".to_owned(),
         Field::Annotation(key) => format!("annotation `{key}`"),
         Field::Spec(key) => format!("`spec.{key}`"),
         Field::Finalizers => "`metadata.finalizers`".to_owned(),

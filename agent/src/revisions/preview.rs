@@ -8,6 +8,7 @@ use muster_config::files::content::list_objects;
 use muster_config::files::file_kinds::{FileKind, REGISTRIES};
 use muster_config::{Loaded, items};
 use muster_core::config::DatastoreSettings;
+use muster_core::config::pools::ignore_startup_taint;
 use muster_core::config::revisions::Revision;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{CaHash, url_host};
@@ -105,10 +106,11 @@ fn render(
 
     let k3s = own::with_users_keys(&settings.k3s, paths).0;
     let passwords = Passwords::of(settings);
-    let spec = match role {
+    let mut spec = match role {
         K3sRole::Server => K3sSpec::disarmed_server(&node, &k3s, paths, &passwords, ca, None)?,
         K3sRole::Agent => K3sSpec::agent(&node, &k3s, paths, &passwords.agent, ca, address)?,
     };
+    ignore_startup_taint(&mut spec.keys);
 
     let mut text =
         json!([spec.keys, read_drop_ins(paths, revision), state.files.get(REGISTRIES)]).to_string();

@@ -365,8 +365,6 @@ impl ClusterOps for InMemory<'_, '_> {
             NodeChange::OrderReboot => give(Order::Reboot),
             NodeChange::Gone(gone) => self.one.tell_gone(cluster, &node.name, gone),
             NodeChange::Silent => Outcome::Failed("the simulated kubelets have no Leases".to_owned()),
-            // No history asks for labels.
-            NodeChange::Labels(_) => Outcome::Done,
             NodeChange::Settle => {
                 self.one.world.machine(self.one.number).healer.forget_drain(&node.name);
                 self.one.change(cluster, &node.name, |node| (node.order, node.cordoned) = (None, false))

@@ -9,6 +9,7 @@ pub(super) mod k3s_keys;
 pub(super) mod names;
 mod networks;
 pub(super) mod node_labels;
+mod pools;
 pub(super) mod remarks;
 pub(super) mod words;
 
@@ -31,7 +32,7 @@ use muster_core::identity::successor::follows;
 use muster_core::identity::{Birth, GroupToken};
 use muster_core::profile::row;
 use muster_core::types::Secret;
-use muster_core::types::labels::{self, WantedLabels};
+use muster_core::types::labels;
 
 use super::keys::{Key, Value, ValueKind};
 use super::merge::Merged;
@@ -157,7 +158,7 @@ impl<'a> Checker<'a> {
         let monitor_url_file = self.text(Key::MonitorUrlFile, names::absolute);
         let state_dir = self.text(Key::StateDir, names::absolute);
         let run_dir = self.text(Key::RunDir, names::absolute);
-        let k3s = self.k3s(secrets.as_ref());
+        let mut k3s = self.k3s(secrets.as_ref());
         if let (Some(state), Some(k3s)) = (&state_dir, &k3s)
             && state.starts_with(&k3s.data_dir)
         {
@@ -168,11 +169,10 @@ impl<'a> Checker<'a> {
         let (api_addresses, floating_address) = self.api(&node_ips);
         let discovery = self.discovery(is_lone(self.merged));
         let timing = self.timing();
-        let label = |text: &str| labels::parse(text).map_err(anyhow::Error::msg);
-        let labels = WantedLabels {
-            server: self.list(Key::LabelsServer, label).into_iter().collect(),
-            agent: self.list(Key::LabelsAgent, label).into_iter().collect(),
-        };
+        let (pool, pools) = (self.own_pool(), self.pools());
+        if let Some(k3s) = &mut k3s {
+            self.add_pool_flags(k3s, pool.as_deref(), &pools);
+        }
         let healing = self.healing();
         let mut backups = self.backups();
         let secrets = secrets?;
@@ -215,7 +215,8 @@ impl<'a> Checker<'a> {
             timing,
             healing,
             backups,
-            labels,
+            pool,
+            pools,
         })
     }
 

@@ -5,28 +5,12 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{anyhow, bail};
+use anyhow::{anyhow, bail, ensure};
 use muster_core::types::labels;
 use serde_json::Value;
 
 use super::k3s_keys::strings;
 
-/// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
-const ALLOWED: [&str; 11] = [
-    "kubernetes.io/hostname",
-    "kubernetes.io/os",
-    "kubernetes.io/arch",
-    "beta.kubernetes.io/os",
-    "beta.kubernetes.io/arch",
-    "beta.kubernetes.io/instance-type",
-    "node.kubernetes.io/instance-type",
-    "topology.kubernetes.io/zone",
-    "topology.kubernetes.io/region",
-    "failure-domain.beta.kubernetes.io/zone",
-    "failure-domain.beta.kubernetes.io/region",
-];
-/// Domains in which a kubelet may set any label.
-const FREE: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 /// The refused entries in a table of k3s's keys, each as the key, the label or taint, and the reason.
@@ -49,16 +33,14 @@ fn label(text: &str) -> anyhow::Result<()> {
     // `key` alone is a label without a value.
     let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
     let (key, _) = labels::parse(&whole).map_err(anyhow::Error::msg)?;
-    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-    let within = |of: &str| domain == of || domain.strip_suffix(of).is_some_and(|rest| rest.ends_with('.'));
-    let reserved = within("kubernetes.io") || within("k8s.io");
-    if !reserved || ALLOWED.contains(&key.as_str()) || FREE.iter().any(|free| within(free)) {
-        return Ok(());
-    }
-    bail!("a kubelet may not set this label itself. Put it under labels.on-servers or labels.on-agents")
+    ensure!(
+        !labels::is_reserved(&key),
+        "a kubelet may not set this label itself. Put it under pools.servers.labels or pools.agents.labels"
+    );
+    Ok(())
 }
 
-fn taint(text: &str) -> anyhow::Result<()> {
+pub(super) fn taint(text: &str) -> anyhow::Result<()> {
     let (pair, effect) = text.split_once(':').unwrap_or((text, ""));
     if !EFFECTS.contains(&effect) {
         let meant = EFFECTS.iter().find(|known| known.eq_ignore_ascii_case(effect)).unwrap_or(&EFFECTS[0]);

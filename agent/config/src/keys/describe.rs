@@ -71,7 +71,11 @@ mod tests {
         ["", "k3s", "host", "api", "balancer", "labels", "healing", "backup", "timing", "discovery"];
 
     fn section(key: Key) -> &'static str {
-        key.name().split_once('.').map_or("", |(section, _)| section)
+        if key == Key::Pools {
+            "labels"
+        } else {
+            key.name().split_once('.').map_or("", |(section, _)| section)
+        }
     }
 
     fn table(section: &str) -> String {

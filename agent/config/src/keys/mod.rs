@@ -153,6 +153,8 @@ keys! {
     Zone "zone" Machine Workers Text None,
         "The failure domain of this machine: 1 to 63 letters, digits, `-`, `_` and `.`. Servers are spread over zones, and the Node gets the label `topology.kubernetes.io/zone`.",
         "what the cloud's metadata says";
+    Pool "pool" Machine Workers Text None,
+        "The [node pool](node-pools.md) of this machine, such as `gpu`.";
     Founding "founding" ["auto", "never"] Machine Workers Text text("auto"),
         "Whether this machine may help to create a cluster: `auto` or `never`. Use `never` for machines that you add to a cluster.";
     FoundingUntil "founding-until" Cluster Workers Text None,
@@ -356,10 +358,12 @@ keys! {
         "How long the list of machines must be stable before one machine starts to create the cluster, up to 600,000 ms.";
     NomineePatienceMs "timing.nominee-patience-ms" Cluster Workers Whole whole(Timing::default().nominee_patience_ms),
         "How long that machine may take before the next one tries, 1,000 to 3,600,000 ms.";
+    Pools "pools" Cluster Workers Table table(),
+        "The [node pools](node-pools.md). Each is a section `[pools.NAME]` with `labels`, `taints` and flags of k3s's agent. `[pools.servers]` and `[pools.agents]` apply to every machine of that role.";
     LabelsServer "labels.on-servers" Cluster Workers List list(&[]),
-        "Labels for the Node of every server, as `key=value`. Muster sets them through the API, so `node-role.kubernetes.io/...` works. A label that you delete here stays on the Node.";
+        "More labels for `pools.servers`, as `key=value`.";
     LabelsAgent "labels.on-agents" Cluster Workers List list(&[]),
-        "Labels for the Node of every agent, as `key=value`.";
+        "More labels for `pools.agents`, as `key=value`.";
     HealingMode "healing.mode" ["auto", "off"] Cluster Workers Text text("auto"),
         "Whether dead servers are [replaced](recovery.md): `auto`, or `off` to only report them.";
     HealingGraceS "healing.grace-s" Cluster Workers Whole whole(Healing::default().grace.as_secs()),
@@ -401,6 +405,12 @@ keys! {
 impl Key {
     pub(super) fn named(name: &str) -> Option<Key> {
         Key::ALL.iter().copied().find(|key| key.name() == name)
+    }
+
+    /// The table of a full name, and the entry in it: `k3s.agent-config` and `v`, or `pools` and `gpu.labels`.
+    pub(super) fn of_entry(name: &str) -> Option<(Key, &str)> {
+        let mut tables = Key::ALL.iter().filter(|key| key.kind() == ValueKind::Table);
+        tables.find_map(|key| Some((*key, name.strip_prefix(key.name())?.strip_prefix('.')?)))
     }
 
     /// The environment variable that sets the key: `MUSTER_K3S_VERSION`.

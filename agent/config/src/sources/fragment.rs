@@ -1,5 +1,6 @@
 //! One TOML drop-in: every key optional, every value with its line, unknown keys refused.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, bail};
@@ -99,6 +100,9 @@ impl Reader<'_> {
                 }
             } else if let Some(key) = Key::named(&full) {
                 match value_of_kind(key.kind(), value.get_ref()) {
+                    Ok(Value::Table(pools)) if key == Key::Pools => {
+                        into.insert(key, (Value::Table(flatten_pools(pools)), self.line(at)));
+                    }
                     Ok(value) => {
                         into.insert(key, (value, self.line(at)));
                     }
@@ -142,6 +146,24 @@ fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> 
         (ValueKind::Table, DeValue::Table(table)) => Value::Table(entries(table)?),
         (_, other) => bail!(found(other)),
     })
+}
+
+/// One entry for each key of each pool, such as `gpu.labels`. An empty pool needs one too, or it would not exist.
+fn flatten_pools(pools: BTreeMap<String, Json>) -> BTreeMap<String, Json> {
+    let mut flat = BTreeMap::new();
+    for (pool, section) in pools {
+        match section {
+            Json::Object(keys) if keys.is_empty() => {
+                _ = flat.insert(format!("{pool}.labels"), Json::Array(Vec::new()))
+            }
+            Json::Object(keys) => {
+                flat.extend(keys.into_iter().map(|(key, value)| (format!("{pool}.{key}"), value)))
+            }
+            // An invitation writes the entries in this form.
+            entry => _ = flat.insert(pool, entry),
+        }
+    }
+    flat
 }
 
 fn entries<T: FromIterator<(String, Json)>>(table: &DeTable<'_>) -> anyhow::Result<T> {

@@ -27,11 +27,14 @@ const OVERRIDE: &str = "/etc/muster/override.toml";
 
 /// The key of a full name, and the flag if the name is of one entry in a table.
 fn split(name: &str) -> anyhow::Result<(Key, Option<&str>)> {
-    let entry = name.rsplit_once('.').and_then(|(table, flag)| Some((Key::named(table)?, Some(flag))));
-    match entry.or_else(|| Some((Key::named(name)?, None))) {
-        Some((key, flag)) if (key.kind() == ValueKind::Table) == flag.is_some() => Ok((key, flag)),
-        Some((key, None)) => bail!("name one flag, such as {}.kubelet-arg", key.name()),
-        _ => bail!("unknown key `{}`; {}", show::escaped(name), fragment::unknown_hint(name)),
+    if let Some((table, entry)) = Key::of_entry(name) {
+        return Ok((table, Some(entry)));
+    }
+    match Key::named(name) {
+        Some(Key::Pools) => bail!("name one key of a pool, such as pools.gpu.labels"),
+        Some(key) if key.kind() == ValueKind::Table => bail!("name one flag, such as {name}.kubelet-arg"),
+        Some(key) => Ok((key, None)),
+        None => bail!("unknown key `{}`; {}", show::escaped(name), fragment::unknown_hint(name)),
     }
 }
 
@@ -120,15 +123,15 @@ pub fn list_cluster_keys() -> impl Iterator<Item = &'static str> {
 pub fn values_of(path: &Path, text: &str) -> Result<BTreeMap<String, Json>, ConfigError> {
     let mut values = BTreeMap::new();
     for (key, (value, _)) in fragment::parse(path, text)? {
-        match value {
-            Value::Table(table) => {
-                values
-                    .extend(table.into_iter().map(|(flag, value)| (format!("{}.{flag}", key.name()), value)));
-            }
-            value => _ = values.insert(key.name().to_owned(), value.json()),
-        }
+        values.extend(flatten(key, &value));
     }
     Ok(values)
+}
+
+/// A value by its full name. A table has one for each entry.
+pub(crate) fn flatten(key: Key, value: &Value) -> Vec<(String, Json)> {
+    let Value::Table(table) = value else { return vec![(key.name().to_owned(), value.json())] };
+    table.iter().map(|(entry, value)| (format!("{}.{entry}", key.name()), value.clone())).collect()
 }
 
 /// A value for people, with its secrets masked.

@@ -7,6 +7,7 @@ pub mod k3s_changes;
 pub mod k3s_flags;
 pub mod next_token;
 mod next_worker_token;
+pub mod pools;
 pub mod revisions;
 pub mod settings;
 #[doc(hidden)]

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use super::discovery::DiscoverySettings;
 use super::k3s_flags::{Whose, whose};
+use super::pools::Pools;
 use crate::database::{DatabaseKind, DatabaseTrust, authority};
 use crate::founding::{FoundingDays, Parameters};
 use crate::gossip::WantedRole;
 use crate::identity::{BackupKey, ClusterKeys, GroupToken, WorkerKeys};
-use crate::types::labels::WantedLabels;
 use crate::types::{Secret, url_host};
 
 /// The program that forwards connections on a dedicated balancer.
@@ -416,8 +416,9 @@ pub struct Settings {
     pub timing: Timing,
     pub healing: Healing,
     pub backups: BackupSettings,
-    /// Labels that the healer sets on Nodes.
-    pub labels: WantedLabels,
+    /// The pool that this machine names. Its flags are part of `k3s`.
+    pub pool: Option<String>,
+    pub pools: Pools,
 }
 
 impl Settings {

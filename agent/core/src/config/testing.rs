@@ -109,7 +109,8 @@ fn defaults() -> Settings {
         timing: Timing::default(),
         healing: Healing::default(),
         backups: BackupSettings::default(),
-        labels: Default::default(),
+        pool: None,
+        pools: Default::default(),
     }
 }
 

@@ -38,7 +38,6 @@ pub enum Fault {
     PodsByOtherInterface { used: (String, IpAddr), own: (String, IpAddr) },
     NodeAddressGone { address: IpAddr, interface: String },
     VariablesIgnored(Foreign),
-    TaintWeakened { node: String, wanted: String, present: String },
     VersionOverruled { named: String, cluster_has: String },
     ImagesMissing { release: String, cause: String },
     ImagesMayBeOld { release: String, cause: String },
@@ -193,16 +192,6 @@ impl Fault {
                 Rule::K3sVariableIgnored,
                 format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", ")),
                 "Muster decides it; remove the line, or set the key of that name in muster.toml",
-            ),
-            Self::TaintWeakened { node, wanted, present } => Why::new(
-                Rule::TaintWeakened,
-                format!(
-                    "{node} has the taint {present} instead of {wanted}, which would have evicted or stranded pods"
-                ),
-                format!(
-                    "move its pods and local volumes away, or let the pods tolerate the taint. Only then: \
-                     kubectl taint node {node} {wanted}"
-                ),
             ),
             Self::VersionOverruled { named, cluster_has } => Why::new(
                 Rule::K3sVersionOverruled,

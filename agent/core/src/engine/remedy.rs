@@ -3,7 +3,6 @@
 //! The guard of [`crate::decide::Act::Heal`] has just allowed the remedy. The Node and the members are read
 //! once more here, so that it cannot affect another one of the same name.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Outcome;
@@ -25,7 +24,6 @@ pub enum NodeChange<'a> {
     OrderReboot,
     /// Removes Muster's order and cordon.
     Settle,
-    Labels(&'a BTreeMap<String, String>),
     /// Sets its Ready condition to Unknown. A kubelet that runs sets it back.
     Silent,
     /// Marks its machine as permanently gone for Kubernetes, or removes that mark.
@@ -119,7 +117,6 @@ pub async fn carry_out<H: ClusterOps>(ops: &mut H, remedy: &Remedy) -> Outcome {
         }
         Remedy::Reboot { forced, .. } => ops.drain(&node, DrainFor::Reboot { forced: *forced }).await,
         Remedy::Leave { .. } | Remedy::DrainSelf { .. } => ops.drain(&node, DrainFor::Leave).await,
-        Remedy::Label { labels, .. } => ops.change_node(&node, NodeChange::Labels(labels)).await,
         Remedy::Withdraw { .. } | Remedy::Settle { .. } => ops.change_node(&node, NodeChange::Settle).await,
         Remedy::MarkSilent { .. } if node.is_left_behind() => Outcome::AlreadySo,
         Remedy::MarkSilent { instance, .. } if node.instance.as_ref() != Some(instance) => {

@@ -1,7 +1,4 @@
-//! Labels that a kubelet may not set itself, such as `node-role.kubernetes.io/*`: set through the API by the
-//! healer, from the configuration that all machines share.
-
-use std::collections::BTreeMap;
+//! Muster's labels and annotations, and Kubernetes's rules for labels and taints.
 
 use super::zones::LABEL;
 
@@ -10,6 +7,8 @@ use super::zones::LABEL;
 pub const IDENTITY: &str = "muster.internal/identity";
 /// Annotation on a Node or a local volume, with the [`super::Instance`] of its machine.
 pub const INSTANCE: &str = "muster.internal/instance";
+/// Node annotation with the labels and taints that Muster has set there, as JSON.
+pub const APPLIED: &str = "muster.internal/applied";
 /// Node annotation that keeps the cluster autoscaler from removing a machine.
 pub const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
 /// Node label with the role that the healer wants a machine to take.
@@ -30,47 +29,35 @@ pub const FAST_FAILOVER: &str = "muster.internal/fast-failover";
 /// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// A Node with its labels, as the API lists it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Labelled {
-    pub name: String,
-    pub server: bool,
-    pub labels: BTreeMap<String, String>,
+/// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
+const ALLOWED: [&str; 11] = [
+    "kubernetes.io/hostname",
+    "kubernetes.io/os",
+    "kubernetes.io/arch",
+    "beta.kubernetes.io/os",
+    "beta.kubernetes.io/arch",
+    "beta.kubernetes.io/instance-type",
+    "node.kubernetes.io/instance-type",
+    "topology.kubernetes.io/zone",
+    "topology.kubernetes.io/region",
+    "failure-domain.beta.kubernetes.io/zone",
+    "failure-domain.beta.kubernetes.io/region",
+];
+/// Domains in which a kubelet may set any label.
+const FREE: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
+
+/// Whether only an administrator may set a label. The rules are those of `IsKubeletLabel` in Kubernetes.
+pub fn is_reserved(key: &str) -> bool {
+    let domain = key.split_once('/').map_or("", |(domain, _)| domain);
+    let within = |of: &str| domain == of || domain.strip_suffix(of).is_some_and(|rest| rest.ends_with('.'));
+    (within("kubernetes.io") || within("k8s.io")) && !ALLOWED.contains(&key) && !FREE.into_iter().any(within)
 }
 
-/// The labels that machines of a role should have.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct WantedLabels {
-    pub server: BTreeMap<String, String>,
-    pub agent: BTreeMap<String, String>,
-}
-
-impl WantedLabels {
-    pub fn is_empty(&self) -> bool {
-        self.server.is_empty() && self.agent.is_empty()
-    }
-}
-
-/// The first Node that lacks labels, and the labels to set on it: the configured ones, and the zone that its
-/// machine claims, looked up by the Node's name. A label that is no longer configured stays, because its
-/// owner is unknown.
-pub fn missing(
-    nodes: &[Labelled],
-    wanted: &WantedLabels,
-    zones: &BTreeMap<&str, &str>,
-) -> Option<(String, BTreeMap<String, String>)> {
-    nodes.iter().find_map(|node| {
-        let of_role = if node.server { &wanted.server } else { &wanted.agent };
-        let zone = zones.get(node.name.as_str()).filter(|_| !of_role.contains_key(LABEL));
-        let set: BTreeMap<String, String> = of_role
-            .iter()
-            .map(|(key, value)| (key.as_str(), value.as_str()))
-            .chain(zone.map(|zone| (LABEL, *zone)))
-            .filter(|(key, value)| node.labels.get(*key).map(String::as_str) != Some(*value))
-            .map(|(key, value)| (key.to_owned(), value.to_owned()))
-            .collect();
-        (!set.is_empty()).then(|| (node.name.clone(), set))
-    })
+/// Whether Kubernetes or a cloud's controller manages a taint, and acts on it.
+pub fn is_system_taint(taint: &str) -> bool {
+    ["node.kubernetes.io/", "node.cloudprovider.kubernetes.io/"]
+        .iter()
+        .any(|domain| taint.trim().starts_with(domain))
 }
 
 /// Why Kubernetes would refuse a label.
@@ -132,37 +119,6 @@ mod tests {
         for bad in ["", "a b", "-a", "a=b", "ä", &"x".repeat(64)] {
             assert!(zone(bad).is_err(), "{bad}");
         }
-    }
-
-    fn map(text: &str) -> BTreeMap<String, String> {
-        text.split_whitespace().map(|pair| parse(pair).unwrap()).collect()
-    }
-
-    #[test]
-    fn only_what_differs_is_set_and_by_role() {
-        let node =
-            |name: &str, server, labels: &str| Labelled { name: name.into(), server, labels: map(labels) };
-        let wanted = WantedLabels {
-            server: map("tier=control"),
-            agent: map("node-role.kubernetes.io/worker=true tier=work"),
-        };
-        let done = [
-            node("a", true, "tier=control x=y"),
-            node("b", false, "node-role.kubernetes.io/worker=true tier=work"),
-        ];
-        let none = BTreeMap::new();
-        assert_eq!(missing(&done, &wanted, &none), None);
-        // The zone label is also set, on the machine that claims the zone. A configured value for that label
-        // takes precedence.
-        let zones = BTreeMap::from([("b", "rack-1"), ("c", "rack-2")]);
-        let (name, set) = missing(&done, &wanted, &zones).unwrap();
-        assert_eq!((name.as_str(), set), ("b", map("topology.kubernetes.io/zone=rack-1")));
-        let told = WantedLabels { agent: map("topology.kubernetes.io/zone=x"), ..WantedLabels::default() };
-        assert_eq!(missing(&done[1..], &told, &zones).unwrap().1, told.agent);
-        let late = [done[0].clone(), node("b", false, "tier=control")];
-        let (name, set) = missing(&late, &wanted, &none).unwrap();
-        assert_eq!((name.as_str(), set), ("b", wanted.agent.clone()));
-        assert_eq!(missing(&late, &WantedLabels::default(), &none), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 
 use muster_config::files::file_kinds::{AUDIT, CREDENTIAL_PROVIDERS, FileKind, path_of};
 use muster_config::items;
+use muster_core::config::pools::ignore_startup_taint;
 use muster_core::decide::K3sFileFault;
 use muster_core::k3s::facts::ForeignKind;
 use muster_core::types::{KeyState, Known, Why, chain};
@@ -48,7 +49,8 @@ impl Started {
     /// The settings that k3s would start with now. `None` if any of them cannot be read.
     pub fn now(paths: &Paths) -> Option<Self> {
         let mut parts = BTreeMap::new();
-        let config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
+        let mut config = read_mapping(text_for_k3s(&paths.config()).yes()?).ok()?;
+        ignore_startup_taint(&mut config);
         let identity = ["node-ip", "node-name"].map(|key| config.get(key).and_then(Value::as_str));
         let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
         for (key, value) in &config {

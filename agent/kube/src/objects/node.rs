@@ -22,7 +22,7 @@ pub struct NodeSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Taint {
     pub key: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "none_if_empty", skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     pub effect: String,
     /// A patch replaces the whole list, so it must write these back.

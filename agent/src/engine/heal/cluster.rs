@@ -17,7 +17,7 @@ use muster_k3s::facts::ListedMember;
 use muster_kube::CONTROL_PLANE;
 use muster_kube::former_server::FORMER_SERVER;
 use muster_kube::objects::node::Node;
-use muster_kube::taints::TaintChange;
+use muster_kube::pools::NodeUpdate;
 use muster_sys::edge::clock;
 use serde_json::{Value, json};
 
@@ -119,11 +119,8 @@ impl Real {
             return Ok(Outcome::Refused("this node is not a server".to_owned()));
         }
         let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
-        // One write for both: the identity shows that the taints are done, too.
-        let fields = |node: &Node, taints: &TaintChange| {
-            let has_taints = node.metadata.annotation(IDENTITY) == Some(self.node.id.as_str());
-            let mut patch = if has_taints { json!({}) } else { taints.build_patch(node) };
-            patch["metadata"]["annotations"] = json!({ IDENTITY: self.node.id.as_str() });
+        let fields = |node: &Node| {
+            let mut patch = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
             if self.database.is_used() {
                 patch["metadata"]["labels"] = json!({ CONTROL_PLANE: "true" });
             }
@@ -136,8 +133,12 @@ impl Real {
         let api = surveyor.kube().required(NO_ADMIN)?;
         let edit = async {
             let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
-            let taints = api.plan_taints(&node, K3sRole::Server, &k3s).await?;
-            api.edit_node(&node.name, &node.uid, |node: &Node| fields(node, &taints)).await?;
+            if !node.annotations.contains_key(IDENTITY)
+                && let Some(update) = NodeUpdate::for_promoted(&node, &self.settings.pools, &k3s)
+            {
+                api.update_node(&update).await?;
+            }
+            api.edit_node(&node.name, &node.uid, fields).await?;
             anyhow::Ok(Outcome::Done)
         };
         let outcome = edit.await;
@@ -162,9 +163,7 @@ impl Real {
     ) -> anyhow::Result<Outcome> {
         let surveyor = self.surveyor();
         let api = surveyor.kube().required(NO_ADMIN)?;
-        let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
-        let outcome =
-            NameRequest { name, by, seen_dead, is_agent }.grant(&api, &k3s, &self.settings.labels).await?;
+        let outcome = NameRequest { name, by, seen_dead, is_agent }.grant(&api).await?;
         if outcome == Outcome::Done {
             self.k3s.forget();
         }
@@ -238,7 +237,6 @@ impl ClusterOps for Real {
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome {
         match change {
             NodeChange::Settle => self.survey.forget_drain(&node.name),
-            NodeChange::Labels(_) => self.survey.forget_labels(),
             NodeChange::OrderServer(_)
             | NodeChange::OrderReboot
             | NodeChange::Silent
@@ -260,7 +258,6 @@ impl ClusterOps for Real {
                     .await
             }
             NodeChange::OrderReboot => merge(json!({ "labels": order_labels(node, Order::Reboot) })).await,
-            NodeChange::Labels(labels) => merge(json!({ "labels": labels })).await,
             NodeChange::Settle => api.uncordon(name, uid).await,
         };
         result.map_or_else(|error| Outcome::Failed(chain(&error)), |()| Outcome::Done)

@@ -36,9 +36,6 @@ impl Real {
             loopback: loopback(&self.settings.k3s.service_cidr),
             role: K3sRole::Server,
             target: self.settings.servers,
-            labels: !self.settings.labels.is_empty()
-                || self.settings.zone.is_some()
-                || !self.settings.discovery.clouds.is_empty(),
             wake: std::sync::Arc::clone(&self.wake),
         }
     }

@@ -1,10 +1,7 @@
 //! Frees a name for a machine that asks to join under it.
 
-use muster_core::config::K3sSettings;
 use muster_core::engine::Outcome;
-use muster_core::k3s::K3sRole;
 use muster_core::types::NodeId;
-use muster_core::types::labels::WantedLabels;
 use muster_kube::{KubeApi, former_server};
 
 use super::census::node_seen;
@@ -18,12 +15,7 @@ pub(super) struct NameRequest<'a> {
 }
 
 impl NameRequest<'_> {
-    pub(super) async fn grant(
-        &self,
-        api: &KubeApi<'_>,
-        k3s: &K3sSettings,
-        labels: &WantedLabels,
-    ) -> anyhow::Result<Outcome> {
+    pub(super) async fn grant(&self, api: &KubeApi<'_>) -> anyhow::Result<Outcome> {
         let Self { name, by, seen_dead, is_agent } = *self;
         if let Some(node) = api.node(name).await.into_result()? {
             let keeps_node = is_agent && former_server::belongs_to(&node, by);
@@ -33,9 +25,7 @@ impl NameRequest<'_> {
             if !keeps_node {
                 return Ok(self.report("node", api.delete_node(name, &node.uid).await?));
             }
-            let taints = api.plan_taints(&node, K3sRole::Agent, k3s).await?;
-            api.edit_node(name, &node.uid, |node: &_| former_server::for_an_agent(node, by, &taints, labels))
-                .await?;
+            api.merge_node(name, former_server::for_an_agent(by), Some(&node.uid)).await?;
         }
 
         let Some(uid) = api.node_password(name).await.into_result()? else { return Ok(Outcome::AlreadySo) };
@@ -57,7 +47,6 @@ impl NameRequest<'_> {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::config::testing::settings;
     use muster_core::founding::testing::id;
     use muster_core::types::labels::IDENTITY;
     use serde_json::json;
@@ -90,8 +79,7 @@ mod tests {
             }
         });
 
-        let ours = settings(&[]);
-        let outcome = machine.call_api(async |api| request.grant(api, &ours.k3s, &ours.labels).await);
+        let outcome = machine.call_api(async |api| request.grant(api).await);
         objects.retain(|path| machine.with_story(|_, outside| !outside.api.has(path)));
         assert_eq!(matches!(outcome, Ok(Outcome::Done)), !objects.is_empty(), "{outcome:?}");
         objects

@@ -12,7 +12,7 @@ use muster_core::decide::{Drains, Observed, SurveyReading};
 use muster_core::engine::DrainFor;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
-use muster_core::types::labels::{CORDONED, DESTROYED, Labelled};
+use muster_core::types::labels::{CORDONED, DESTROYED};
 use muster_core::types::{Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_kube::drain::{holds_reboot, refused_evictions, stopping_pods};
@@ -30,7 +30,7 @@ use crate::engine::tasks::{Job, Output, Probe, Sensor};
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all Nodes are listed, while labels or silent machines depend on it.
+/// How often all Nodes are listed, while silent machines depend on it.
 const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
 /// How often they are listed only to be counted.
 const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
@@ -186,11 +186,6 @@ impl Survey {
         });
     }
 
-    /// Drops the cached labels after a change.
-    pub(crate) fn forget_labels(&self) {
-        self.probe.output.amend(|last| last.found.labelled = None);
-    }
-
     /// Drains a machine in the background. Its name is in `draining`, and afterwards in `drained`. Returns
     /// false while another machine is being drained.
     pub(crate) fn drain(
@@ -292,7 +287,7 @@ impl Sensor for Round {
         if steady { STEADY_INTERVAL } else { ALERT_INTERVAL }
     }
 
-    /// The turn and the labels stay until they are too old.
+    /// The turn stays until it is too old.
     fn clear(last: &mut Findings) {
         (last.found.lease, last.found.nodes, last.found.reach) = Default::default();
         last.found.census = None;
@@ -316,8 +311,6 @@ pub(crate) struct Surveyor {
     /// Selects the certificate for Kubernetes. Only a leaving agent uses its kubelet's.
     pub(crate) role: K3sRole,
     pub(crate) target: usize,
-    /// Whether the configuration asks for labels.
-    pub(crate) labels: bool,
     pub(crate) wake: Arc<Notify>,
 }
 
@@ -491,15 +484,13 @@ impl Surveyor {
         Known::Yes(nodes)
     }
 
-    /// Takes the census and reads the labels, if that is due. The list is long in a large cluster.
+    /// Takes the census, if that is due. The list is long in a large cluster.
     async fn list_all_nodes(&self, output: &Output<Findings>, questions: &Questions) {
         let now = clock::since_boot();
-        let is_needed = self.labels || questions.misses_machines || questions.forgets_agents;
+        let is_needed = questions.misses_machines || questions.forgets_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
-        let is_due = |last: &Findings| {
-            last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval)
-                || self.labels && last.found.labelled.is_none()
-        };
+        let is_due =
+            |last: &Findings| last.found.census.as_ref().is_none_or(|census| now >= census.taken + interval);
         if !output.peek(is_due) {
             return;
         }
@@ -511,15 +502,7 @@ impl Surveyor {
         };
 
         let census = take_census(&api, &nodes, questions.forgets_agents, &questions.pod_networks, now).await;
-        let labelled = nodes.into_iter().filter(|node| !node.deleting).map(|node| Labelled {
-            server: node.is_server(),
-            name: node.name,
-            labels: node.labels,
-        });
-        output.amend(|last| {
-            last.found.census = Some(Arc::new(census));
-            last.found.labelled = self.labels.then(|| labelled.collect());
-        });
+        output.amend(|last| last.found.census = Some(Arc::new(census)));
         self.wake.notify_one();
     }
 

@@ -381,12 +381,6 @@ impl K3s {
             let elsewhere = pods::elsewhere(&node.annotations, address, &settings, netif::interface_of);
             self.pods_by_route = elsewhere.is_some();
             warnings.extend(elsewhere);
-            if let Known::Yes(role) = facts.running()
-                && let Some((wanted, present)) = muster_kube::taints::find_weakened(node, role, &settings)
-            {
-                let (node, wanted, present) = (node.name.clone(), wanted.to_string(), present.to_string());
-                warnings.push(Fault::TaintWeakened { node, wanted, present }.why());
-            }
         }
         warnings.extend(seen::without_effect(facts));
         warnings.extend(self.overruled());

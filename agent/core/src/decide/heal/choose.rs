@@ -117,7 +117,6 @@ fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
         | Remedy::Leave { .. }
         | Remedy::Resign { .. }
         | Remedy::Withdraw { .. }
-        | Remedy::Label { .. }
         | Remedy::Settle { .. }
         | Remedy::Forget { .. }
         | Remedy::MarkSilent { .. }

@@ -78,7 +78,6 @@ pub fn asks(remedy: &Remedy) -> Vec<Question> {
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
-        | Remedy::Label { .. }
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. }
         | Remedy::Settle { .. } => Vec::new(),
@@ -150,7 +149,6 @@ pub fn holds(
         | Remedy::DrainSelf { .. }
         | Remedy::Reboot { .. }
         | Remedy::Withdraw { .. }
-        | Remedy::Label { .. }
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. }
         | Remedy::Settle { .. } => Ok(()),

@@ -1,6 +1,5 @@
 //! The changes that the healer can make to a cluster.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
@@ -54,8 +53,6 @@ pub enum Remedy {
     DrainSelf { name: String },
     /// Withdraw an order that was not carried out in time.
     Withdraw { name: String },
-    /// Set labels that a kubelet may not set itself.
-    Label { name: String, labels: BTreeMap<String, String> },
     /// Uncordon a machine that has carried out its order.
     Settle { name: String },
     /// Tell Kubernetes that the kubelet of a terminated agent is silent, before it notices that itself.
@@ -105,7 +102,6 @@ impl Remedy {
             Remedy::Free { name, .. } => (name, "free-volumes"),
             Remedy::Forget { name, .. } => (name, "delete-node"),
             Remedy::Readmit { name } => (name, "readmit"),
-            Remedy::Label { name, .. } => (name, "label-node"),
         }
     }
 }

@@ -13,7 +13,6 @@ use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
 use crate::decide::since::Since;
 use crate::gossip::{Ask, Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
-use crate::types::labels::Labelled;
 use crate::types::receipt::{OrderId, OrderKind};
 use crate::types::{Instance, InstancesSeen, KeyState, Known, NodeId, NodeReady, Pause, Why};
 
@@ -192,8 +191,6 @@ pub struct HealSeen {
     pub nodes: Known<Vec<NodeSeen>>,
     /// Whether `nodes` was read before this server's last remedy, and may not show it.
     pub predates_remedy: bool,
-    /// All Nodes, if the configuration asks for labels. The healer lists them once a minute.
-    pub labelled: Option<Vec<Labelled>>,
     /// The healer's last list of all Nodes.
     pub census: Option<std::sync::Arc<Census>>,
     /// The Nodes whose kubelet has missed a renewal of its Lease. Only a healer in a cloud looks for them.

@@ -1,7 +1,6 @@
 //! Brings the number of servers to the wanted one, once no server is lost.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::healer::{Healer, keeps_place};
@@ -14,7 +13,6 @@ use crate::decide::rules::Case;
 use crate::decide::{change, count_wanted_servers, features};
 use crate::feature::{HealerSeen, Occasion};
 use crate::gossip::{Claim, Peer, WantedRole};
-use crate::types::labels::missing;
 use crate::types::{Rule, Why};
 
 /// How long the number of servers must have been too high before a live one is demoted.
@@ -70,8 +68,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
             unwell: &unwell,
             drained: healer.seen.heal.drained.as_deref(),
         });
-        let Advice { why, remedy } = features::advise_healer(healer.seen, occasion).unwrap_or_default();
-        return Advice { why, remedy: remedy.or_else(|| labels(healer).remedy) };
+        return features::advise_healer(healer.seen, occasion).unwrap_or_default();
     }
     let detail = format!("{voters} of {} servers", healer.wanted_servers());
     let there = |peer: &Peer| {
@@ -111,19 +108,4 @@ pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let stays_itself = case.is_server() && seen.heal.since.departure.began.is_none();
     let is_vacant = staying + usize::from(stays_itself) < count_wanted_servers(seen, settings);
     settings.healing.mode != HealingMode::Off && is_vacant && has_spare
-}
-
-/// Sets labels when there is nothing else to do.
-fn labels(healer: &Healer<'_>) -> Advice {
-    let gossiped = healer.live().map(|claim| (claim.name.as_str(), claim.zone.as_str()));
-    let zones: BTreeMap<&str, &str> = gossiped
-        .chain([(&*healer.seen.node.name, healer.seen.zone(healer.settings))])
-        .filter(|(_, zone)| !zone.is_empty())
-        .collect();
-    let lacking =
-        healer.seen.heal.labelled.as_ref().and_then(|nodes| missing(nodes, &healer.settings.labels, &zones));
-    let Some((name, labels)) = lacking else { return Advice::default() };
-    let words: Vec<String> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let why = Why::new(Rule::LabelsSet, format!("{name} lacks {}", words.join(", ")), "set through the API");
-    Advice::act(why, Remedy::Label { name, labels })
 }

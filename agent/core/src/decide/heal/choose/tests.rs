@@ -129,7 +129,6 @@ impl World {
         settings.healing.mode = self.mode;
         settings.healing.grace = Duration::from_secs(300);
         settings.healing.patience = Duration::from_secs(200);
-        settings.labels.agent = [("tier".to_owned(), "work".to_owned())].into();
         let mut seen = alone(&settings);
         (seen.now, seen.k3s.voter) = (Duration::from_secs(seconds), Known::Yes(true));
         seen.heal = self.seen.clone().into();
@@ -630,12 +629,6 @@ fn servers_are_spread_over_zones() {
     // The fullest zone loses a server.
     assert_eq!(zoned(4, 0, &[]).advice_after(30), acts("surplus-demoted", 4));
     assert_eq!(zoned(4, 0, &[(3, "b"), (4, "c")]).advice_after(30), acts("surplus-demoted", 2));
-    // The Nodes are labelled when there is nothing else to do.
-    let mut with_zone = zoned(3, 1, &[(4, "b")]);
-    let done = [("tier".to_owned(), "work".to_owned())].into();
-    let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: done };
-    with_zone.seen.labelled = Some(vec![agent]);
-    assert_eq!(with_zone.advice_after(10), acts("labels-set", 4));
 }
 
 #[test]
@@ -867,16 +860,6 @@ fn a_server_that_votes_elsewhere_stops_all_healing() {
     world.hears(claim(8, Role::Server), true);
     assert_eq!(world.advice_after(29), waits("members-differ"));
     assert_eq!(world.advice_after(10_000), waits("members-split"));
-}
-
-#[test]
-fn labels_are_set_when_there_is_nothing_else_to_do() {
-    let agent = crate::types::labels::Labelled { name: name(4), server: false, labels: BTreeMap::new() };
-    let mut world = world(3, 1);
-    world.seen.labelled = Some(vec![agent]);
-    assert_eq!(world.advice_after(10), acts("labels-set", 4));
-    world.dies(3);
-    assert_eq!(world.advice_after(10), waits("server-silent"));
 }
 
 #[test]

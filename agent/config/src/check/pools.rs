@@ -1,0 +1,268 @@
+//! Checks `[pools.NAME]`, and adds the flags of this machine's pool to those of k3s.
+//!
+//! The table `pools` is flat, with entries such as `gpu.labels`, so a revision sets each of them by itself.
+
+use std::collections::BTreeMap;
+
+use anyhow::{bail, ensure};
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::{Whose, describes_one_machine, plain_key, whose};
+use muster_core::config::pools::{
+    AGENTS, POOL_LABEL, Pool, Pools, SERVERS, STARTUP_TAINT, is_applied_through_api, is_of_role,
+};
+use muster_core::types::labels;
+use serde_json::{Value, json};
+
+use super::k3s_keys::{self, argument_name, strings};
+use super::{Checker, node_labels};
+use crate::items;
+use crate::keys::Key;
+use crate::problem::{ConfigError, MOST_PROBLEMS, shortened};
+use crate::show::key_of;
+
+type Flags = BTreeMap<String, Value>;
+
+impl Checker<'_> {
+    /// The pool that this machine names. It may be unknown here, until the machine has the cluster's settings.
+    pub(super) fn own_pool(&mut self) -> Option<String> {
+        self.text(Key::Pool, |name| {
+            ensure!(!is_of_role(name), "a machine is in this pool by its role. Remove this setting");
+            check_name(name)?;
+            Ok(name.to_owned())
+        })
+    }
+
+    pub(super) fn pools(&mut self) -> Pools {
+        let mut pools = BTreeMap::<String, Pool>::new();
+        for (name, key) in [(SERVERS, Key::LabelsServer), (AGENTS, Key::LabelsAgent)] {
+            for (label, value) in self.list(key, |text| Ok(labels::parse(text)?)) {
+                pools.entry(name.to_owned()).or_default().labels.insert(label, value);
+            }
+        }
+
+        for (entry, value) in self.merged.table(Key::Pools) {
+            let Err(reason) = add_entry(&mut pools, &entry, &value) else { continue };
+            if self.problems.len() < MOST_PROBLEMS {
+                let parts: Vec<String> = entry.splitn(2, '.').map(key_of).collect();
+                let (key, place) = (format!("pools.{}", parts.join(".")), self.merged.origin(Key::Pools));
+                let reason = format!("{reason:#}");
+                self.problems.push(ConfigError::Refused { key, value: "***".into(), place, reason });
+            }
+        }
+        Pools(pools)
+    }
+
+    /// A machine keeps the flags of its pool in both roles, because its hardware and its pods stay the same.
+    pub(super) fn add_pool_flags(&self, k3s: &mut K3sSettings, own: Option<&str>, pools: &Pools) {
+        let table = self.merged.table(Key::Pools);
+        for (is_server, flags) in [(true, &mut k3s.server_config), (false, &mut k3s.agent_config)] {
+            if let Some(own) = own {
+                for (entry, value) in &table {
+                    let (pool, key) = entry.split_once('.').unwrap_or_default();
+                    if pool == own && !is_applied_through_api(key) {
+                        add_flag(flags, plain_key(key), value);
+                    }
+                }
+                add_flag(flags, "node-label", &json!([format!("{POOL_LABEL}={own}")]));
+            }
+            if own.is_some() || !pools.for_node(is_server, None).taints.is_empty() {
+                add_flag(flags, "node-taint", &json!([STARTUP_TAINT]));
+            }
+        }
+    }
+}
+
+/// A pool's flag replaces the general one. In a list, it replaces only the items of the same name.
+fn add_flag(flags: &mut Flags, flag: &str, value: &Value) {
+    let spelling = flags.keys().find(|key| plain_key(key) == flag).map_or(flag, String::as_str).to_owned();
+    let general = flags.entry(spelling).or_insert_with(|| json!([]));
+    if !value.is_array() && !flag.ends_with("-arg") && flag != "node-taint" {
+        *general = value.clone();
+        return;
+    }
+
+    let replaced: Vec<String> = strings(value).map(argument_name).collect();
+    let stays = |item: &&Value| item.as_str().is_none_or(|text| !replaced.contains(&argument_name(text)));
+    *general = items(general).filter(stays).chain(items(value)).cloned().collect();
+}
+
+/// The name becomes the value of a label, and a part of a key.
+fn check_name(name: &str) -> anyhow::Result<()> {
+    ensure!(
+        super::names::is_flag(name) && name.len() <= 63 && !name.ends_with('-'),
+        "a pool's name has up to 63 characters of a-z, 0-9 and hyphen, with a letter first and no hyphen last"
+    );
+    Ok(())
+}
+
+fn add_entry(pools: &mut BTreeMap<String, Pool>, entry: &str, value: &Value) -> anyhow::Result<()> {
+    let Some((name, key)) = entry.split_once('.') else {
+        bail!("each pool is a section of its own, such as [pools.gpu]");
+    };
+    check_name(name)?;
+    let pool = pools.entry(name.to_owned()).or_default();
+
+    match plain_key(key) {
+        "labels" => {
+            for text in list_texts(value)? {
+                let (label, value) = labels::parse(text).map_err(|reason| about(text, &reason))?;
+                ensure!(label != POOL_LABEL, "{POOL_LABEL} is Muster's own label");
+                ensure!(
+                    is_of_role(name) || !labels::is_reserved(&label),
+                    "Kubernetes reserves {label} for administrators, and every worker can name this pool. Use a \
+                     domain of your own, or select the pool by its label {POOL_LABEL}={name}. For single Nodes, \
+                     use kubectl label"
+                );
+                pool.labels.insert(label, value);
+            }
+        }
+        "taints" => {
+            for text in list_texts(value)? {
+                node_labels::taint(text).map_err(|reason| about(text, &reason))?;
+                ensure!(
+                    !labels::is_system_taint(text),
+                    about(text, &"Kubernetes sets and removes this taint itself")
+                );
+                pool.taints.push(text.to_owned());
+            }
+        }
+        flag => check_flag(name, flag, value)?,
+    }
+    Ok(())
+}
+
+fn about(text: &str, reason: &impl std::fmt::Display) -> anyhow::Error {
+    anyhow::anyhow!("\"{}\": {reason}", shortened(text))
+}
+
+/// Like k3s's `node-label`, an item may hold several, with commas.
+fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
+    ensure!(items(value).all(Value::is_string), "it must be a list of texts, such as [\"ONE\", \"TWO\"]");
+    Ok(strings(value)
+        .flat_map(|text| text.split(','))
+        .map(str::trim)
+        .filter(|text| !text.is_empty())
+        .collect())
+}
+
+fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
+    let alone = Flags::from([(flag.to_owned(), value.clone())]);
+    if let Some((_, reason)) = k3s_keys::refused(&alone).pop() {
+        bail!(reason);
+    }
+    if let Some((_, text, reason)) = node_labels::refused(&alone).pop() {
+        return Err(about(&text, &reason));
+    }
+    if let Some((_, meant)) = k3s_keys::misspelt(&alone).pop() {
+        bail!("k3s has no such flag. Did you mean {meant}?");
+    }
+
+    match whose(flag) {
+        Some(Whose::Free) => {}
+        Some(_) => bail!("only servers have this flag. Move it to k3s.server-config"),
+        None => bail!(
+            "a pool has labels, taints and the flags of k3s's agent. For a flag of the kubelet, write \
+             kubelet-arg = [\"{flag}=VALUE\"]"
+        ),
+    }
+    ensure!(flag != "node-label", "write labels instead, which needs no restart of k3s");
+    ensure!(
+        !describes_one_machine(flag),
+        "it belongs to one machine. Set it there, in /etc/muster/muster.toml"
+    );
+    ensure!(pool != SERVERS, "the flags of all servers belong in k3s.server-config");
+    ensure!(pool != AGENTS, "the flags of all agents belong in k3s.agent-config");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::revisions::Revision;
+    use muster_sys::edge::fs;
+
+    use super::*;
+    use crate::sources::revision::{masked, values_of};
+    use crate::{ConfigErrors, Env, Loaded, load};
+
+    const POOLS: &str = r#"
+        labels.on-agents = ["tier=work", "node-role.kubernetes.io/worker=true"]
+        k3s.agent-config = { "kubelet-arg+" = ["max-pods=200", "v=2"], snapshotter = "native" }
+        [pools.servers]
+        taints = ["node-role.kubernetes.io/control-plane:NoSchedule"]
+        [pools.gpu]
+        labels = ["tier=gpu", "env=prod"]
+        taints = ["gpu=true:NoSchedule"]
+        kubelet-arg = "max-pods=50"
+        snapshotter = "stargz"
+        [pools.empty]
+    "#;
+
+    fn load_text(text: &str, revision: Revision) -> Result<Loaded, ConfigErrors> {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_directory(&root.path().join("etc/muster"), 0o755).unwrap();
+        fs::write_atomic(&root.path().join("etc/muster/muster.toml"), text.as_bytes(), 0o644).unwrap();
+        let env = Env::of(&[("MUSTER_TOKEN", "correct-horse-battery-staple")]).with_revision(revision);
+        load(root.path(), &env, &crate::Flags::default())
+    }
+
+    #[test]
+    fn a_machine_gets_the_flags_of_its_pool_from_a_file_or_a_revision() {
+        let values = values_of(std::path::Path::new("f"), POOLS).unwrap();
+        assert_eq!(masked("pools.gpu.labels", &values["pools.gpu.labels"]), r#"["tier=gpu","env=prod"]"#);
+
+        let from_file = load_text(&format!("pool = 'gpu'\n{POOLS}"), Revision::default());
+        let from_revision = load_text("pool = 'gpu'", Revision { number: 1, values, ..Revision::default() });
+        for loaded in [from_file, from_revision] {
+            let settings = loaded.unwrap().settings;
+            let flags = json!({
+                "kubelet-arg+": ["v=2", "max-pods=50"],
+                "snapshotter": "stargz",
+                "node-label": ["node.muster.internal/pool=gpu"],
+                "node-taint": [STARTUP_TAINT],
+            });
+            assert_eq!(json!(settings.k3s.agent_config), flags);
+            assert_eq!(settings.k3s.server_config["kubelet-arg"], json!(["max-pods=50"]));
+            assert_eq!(settings.pools.list_names(), ["empty", "gpu"]);
+
+            let labels = json!({ "env": "prod", "node-role.kubernetes.io/worker": "true", "tier": "gpu" });
+            assert_eq!(json!(settings.pools.for_node(false, Some("gpu")).labels), labels);
+        }
+    }
+
+    #[test]
+    fn a_machine_without_a_pool_gets_only_the_startup_taint_of_a_tainted_role() {
+        let k3s = load_text(POOLS, Revision::default()).unwrap().settings.k3s;
+
+        assert_eq!(json!(k3s.server_config), json!({ "node-taint": [STARTUP_TAINT] }));
+        assert_eq!(Vec::from_iter(k3s.agent_config.keys()), ["kubelet-arg+", "snapshotter"]);
+    }
+
+    #[test]
+    fn what_would_have_no_effect_or_give_a_worker_too_much_is_refused_with_advice() {
+        for (line, advice) in [
+            (
+                "pools.gpu.labels = ['node-restriction.kubernetes.io/pci=yes']",
+                "every worker can name this pool",
+            ),
+            ("pools.gpu.labels = ['node-role.kubernetes.io/gpu=true']", "every worker can name this pool"),
+            ("pools.gpu.labels = ['muster.internal/order=server']", "Muster's own"),
+            ("pools.agents.labels = ['node.muster.internal/pool=gpu']", "Muster's own"),
+            ("pools.gpu.labels = { a = 'b' }", "a list of texts"),
+            ("pools.gpu.taints = ['gpu=true']", "Write \"gpu=true:NoSchedule\""),
+            ("pools.gpu.taints = ['node.kubernetes.io/out-of-service:NoExecute']", "Kubernetes sets"),
+            ("pools.gpu.node-label = ['a=b']", "write labels instead"),
+            ("pools.gpu.max-pods = 5", "kubelet-arg = [\"max-pods=VALUE\"]"),
+            ("pools.gpu.kubelet-args = ['v=2']", "Did you mean kubelet-arg?"),
+            ("pools.gpu.etcd-arg = ['a=b']", "Move it to k3s.server-config"),
+            ("pools.gpu.node-name = 'a'", "use node-name"),
+            ("pools.gpu.node-external-ip = '192.0.2.1'", "one machine"),
+            ("pools.servers.kubelet-arg = ['v=2']", "belong in k3s.server-config"),
+            ("pools.labels = ['a=b']", "a section of its own"),
+            ("pools.GPU.labels = ['a=b']", "a pool's name"),
+            ("pool = 'servers'", "by its role"),
+        ] {
+            let errors = load_text(line, Revision::default()).map(drop).expect_err(line).to_string();
+            assert!(errors.contains(advice), "{line}: {errors}");
+        }
+    }
+}

@@ -1,0 +1,124 @@
+//! Node pools: the labels and taints that a Node gets from its role and from the pool that its machine names.
+//!
+//! **A machine gains nothing by naming a pool.** Every worker can name any pool, so a named pool has no label that
+//! Kubernetes reserves for administrators. Only the pools of the two roles may have those.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+/// The pool of every server.
+pub const SERVERS: &str = "servers";
+/// The pool of every agent.
+pub const AGENTS: &str = "agents";
+/// The label with which a kubelet names its pool. It is outside `muster.internal/`, where no kubelet may write.
+pub const POOL_LABEL: &str = "node.muster.internal/pool";
+/// Keeps pods off a new Node until a server has given it the labels and taints of its pools. The kubelet does not
+/// register those itself, because k3s would then have to restart for each change.
+pub const STARTUP_TAINT: &str = "muster.internal/uninitialized:NoSchedule";
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pool {
+    pub labels: BTreeMap<String, String>,
+    /// As `kubectl taint` takes them.
+    pub taints: Vec<String>,
+}
+
+/// The pools by their names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Pools(pub BTreeMap<String, Pool>);
+
+impl Pools {
+    /// The pool that a machine names. An agent cannot name the pool of the servers.
+    pub fn find_named(&self, name: &str) -> Option<&Pool> {
+        self.0.get(name).filter(|_| !is_of_role(name))
+    }
+
+    pub fn list_names(&self) -> Vec<&str> {
+        self.0.keys().map(String::as_str).filter(|name| !is_of_role(name)).collect()
+    }
+
+    /// The labels and taints of one Node. Its named pool wins over its role's, and of two taints the first counts.
+    pub fn for_node(&self, is_server: bool, name: Option<&str>) -> Pool {
+        let mut all = self.0.get(if is_server { SERVERS } else { AGENTS }).cloned().unwrap_or_default();
+        if let Some(named) = name.and_then(|name| self.find_named(name)) {
+            all.labels.extend(named.labels.clone());
+            all.taints = [named.taints.clone(), all.taints].concat();
+        }
+        all
+    }
+}
+
+pub fn is_of_role(name: &str) -> bool {
+    name == SERVERS || name == AGENTS
+}
+
+/// The pool whose k3s restarts when the setting of this full name changes.
+pub fn find_restarted_pool(setting: &str) -> Option<&str> {
+    let (pool, key) = setting.strip_prefix("pools.")?.split_once('.')?;
+    (!is_applied_through_api(key)).then_some(pool)
+}
+
+/// Whether a key of `[pools.NAME]` is Muster's own. All others are flags of k3s.
+pub fn is_applied_through_api(key: &str) -> bool {
+    matches!(super::k3s_flags::plain_key(key), "labels" | "taints")
+}
+
+/// Takes [`STARTUP_TAINT`] out of k3s's flags before they are compared. It matters only to a Node that does not exist
+/// yet, so it is never a reason to restart k3s.
+pub fn ignore_startup_taint(flags: &mut BTreeMap<String, Value>) {
+    let Some(Value::Array(taints)) = flags.get_mut("node-taint") else { return };
+    if *taints == [STARTUP_TAINT] {
+        flags.remove("node-taint");
+    } else {
+        taints.retain(|taint| *taint != STARTUP_TAINT);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn pool(label: &str, taint: &str) -> Pool {
+        Pool { labels: [("tier".to_owned(), label.to_owned())].into(), taints: vec![taint.to_owned()] }
+    }
+
+    #[test]
+    fn a_named_pool_adds_to_that_of_the_role_and_no_agent_can_name_the_servers() {
+        let all = [(SERVERS, pool("control", "s")), (AGENTS, pool("work", "a")), ("gpu", pool("gpu", "g"))];
+        let pools = Pools(all.map(|(name, pool)| (name.to_owned(), pool)).into());
+
+        let promoted = pools.for_node(true, Some("gpu"));
+        assert_eq!(promoted.labels["tier"], "gpu");
+        assert_eq!(promoted.taints, ["g", "s"]);
+        for name in [None, Some(SERVERS), Some("unknown")] {
+            assert_eq!(pools.for_node(false, name), pool("work", "a"), "{name:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_flag_restarts_a_pool() {
+        assert_eq!(find_restarted_pool("pools.gpu.kubelet-arg"), Some("gpu"));
+        for name in ["pools.gpu.labels", "pools.gpu.taints+", "k3s.agent-config.v"] {
+            assert_eq!(find_restarted_pool(name), None, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_startup_taint_is_no_change_of_the_flags() {
+        for (with, without) in [
+            (json!({ "node-taint": [STARTUP_TAINT] }), json!({})),
+            (
+                json!({ "node-taint": ["a:NoSchedule", STARTUP_TAINT] }),
+                json!({ "node-taint": ["a:NoSchedule"] }),
+            ),
+            (json!({ "node-taint": [] }), json!({ "node-taint": [] })),
+        ] {
+            let mut flags = serde_json::from_value(with).unwrap();
+            ignore_startup_taint(&mut flags);
+            assert_eq!(json!(flags), without);
+        }
+    }
+}

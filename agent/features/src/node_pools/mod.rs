@@ -1,0 +1,148 @@
+//! Keeps the labels and taints of all Nodes as the pools describe them.
+//!
+//! The healer changes the Nodes, because a kubelet may not edit its taints. Each machine checks its own Node, so a
+//! setting that never arrives there is reported, whatever the cause.
+
+use std::time::Duration;
+
+use muster_core::config::Settings;
+use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
+use muster_core::footprint::{Field, Purpose, Write, patch};
+use muster_core::types::labels::APPLIED;
+use muster_core::types::{Rule, Why, zones};
+
+/// The healer of a large cluster lists the Nodes once a minute.
+const REPORT_DELAY: Duration = Duration::from_secs(75);
+
+const WRITES: &[Write] = &[Write {
+    requests: &[patch(
+        "nodes",
+        "*",
+        &[
+            Field::Label(zones::LABEL),
+            Field::ConfiguredLabels,
+            Field::Annotation(APPLIED),
+            Field::Spec("taints"),
+        ],
+    )],
+    purpose: Purpose {
+        why: "A kubelet may not set every label itself, and cannot change its taints. The annotation lists what Muster has set",
+        stopped_by: "",
+        undone: "Muster removes a label or taint when you remove its setting. The zone and the annotation go with their Node",
+    },
+}];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct NodePools {
+    /// The Nodes that need a change. Only the healer looks for them.
+    pub outdated: Vec<String>,
+    /// How this machine's Node differs from its settings.
+    pub differences: Vec<String>,
+    pub differs_since: Option<Duration>,
+    /// The taints that this machine's Node has only with a weaker effect.
+    pub weakened: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UpdateNodes(pub Vec<String>);
+
+impl Step for UpdateNodes {
+    fn declare(&self) -> Declaration {
+        Declaration {
+            admission: None,
+            guard: Guard::Healer,
+            log: None,
+            failure: Rule::NodeNotUpdated,
+            // A webhook could undo each write.
+            retry: Retry::AtMostEvery(Duration::from_secs(3)),
+            writes: WRITES,
+        }
+    }
+
+    fn is_same_work(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Feature for NodePools {
+    const NAME: &str = "node_pools";
+    const WRITES: &[Write] = WRITES;
+    type Step = UpdateNodes;
+
+    fn recall(&mut self, earlier: &Self, seen: View<'_>) {
+        self.differs_since =
+            (!self.differences.is_empty()).then(|| earlier.differs_since.unwrap_or(seen.now));
+    }
+
+    fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<UpdateNodes> {
+        let is_due = seen.tends_objects() && !seen.own.outdated.is_empty();
+        let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated.clone())));
+        if seen.record.adopting().is_some() {
+            return work;
+        }
+        work.explained(report_difference(seen, settings)).explained(report_weakened(seen))
+    }
+}
+
+fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
+    let name = &seen.node.name;
+    // A new machine learns the pools when it joins.
+    if let Some(pool) = &settings.pool
+        && settings.pools.find_named(pool).is_none()
+        && seen.kernel.serves()
+    {
+        let known = settings.pools.list_names().join(", ");
+        let known = if known.is_empty() { "none" } else { &known };
+        let detail =
+            format!("{name} names the pool {pool}, which does not exist. The cluster's pools: {known}");
+        let next = format!(
+            "correct `pool` on this machine. Or create the pool on a server: muster config set pools.{pool}.labels '[]'"
+        );
+        return Some(Why::new(Rule::PoolUnknown, detail, next));
+    }
+
+    if seen.age(seen.own.differs_since) < REPORT_DELAY {
+        return None;
+    }
+    let detail = format!("the Node {name} {}", seen.own.differences.join(", and "));
+    let next = "the servers set labels and taints from their own settings, so change them there with muster config \
+                set. Give machines that need other labels a pool: see docs/node-pools.md";
+    Some(Why::new(Rule::NodeNotUpdated, detail, next))
+}
+
+fn report_weakened(seen: View<'_, NodePools>) -> Option<Why> {
+    let (name, taint) = (&seen.node.name, seen.own.weakened.first()?);
+    let detail =
+        format!("{name} has the taint {taint} with a weaker effect, because it would evict or strand pods");
+    let next =
+        "move its pods and local volumes away, or let the pods tolerate the taint. Muster then completes it";
+    Some(Why::new(Rule::TaintWeakened, detail, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{facts_of, healer, serving_situation, settings, view_of};
+
+    fn list_rules(ours: &Settings, seconds_differing: u64) -> Vec<Rule> {
+        let (mut seen, _) = healer(ours);
+        seen.now = seen.now.max(Duration::from_secs(100));
+        let since = seen.now - Duration::from_secs(seconds_differing);
+        let facts = facts_of::<NodePools>(&mut seen);
+        (facts.differences, facts.differs_since) = (vec!["lacks the label a=b".to_owned()], Some(since));
+
+        NodePools::plan(view_of(&seen), ours, serving_situation()).why.iter().map(|why| why.rule).collect()
+    }
+
+    #[test]
+    fn a_difference_is_reported_once_the_healer_has_had_its_time() {
+        assert_eq!(list_rules(&settings(&[]), 74), []);
+        assert_eq!(list_rules(&settings(&[]), 75), [Rule::NodeNotUpdated]);
+    }
+
+    #[test]
+    fn a_pool_that_does_not_exist_is_reported_at_once() {
+        let ours = Settings { pool: Some("gpi".to_owned()), ..settings(&[]) };
+        assert_eq!(list_rules(&ours, 0), [Rule::PoolUnknown]);
+    }
+}

@@ -1,0 +1,302 @@
+//! Gives a Node the labels and taints of its pools, and follows its machine's `node-label` and `node-taint`. A kubelet
+//! applies `node-taint` only when it registers, and never removes a label.
+//!
+//! **Muster removes only what it has set.** It records that on the Node, in the same write, and the admission policy
+//! keeps workers from editing the record.
+
+use muster_config::items;
+use muster_core::config::K3sSettings;
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::pools::{POOL_LABEL, Pool, Pools, STARTUP_TAINT};
+use muster_core::types::labels::{self, APPLIED};
+use muster_core::types::zones;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+
+use super::objects::Labels;
+use super::objects::node::Taint;
+use super::taints::{Tenants, parse};
+use super::{KubeApi, KubeReader, NODE_ARGUMENTS, NodeInfo};
+
+/// A worker writes its own flags, so their number needs a limit.
+const MOST_FLAGS: usize = 100;
+
+/// The record in the annotation [`APPLIED`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Applied {
+    labels: Labels,
+    /// As they are on the Node, so some may be weakened.
+    taints: Vec<String>,
+    /// The wanted taints that pods still hold up.
+    weakened: Vec<String>,
+    /// The flags that have been followed. `None` until k3s has published them.
+    flags: Option<Flags>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct Flags {
+    labels: Labels,
+    taints: Vec<String>,
+}
+
+impl Applied {
+    /// Without a record that can be read, Muster owns nothing.
+    fn read(node: &NodeInfo) -> Option<Self> {
+        serde_json::from_str(node.annotations.get(APPLIED)?).ok()
+    }
+}
+
+/// The command line of a Node's k3s, which includes its files.
+fn read_arguments(node: &NodeInfo) -> Option<Vec<String>> {
+    serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()
+}
+
+impl Flags {
+    /// A worker can write anything there, so this skips the labels and taints that are not a machine's to choose.
+    fn of(arguments: &[String]) -> Self {
+        let mut flags = Self::default();
+        for text in list_values(arguments, "--node-label") {
+            let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
+            flags.labels.extend(labels::parse(&whole).ok().filter(|(key, _)| !labels::is_reserved(key)));
+        }
+        for text in list_values(arguments, "--node-taint").filter(|text| !labels::is_system_taint(text)) {
+            flags.taints.extend(parse(text).map(|taint| taint.to_string()));
+        }
+        flags
+    }
+}
+
+fn list_values<'a>(arguments: &'a [String], flag: &'a str) -> impl Iterator<Item = &'a str> {
+    let pairs = arguments.windows(2).filter(move |pair| pair[0] == flag);
+    pairs.flat_map(|pair| pair[1].split(',')).take(MOST_FLAGS)
+}
+
+/// The pool that a Node's machine names.
+pub fn pool_of(node: &NodeInfo) -> Option<&str> {
+    node.labels.get(POOL_LABEL).map(String::as_str)
+}
+
+/// The wanted taints that a Node has only with a weaker effect.
+pub fn list_weakened(node: &NodeInfo) -> Vec<String> {
+    Applied::read(node).unwrap_or_default().weakened
+}
+
+/// The labels and taints that a Node lacks, and its startup taint, each as a phrase.
+pub fn list_differences(node: &NodeInfo, pools: &Pools, pool: Option<&str>) -> Vec<String> {
+    let mut wanted = pools.for_node(node.is_server(), pool);
+    wanted.labels.extend(pool.map(|pool| (POOL_LABEL.to_owned(), pool.to_owned())));
+
+    let mut differences = Vec::new();
+    for (key, value) in &wanted.labels {
+        if node.labels.get(key) != Some(value) {
+            differences.push(format!("lacks the label {key}={value}"));
+        }
+    }
+    let weakened = list_weakened(node);
+    for taint in parse_all(&wanted.taints) {
+        if !has_taint(&node.taints, &taint) && !weakened.contains(&taint.to_string()) {
+            differences.push(format!("lacks the taint {taint}"));
+        }
+    }
+    if node.taints.iter().any(is_startup_taint) {
+        differences.push(format!("still has the taint {STARTUP_TAINT}"));
+    }
+    differences
+}
+
+fn is_startup_taint(taint: &Taint) -> bool {
+    taint.to_string() == STARTUP_TAINT
+}
+
+/// The API allows one taint for each key and effect, so the first one counts.
+fn parse_all(texts: &[String]) -> Vec<Taint> {
+    let mut taints: Vec<Taint> = Vec::new();
+    for taint in texts.iter().filter_map(|text| parse(text)) {
+        if !has_place_of(&taints, &taint) {
+            taints.push(taint);
+        }
+    }
+    taints
+}
+
+fn has_place_of(taints: &[Taint], taint: &Taint) -> bool {
+    taints.iter().any(|other| other.key == taint.key && other.effect == taint.effect)
+}
+
+/// The way from a Node to what its pools and flags ask for.
+pub struct NodeUpdate<'a> {
+    node: &'a NodeInfo,
+    before: Applied,
+    pool: Pool,
+    flags: Option<Flags>,
+    zone: Option<&'a str>,
+    /// Whether k3s has yet to label a new server, or the machine names a pool that does not exist.
+    is_incomplete: bool,
+}
+
+impl<'a> NodeUpdate<'a> {
+    pub fn new(node: &'a NodeInfo, pools: &Pools, zone: Option<&'a str>) -> Self {
+        let pool = pools.for_node(node.is_server(), pool_of(node));
+        // 0.7.0 set labels without a record.
+        let mut before =
+            Applied::read(node).unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
+
+        let arguments = read_arguments(node);
+        let flags = arguments.as_deref().map(Flags::of).or_else(|| before.flags.clone());
+        if let (None, Some(flags)) = (&before.flags, &flags) {
+            // The kubelet has registered these. One that is missing now was removed on purpose.
+            before.taints.extend(flags.taints.iter().cloned());
+            before.flags = Some(flags.clone());
+        }
+
+        let runs_server = arguments.map(|words| words.first().is_some_and(|command| command == "server"));
+        let is_pool_unknown = pool_of(node).is_some_and(|name| pools.find_named(name).is_none());
+        let is_incomplete = runs_server != Some(node.is_server()) || is_pool_unknown;
+        Self { node, before, pool, flags, zone, is_incomplete }
+    }
+
+    /// For a new server whose Node has no record, because a healer of 0.7.0 may have promoted it. Its taints may then
+    /// be those of an agent. `None` if the Node has a record.
+    pub fn for_promoted(node: &'a NodeInfo, pools: &Pools, k3s: &K3sSettings) -> Option<Self> {
+        if Applied::read(node).is_some() {
+            return None;
+        }
+        let mut update = Self::new(node, pools, None);
+        update.before.flags = Some(Flags::default());
+        for (_, list) in k3s.agent_config.iter().filter(|(key, _)| plain_key(key) == "node-taint") {
+            let texts = items(list).filter_map(Value::as_str).flat_map(|text| text.split(','));
+            update.before.taints.extend(texts.filter_map(parse).map(|taint| taint.to_string()));
+        }
+        Some(update)
+    }
+
+    /// A taint of `node-taint` is added only once, because a network or storage plugin removes its own when it is ready.
+    fn list_wanted_taints(&self) -> Vec<Taint> {
+        let mut texts = self.pool.taints.clone();
+        for text in self.flags.iter().flat_map(|flags| &flags.taints) {
+            let is_new = !self.before.flags.iter().any(|flags| flags.taints.contains(text));
+            let is_there = self.node.taints.iter().any(|taint| taint.to_string() == *text);
+            if is_new || is_there || self.before.weakened.contains(text) {
+                texts.push(text.clone());
+            }
+        }
+        parse_all(&texts)
+    }
+
+    fn adds_taint(&self) -> bool {
+        self.list_wanted_taints().iter().any(|wanted| !has_taint(&self.node.taints, wanted))
+    }
+
+    /// The Node's next taints. Those of other owners stay, even in the place of a wanted one.
+    fn plan_taints(&self, tenants: &Tenants, record: &mut Applied) -> Vec<Taint> {
+        let mut taints = self.node.taints.clone();
+        taints.retain(|taint| !self.before.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
+
+        for wanted in self.list_wanted_taints() {
+            if has_place_of(&taints, &wanted) {
+                continue;
+            }
+            let is_there = has_taint(&self.node.taints, &wanted);
+            let taint = if is_there { wanted.clone() } else { tenants.weaken(&wanted) };
+            if taint != wanted {
+                record.weakened.push(wanted.to_string());
+            }
+            if !has_place_of(&taints, &taint) {
+                record.taints.push(taint.to_string());
+                taints.push(taint);
+            }
+        }
+        taints
+    }
+
+    /// The labels to set, and with `null` those to remove. One whose value somebody has changed is no longer Muster's.
+    fn plan_labels(&self, record: &mut Applied) -> Map<String, Value> {
+        let present = &self.node.labels;
+        let mut changes = Map::new();
+
+        let of_flags = self.before.flags.iter().flat_map(|flags| &flags.labels);
+        for (key, value) in self.before.labels.iter().chain(of_flags) {
+            if present.get(key) == Some(value) && !self.pool.labels.contains_key(key) {
+                let next = self.flags.as_ref().and_then(|flags| flags.labels.get(key));
+                if next != Some(value) {
+                    changes.insert(key.clone(), json!(next));
+                }
+            }
+        }
+
+        for (key, value) in &self.pool.labels {
+            let is_there = present.get(key) == Some(value);
+            if !is_there {
+                changes.insert(key.clone(), json!(value));
+            }
+            if !is_there || self.before.labels.get(key) == Some(value) {
+                record.labels.insert(key.clone(), value.clone());
+            }
+        }
+
+        // The zone is not recorded, because it is unknown while its machine is off, and must stay then.
+        if let Some(zone) = self.zone
+            && !self.pool.labels.contains_key(zones::LABEL)
+            && present.get(zones::LABEL).is_none_or(|label| label != zone)
+        {
+            changes.insert(zones::LABEL.to_owned(), json!(zone));
+        }
+        changes
+    }
+
+    /// `None` if the Node needs no change, or must keep its startup taint.
+    fn build_patch(&self, tenants: &Tenants) -> Option<Value> {
+        if self.is_incomplete && self.node.taints.iter().any(is_startup_taint) {
+            return None;
+        }
+        let mut record = Applied { flags: self.flags.clone(), ..Applied::default() };
+        let labels = self.plan_labels(&mut record);
+        let taints = self.plan_taints(tenants, &mut record);
+
+        let present = &self.node.taints;
+        let has_taints = taints.len() == present.len() && taints.iter().all(|one| has_taint(present, one));
+        if labels.is_empty() && has_taints && Applied::read(self.node).as_ref() == Some(&record) {
+            return None;
+        }
+
+        // Others write the list of taints too, so the patch names the version that was read.
+        let annotations = json!({ APPLIED: json!(record).to_string() });
+        let mut patch =
+            json!({ "metadata": { "resourceVersion": self.node.resource_version, "annotations": annotations } });
+        if !labels.is_empty() {
+            patch["metadata"]["labels"] = labels.into();
+        }
+        if !has_taints {
+            patch["spec"] = json!({ "taints": taints });
+        }
+        Some(patch)
+    }
+}
+
+/// Ignores the time that Kubernetes may have added.
+fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
+    taints.iter().any(|other| other.to_string() == taint.to_string())
+}
+
+impl KubeReader<'_> {
+    /// The patch for a Node. `None` if it needs none.
+    pub async fn plan_update(&self, update: &NodeUpdate<'_>) -> anyhow::Result<Option<Value>> {
+        let tenants = if update.adds_taint() { self.read_tenants(update.node).await? } else { Tenants::default() };
+        Ok(update.build_patch(&tenants))
+    }
+}
+
+impl KubeApi<'_> {
+    /// Fails with a conflict if the Node has changed since it was read.
+    pub async fn update_node(&self, update: &NodeUpdate<'_>) -> anyhow::Result<()> {
+        if let Some(patch) = self.plan_update(update).await? {
+            self.merge_node(&update.node.name, patch, Some(&update.node.uid)).await?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

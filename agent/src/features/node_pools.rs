@@ -1,0 +1,140 @@
+//! Looks for Nodes whose labels or taints differ from their pools, and updates them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use muster_core::config::pools::Pools;
+use muster_core::decide::admission::Admitted;
+use muster_core::engine::Outcome;
+use muster_core::feature::View;
+use muster_features::node_pools::{NodePools, UpdateNodes};
+use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};
+use muster_kube::{KubeError, NodeInfo};
+use tokio::sync::watch;
+
+use crate::engine::client::Reader;
+use crate::engine::context::{Context, Controls};
+use crate::engine::driver::{Driver, Launch, Tick};
+use crate::engine::tasks::{Output, Probe, Sensor};
+
+/// The list of Nodes is long in a large cluster, so each Node adds to the interval.
+const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(60);
+const NO_ADMIN: &str = "there is no admin certificate";
+
+#[derive(Clone, Default)]
+struct Wanted {
+    pools: Pools,
+    /// The zones of the live machines, by their names.
+    zones: BTreeMap<String, String>,
+}
+
+impl Wanted {
+    fn for_node<'a>(&'a self, node: &'a NodeInfo) -> NodeUpdate<'a> {
+        NodeUpdate::new(node, &self.pools, self.zones.get(&node.name).map(String::as_str))
+    }
+}
+
+struct Search {
+    reader: Reader,
+    wanted: watch::Receiver<Wanted>,
+}
+
+impl Search {
+    async fn publish_outdated(&self, output: &Output<Vec<String>>) -> anyhow::Result<Duration> {
+        let api = self.reader.kube().required(NO_ADMIN)?;
+        let nodes = api.nodes_as_written("").await?;
+        let wanted = self.wanted.borrow().clone();
+
+        let mut outdated = Vec::new();
+        for node in nodes.iter().filter(|node| !node.deleting) {
+            // The step makes the same requests, and reports their failure.
+            if !matches!(api.plan_update(&wanted.for_node(node)).await, Ok(None)) {
+                outdated.push(node.name.clone());
+            }
+        }
+        output.publish(outdated);
+        Ok(LONGEST_INTERVAL.min(INTERVAL + INTERVAL_PER_NODE * u32::try_from(nodes.len())?))
+    }
+}
+
+impl Sensor for Search {
+    type Reading = Vec<String>;
+
+    async fn read(&mut self, output: &Output<Vec<String>>) -> Duration {
+        // A machine reports its own Node if that stays outdated.
+        self.publish_outdated(output).await.unwrap_or(INTERVAL)
+    }
+}
+
+/// Somebody else has just changed the Node. The next search finds it again.
+fn is_conflict(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref::<KubeError>(), Some(KubeError::Status { status: 409, .. }))
+}
+
+pub(super) struct PoolDriver {
+    search: Probe<Search>,
+    wanted: watch::Sender<Wanted>,
+}
+
+impl Driver for PoolDriver {
+    type Feature = NodePools;
+
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self { search: Probe::new(context.wake), wanted: watch::Sender::default() }
+    }
+
+    async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> NodePools {
+        let mut facts = NodePools { outdated: self.search.get(tick.now), ..NodePools::default() };
+        if let Some(node) = context.k3s().node().yes() {
+            facts.differences =
+                list_differences(node, &context.settings.pools, context.settings.pool.as_deref());
+            facts.weakened = list_weakened(node);
+        }
+        facts
+    }
+
+    fn steer(&mut self, seen: View<'_, NodePools>, context: &Context<'_>) {
+        if seen.tends_objects() {
+            let mut zones: BTreeMap<String, String> =
+                seen.live_in_own().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
+            zones.insert(seen.node.name.to_string(), seen.kernel.zone(context.settings).to_owned());
+            zones.retain(|_, zone| !zone.is_empty());
+            self.wanted.send_replace(Wanted { pools: context.settings.pools.clone(), zones });
+        }
+        self.search.run_if(seen.tends_objects(), || Search {
+            reader: context.reader(),
+            wanted: self.wanted.subscribe(),
+        });
+    }
+
+    async fn perform(
+        &mut self,
+        step: Admitted<UpdateNodes>,
+        _: View<'_, NodePools>,
+        controls: &mut Controls<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let writer = controls.reader().into_writer(&step)?;
+        let (UpdateNodes(names), wanted) = (step.into_inner(), self.wanted.borrow().clone());
+        let work = async move {
+            let api = writer.kube().required(NO_ADMIN)?;
+            // One Node that refuses must not hold up the others.
+            let mut outcome = Ok(());
+            for name in names {
+                let Some(node) = api.node(&name).await.into_result()? else { continue };
+                match api.update_node(&wanted.for_node(&node)).await {
+                    Err(error) if !is_conflict(&error) => outcome = Err(error),
+                    _ => {}
+                }
+            }
+            outcome
+        };
+
+        // The search starts again at once.
+        Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.search.stop()))
+    }
+}
+
+#[cfg(test)]
+mod stories;
