@@ -20,7 +20,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use muster_core::config::k3s_flags::procedures;
+use muster_core::config::k3s_flags::{plain_key, procedures, whose};
 use muster_core::config::{
     BackupSettings, Engine, FoundingMode, Healing, HealingMode, HostSettings, K3sSettings, Limits, Reboots,
     Seed, Settings, Spreading, StoreService, StoreSettings, Timing,
@@ -418,7 +418,9 @@ impl<'a> Checker<'a> {
         let agent_config = self.raw(Key::K3sAgentConfig);
         let allow_change = self.list(Key::K3sAllowChange, |text| {
             let names: Vec<&str> = procedures().map(|one| one.name()).collect();
-            ensure!(names.contains(&text), "valid values are {}", names.join(", "));
+            let mut flags = server_config.keys().chain(agent_config.keys());
+            let is_newer = whose(text).is_none() && flags.any(|flag| plain_key(flag) == text);
+            ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
             Ok(text.to_owned())
         });
         Some(K3sSettings {

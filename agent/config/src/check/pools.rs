@@ -25,7 +25,9 @@ type Flags = BTreeMap<String, Value>;
 impl Checker<'_> {
     /// The pool that this machine names. It may be unknown here, until the machine has the cluster's settings.
     pub(super) fn own_pool(&mut self) -> Option<String> {
+        let is_balancer = self.merged.text(Key::Role) == Some("balancer");
         self.text(Key::Pool, |name| {
+            ensure!(!is_balancer, "a balancer runs no k3s, so it is in no pool. Remove this setting");
             ensure!(!is_of_role(name), "a machine is in this pool by its role. Remove this setting");
             check_name(name)?;
             Ok(name.to_owned())
@@ -165,6 +167,10 @@ fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
              kubelet-arg = [\"{flag}=VALUE\"]"
         ),
     }
+    ensure!(
+        !super::remarks::sets_labels_or_taints(flag, value),
+        "no existing Node would get these labels or taints. Write the pool's labels and taints instead"
+    );
     ensure!(flag != "node-label", "write labels instead, which needs no restart of k3s");
     ensure!(
         !describes_one_machine(flag),
@@ -251,6 +257,7 @@ mod tests {
             ("pools.gpu.taints = ['gpu=true']", "Write \"gpu=true:NoSchedule\""),
             ("pools.gpu.taints = ['node.kubernetes.io/out-of-service:NoExecute']", "Kubernetes sets"),
             ("pools.gpu.node-label = ['a=b']", "write labels instead"),
+            ("pools.gpu.kubelet-arg = ['node-labels=a=b']", "no existing Node"),
             ("pools.gpu.max-pods = 5", "kubelet-arg = [\"max-pods=VALUE\"]"),
             ("pools.gpu.kubelet-args = ['v=2']", "Did you mean kubelet-arg?"),
             ("pools.gpu.etcd-arg = ['a=b']", "Move it to k3s.server-config"),
@@ -259,6 +266,7 @@ mod tests {
             ("pools.servers.kubelet-arg = ['v=2']", "belong in k3s.server-config"),
             ("pools.labels = ['a=b']", "a section of its own"),
             ("pools.GPU.labels = ['a=b']", "a pool's name"),
+            ("pool = 'gpu'\nrole = 'balancer'", "runs no k3s"),
             ("pool = 'servers'", "by its role"),
         ] {
             let errors = load_text(line, Revision::default()).map(drop).expect_err(line).to_string();

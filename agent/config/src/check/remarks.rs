@@ -2,7 +2,9 @@
 
 use muster_core::config::k3s_flags::{S3_SECRET, Whose, hides_s3_secret, plain_key, whose};
 use muster_core::profile::{ROWS, row};
+use serde_json::Value;
 
+use super::k3s_keys::{self, argument_name};
 use super::{misspelt_row, names};
 use crate::keys::Key;
 use crate::merge::Merged;
@@ -31,6 +33,7 @@ pub fn all(merged: &Merged) -> impl Iterator<Item = Remark> {
         .map(about(Key::HostSkip))
         .chain(misspelt_add_ons(merged).map(about(Key::K3sDisable)))
         .chain(flags.concat())
+        .chain(Key::ALL.iter().filter_map(|key| find_unused(merged, *key)))
         .chain(ignored_s3_secret(merged).map(about(Key::K3sServerConfig)))
 }
 
@@ -75,20 +78,68 @@ fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
     })
 }
 
-fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
-    let remark = |name: &String| {
-        let flag = plain_key(name);
-        let advice = if KUBELET_FLAGS.contains(&flag) {
-            format!("a flag of the kubelet. Write: kubelet-arg = [\"{flag}=VALUE\"]")
-        } else if table == Key::K3sAgentConfig
-            && matches!(whose(flag), Some(Whose::Servers | Whose::AllServers))
-        {
-            "a flag of servers: an agent does not start with it. Move it to k3s.server-config".to_owned()
-        } else {
-            return None;
-        };
-        let text = format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table));
-        Some(Remark { key: format!("{}.{name}", table.name()), text })
+/// A key that has no effect, because the one that switches its feature on is missing.
+fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
+    let (section, _) = key.name().rsplit_once('.')?;
+    let switch = match key {
+        Key::BackupRegion | Key::BackupCredentialsFile | Key::BackupCaFile | Key::BackupRestore => {
+            Key::BackupBucket
+        }
+        _ => Key::named(&format!("{section}.find"))?,
     };
-    merged.table(table).keys().filter_map(remark).take(MOST_PROBLEMS).collect()
+    if merged.get(switch).is_some() || key.default().as_ref() == Some(&merged.get(key)?.value) {
+        return None;
+    }
+
+    let (name, place, switch) = (key.name(), merged.origin(key), switch.name());
+    let text = format!("{name} ({place}) has no effect without {switch}. Set both, or neither");
+    Some(Remark { key: name.to_owned(), text })
+}
+
+fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
+    let flags = merged.table(table);
+    // Those have an error of their own.
+    let misspelt = k3s_keys::misspelt(&flags);
+
+    let mut remarks = Vec::new();
+    for (name, value) in flags.iter().filter(|(name, _)| misspelt.iter().all(|(other, _)| other != *name)) {
+        let flag = plain_key(name);
+        let Some(advice) = advise_on_flag(merged, table, flag, value) else { continue };
+        let text = format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table));
+        remarks.push(Remark { key: format!("{}.{name}", table.name()), text });
+    }
+    remarks.truncate(MOST_PROBLEMS);
+    remarks
+}
+
+/// The kubelet applies these arguments only when it creates its Node.
+pub(super) fn sets_labels_or_taints(flag: &str, value: &Value) -> bool {
+    let mut arguments = k3s_keys::strings(value).map(argument_name);
+    flag == "kubelet-arg" && arguments.any(|name| name == "node-labels" || name == "register-with-taints")
+}
+
+fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Option<String> {
+    if KUBELET_FLAGS.contains(&flag) {
+        return Some(format!("a flag of the kubelet. Write: kubelet-arg = [\"{flag}=VALUE\"]"));
+    }
+
+    let advice = match whose(flag) {
+        Some(Whose::Servers | Whose::AllServers) if table == Key::K3sAgentConfig => {
+            "a flag of servers: an agent does not start with it. Move it to k3s.server-config"
+        }
+        Some(Whose::Servers) if flag.starts_with("etcd-") && merged.get(Key::DatastoreKind).is_some() => {
+            "for k3s's own etcd, and this cluster has an external database. Remove it"
+        }
+        Some(_) if sets_labels_or_taints(flag, value) => {
+            "setting labels or taints that no existing Node would get. Use the labels and taints of a pool: \
+             docs/node-pools.md"
+        }
+        // The name of an invalid key may be a secret.
+        None if names::is_flag(flag) && !merged.list(Key::K3sAllowChange).iter().any(|name| name == flag) => {
+            "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
+             k3s.allow-change, too"
+        }
+        _ => return None,
+    };
+    Some(advice.to_owned())
 }

@@ -71,6 +71,28 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
 }
 
 #[test]
+fn a_setting_without_effect_is_named_with_what_to_do() {
+    let database = "k3s.datastore = { kind = 'mysql', host = 'db', password-file = '/etc/muster/db' }";
+    for (text, advice) in [
+        ("k3s.server-config.profile = 'cis'", Some("no flag of k3s")),
+        ("k3s.server-config.profile = 'cis'\nk3s.allow-change = ['profile']", None),
+        ("k3s.agent-config.kubelet-arg = ['v=2', '--register-with-taints=a:NoSchedule']", Some("of a pool")),
+        (&format!("{database}\nk3s.server-config.etcd-snapshot-retention = 9"), Some("external database")),
+        ("k3s.server-config.etcd-snapshot-retention = 9", None),
+        ("backup.restore = 'latest'", Some("no effect without backup.bucket")),
+        ("backup.restore = 'latest'\nbackup.bucket = 'backups'", None),
+        ("backup.restore = 'ask'\nbackup.copies = 1", None),
+        ("discovery.aws.region = 'eu-west-1'", Some("no effect without discovery.aws.find")),
+        ("discovery.aws = { find = 'group', region = 'eu-west-1' }", None),
+    ] {
+        assert!(checked(text).is_ok(), "{text}");
+        let found: Vec<String> = remarks::all(&merged(text)).map(|remark| remark.text).collect();
+        assert_eq!(found.len(), usize::from(advice.is_some()), "{text}: {found:?}");
+        assert!(advice.is_none_or(|advice| found[0].contains(advice)), "{found:?}");
+    }
+}
+
+#[test]
 fn a_wrong_number_of_copies_does_not_hide_a_wrong_bucket() {
     let messages = checked("backup.copies = 99\nbackup.bucket = \"X\"").unwrap_err();
     assert!(messages.len() == 2 && messages[1].starts_with("backup.bucket"), "{messages:?}");

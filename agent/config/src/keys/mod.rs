@@ -246,7 +246,7 @@ keys! {
     K3sAgentConfig "k3s.agent-config" Cluster Workers Table table(),
         "More of k3s's flags for agents.";
     K3sAllowChange "k3s.allow-change" Cluster Workers List list(&[]),
-        "Flags of k3s that Muster may change although that [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`.";
+        "Flags of k3s that Muster may change although that [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also flags of a newer k3s that Muster does not know.";
     HostSkip "host.skip" Cluster Workers List list(&[]),
         "Rows of [host preparation](host.md) that Muster skips, by name.";
     HostModules "host.modules" ["wireguard", "ip_vs"] Cluster Workers List list(&[]),
