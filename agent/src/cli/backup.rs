@@ -411,12 +411,16 @@ pub(super) fn bring_back(
 
 /// Makes a backup, and tries a change on it. It fails only if the change is the cause of a failure.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
-    if !rehearsal.starts_k3s() {
-        println!("The sandbox cannot try this. It is tested on the first server.");
-        return Ok(());
-    }
     if !rehearsal.skipped.is_empty() {
-        paragraph!("The sandbox cannot try these: {}.", rehearsal.skipped.join(", "));
+        paragraph!(
+            "The sandbox runs no kubelet, and has neither this machine's files nor its network, so it cannot try \
+             these: {}. They are tested on the first server.",
+            rehearsal.skipped.join(", ")
+        );
+    }
+    if !rehearsal.starts_k3s() && !rehearsal.checks_names() {
+        println!("There is no rehearsal, because nothing changes that the sandbox can try.");
+        return Ok(());
     }
     let tried = || {
         outside(settings).map_or(Ok(()), |cause| Err(anyhow!(cause)))?;
@@ -427,6 +431,9 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         runtime()?.block_on(drill::rehearse(settings, &finder, &id, init.as_ref(), [rehearsal, &today]))
     };
     match tried() {
+        Ok(None) if !rehearsal.starts_k3s() => {
+            println!("k3s knows the names of the control plane's arguments.")
+        }
         Ok(None) => println!("The rehearsal has passed."),
         Ok(Some(cause)) => {
             bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, add --no-rehearsal")

@@ -161,6 +161,16 @@ pub async fn rehearse(
 ) -> anyhow::Result<Option<String>> {
     let _lock = lock_sandbox(&settings.state_dir, REHEARSAL).await?;
 
+    let [changed, _] = rehearsals;
+    if changed.checks_names()
+        && let (Some(cause), _) = play(settings, None, init, &changed.with_local_arguments()).await?
+        && is_refused_argument(&cause)
+    {
+        return Ok(Some(cause));
+    }
+    if !changed.starts_k3s() {
+        return Ok(None);
+    }
     compare_rehearsals(settings, Some(Backup { finder, id, peers: &[] }), init, rehearsals).await
 }
 

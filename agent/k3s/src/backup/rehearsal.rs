@@ -63,13 +63,10 @@ impl Rehearsal {
         }
         let mut local_arguments = BTreeMap::new();
         for (flag, given) in all {
-            // The sandbox has neither the machine's files nor its network. Arguments such as oidc-client-id
-            // are refused without the rest of their family.
+            // Arguments such as oidc-client-id are refused without the rest of their family.
             let family = |one: &str| name(one).split('-').next().unwrap_or_default().to_owned();
-            let is_local = |one: &&String| {
-                one.contains('/') || name(one).ends_with("-address") || name(one).ends_with("-port")
-            };
-            let local: Vec<String> = given.iter().filter(is_local).map(|one| family(one)).collect();
+            let local: Vec<String> =
+                given.iter().filter(|one| is_local(one)).map(|one| family(one)).collect();
             let runs = FLAGS.split(' ').any(|one| one == flag);
             let (works, rest): (Vec<_>, Vec<_>) =
                 given.into_iter().partition(|one| runs && !local.contains(&family(one)));
@@ -90,6 +87,9 @@ impl Rehearsal {
         if old.arguments == new.arguments {
             new.arguments.clear();
         }
+        if old.local_arguments == new.local_arguments {
+            new.local_arguments.clear();
+        }
         new
     }
 
@@ -97,6 +97,7 @@ impl Rehearsal {
     pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf) -> Self {
         let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
         rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
+        rehearsal.local_arguments.clear();
         rehearsal
     }
 
@@ -122,10 +123,22 @@ impl Rehearsal {
         self.arguments.contains_key(KUBELET)
     }
 
-    /// Whether there is anything to try.
+    /// Whether it has arguments of which the sandbox can check only the names.
+    pub fn checks_names(&self) -> bool {
+        !self.local_arguments.is_empty()
+    }
+
+    /// Whether it has a release or arguments that can work in the sandbox.
     pub fn starts_k3s(&self) -> bool {
         self.binary.is_some() || !self.arguments.is_empty()
     }
+}
+
+/// Whether an argument needs the machine's files or addresses, which the sandbox lacks. The API server starts without
+/// reaching a URL such as its OIDC issuer.
+fn is_local(argument: &str) -> bool {
+    let is_path = argument.contains('/') && !argument.contains("=https://");
+    is_path || name(argument).ends_with("-address") || name(argument).ends_with("-port")
 }
 
 fn name(argument: &str) -> &str {
@@ -168,7 +181,8 @@ mod tests {
     #[test]
     fn the_sandbox_gets_every_feature_gate_and_nothing_that_needs_the_machine() {
         let list = |items: &[&str]| items.iter().map(ToString::to_string).collect::<Vec<_>>();
-        let api = list(&["oidc-issuer-url=https://a", "oidc-client-id=b", "v=2", "feature-gates=A=true"]);
+        let api =
+            list(&["oidc-ca-file=/etc/muster/ca.pem", "oidc-client-id=b", "v=2", "feature-gates=A=true"]);
         let kubelet = list(&["max-pods=9", "feature-gates=B=true"]);
         let (ports, key) = (list(&["80-90"]), list(&["hunter2"]));
         let all = [
@@ -185,6 +199,19 @@ mod tests {
         let whole = rehearsal.with_local_arguments();
         assert_eq!((whole.arguments.len(), whole.arguments["kube-apiserver-arg"].len()), (2, 4));
         assert!(!whole.is_of_node());
+    }
+
+    #[test]
+    fn the_sandbox_tries_oidc_although_it_cannot_reach_the_issuer() {
+        let oidc = [
+            "oidc-issuer-url=https://login.example.org/realm",
+            "oidc-client-id=k3s",
+            "oidc-usrname-prefix=x",
+        ];
+        let rehearsal = Rehearsal::of_arguments([(API.to_owned(), oidc.map(str::to_owned).into())].into());
+
+        assert_eq!(rehearsal.arguments[API], oidc);
+        assert!(rehearsal.skipped.is_empty() && !rehearsal.checks_names());
     }
 
     #[test]
