@@ -1,6 +1,7 @@
 //! `muster backup`: makes, lists, shows and unpacks backups.
 
 mod check;
+mod copies;
 pub(super) mod local;
 mod save;
 pub(super) mod volumes;
@@ -29,6 +30,7 @@ use muster_sys::edge::{clock, systemd};
 use muster_sys::ledger;
 use serde::Serialize;
 
+use self::copies::Copies;
 use self::local::{LocalBackup, place};
 use crate::engine::k3s::fetch::stage_rehearsed;
 
@@ -261,10 +263,16 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
 
 fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let found = BackupDir::new(&settings.state_dir).list().into_result()?.unwrap_or_default();
-    let newest = ctx.status().ok().and_then(|status| status.backup);
-    let on =
-        |id: &str| newest.as_ref().filter(|one| one.id == id).map(|one| one.on.clone()).unwrap_or_default();
-    let rows = found.iter().rev().map(|(about, bytes)| BackupRow { about, bytes: *bytes, on: on(&about.id) });
+    let status = ctx.status().ok();
+    let own = found.iter().map(|(about, _)| about.id.clone()).collect();
+    let copies =
+        status.as_ref().map(|status| Copies::collect(settings, status, own)).transpose()?.unwrap_or_default();
+    let newest = status.and_then(|status| status.backup);
+    let rows = found.iter().rev().map(|(about, bytes)| BackupRow {
+        about,
+        bytes: *bytes,
+        on: copies.list_holders(&about.id),
+    });
     let rows: Vec<BackupRow> = rows.collect();
     if ctx.json {
         print_json(&rows)?;
@@ -282,10 +290,13 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
                 if row.about.revision == 0 { "-".to_owned() } else { row.about.revision.to_string() },
                 row.bytes.div_ceil(1 << 20).to_string(),
                 row.about.by.clone(),
-                row.on.join(", "),
+                if row.on.is_empty() { "unknown".to_owned() } else { row.on.join(", ") },
             ]
         });
         print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
+    }
+    if !copies.unknown.is_empty() {
+        println!("These machines gave no list, and may have more copies: {}.", copies.unknown.join(", "));
     }
     if let Some(other) = newest.filter(|newest| rows.iter().all(|row| row.about.id != newest.id)) {
         println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));

@@ -5,6 +5,8 @@
 //! GET /backups/ID                                         --> 401, a single-use challenge
 //! GET /backups/ID, Authorization: Muster CHALLENGE:PROOF  --> 200, the file
 //! ```
+//!
+//! Without an ID, the answer is the list of IDs.
 
 use std::fs::File;
 use std::io::Write;
@@ -46,18 +48,55 @@ fn answer<T>(
     key: Option<&BackupKey>,
     challenges: &Challenges,
 ) -> Response<Body> {
-    let found = request.uri().path().strip_prefix(PATH).and_then(|id| Some((id, backup_dir.path(id)?)));
-    let (Some((id, path)), Some(key), &Method::GET) = (found, key, request.method()) else {
+    let id =
+        request.uri().path().strip_prefix(PATH).filter(|id| id.is_empty() || backup_dir.path(id).is_some());
+    let (Some(id), Some(key), &Method::GET) = (id, key, request.method()) else {
         return response(StatusCode::NOT_FOUND, "there are only backups\n");
     };
     if challenges.verify(request, |challenge, proof| key.proves(&signed_text(challenge, id), proof)).is_none()
     {
         return challenges.issue();
     }
+    let Some(path) = backup_dir.path(id) else { return answer_list(backup_dir) };
     match File::open(&path) {
         Ok(file) => Response::new(Body::from(tokio::fs::File::from_std(file))),
         Err(_) => response(StatusCode::NOT_FOUND, "there is no such backup\n"),
     }
+}
+
+fn answer_list(backup_dir: &BackupDir) -> Response<Body> {
+    match backup_dir.list().into_result() {
+        Ok(found) => {
+            let ids: String =
+                found.iter().flatten().flat_map(|(about, _)| [about.id.as_str(), "\n"]).collect();
+            response(StatusCode::OK, ids)
+        }
+        Err(_) => response(StatusCode::SERVICE_UNAVAILABLE, "the backups cannot be listed\n"),
+    }
+}
+
+async fn prove(
+    http: &Http,
+    url: &str,
+    id: &str,
+    key: &BackupKey,
+    timeout: Duration,
+) -> anyhow::Result<String> {
+    let challenge = challenge::challenge(http, url, timeout).await?;
+    Ok(format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id))))
+}
+
+/// The IDs of the backups that another machine says it has. The answer is not signed, so it is only for display.
+pub async fn list(http: &Http, from: SocketAddr, key: &BackupKey) -> anyhow::Result<Vec<String>> {
+    const TIMEOUT: Duration = Duration::from_secs(2);
+
+    let url = format!("http://{from}{PATH}");
+    let proof = prove(http, &url, "", key, TIMEOUT).await?;
+    let credentials = Credentials::Proof(&proof);
+    let answer =
+        http.get(&HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 64 << 10) }).await?;
+    anyhow::ensure!(answer.status == 200, "{url} answers {}", answer.status);
+    Ok(String::from_utf8_lossy(&answer.body).lines().map(str::to_owned).collect())
 }
 
 /// Fetches a backup into a file. The caller checks whether it is complete.
@@ -70,8 +109,7 @@ pub async fn fetch(
     mut to: File,
 ) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
-    let challenge = challenge::challenge(http, &url, Duration::from_secs(10)).await?;
-    let proof = format!("Muster {challenge}:{}", key.proof(&signed_text(&challenge, id)));
+    let proof = prove(http, &url, id, key, Duration::from_secs(10)).await?;
     let (began, mut bytes, mut looked) = (clock::since_boot(), 0_u64, 0_u64);
     let mut write = |part: &[u8]| {
         bytes += part.len() as u64;
@@ -118,6 +156,8 @@ mod tests {
             let to = fs::create_new(&file(name)).unwrap();
             fetch(&http, at, id, &key(token), &theirs, to).await
         };
+        assert_eq!(list(&http, at, &key(token)).await.unwrap(), [said.id.as_str()]);
+        assert!(list(&http, at, &key("another-token-of-this-size")).await.is_err());
         get(&said.id, token, "one").await.unwrap();
         assert_eq!(proven(&file("one"), &said.id, &said.cluster_id, &key(token)).unwrap(), said);
         assert!(

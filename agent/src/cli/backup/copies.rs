@@ -1,0 +1,63 @@
+//! Asks the other machines which backups they have. Gossip names only the newest one of each.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use muster_client::cli::runtime;
+use muster_core::config::Settings;
+use muster_core::status::{AgentKind, Status, StatusPeer};
+use muster_k3s::backup::exchange;
+use muster_sys::edge::http::Http;
+use tokio::task::JoinSet;
+
+#[derive(Default)]
+pub(super) struct Copies {
+    /// The IDs of each machine's backups.
+    lists: BTreeMap<String, Vec<String>>,
+    /// The machines that may have backups, and have not said which.
+    pub(super) unknown: Vec<String>,
+}
+
+impl Copies {
+    /// `own` has the IDs of this machine's backups.
+    pub(super) fn collect(settings: &Settings, status: &Status, own: Vec<String>) -> anyhow::Result<Self> {
+        let mut copies = Self::default();
+        copies.lists.insert(status.node.name.clone(), own);
+        let Some(key) = settings.backup_key() else { return Ok(copies) };
+
+        let may_have_copies = |peer: &StatusPeer| {
+            peer.id != status.node.id
+                && peer.runs_k3s()
+                && !peer.quiet
+                && peer.agent != Some(AgentKind::Worker)
+        };
+        let answers = runtime()?.block_on(async {
+            let mut questions = JoinSet::new();
+            for peer in status.machines().into_iter().filter(may_have_copies) {
+                let (address, key) = (SocketAddr::new(peer.address, settings.gossip_port), key.clone());
+                questions
+                    .spawn(async move { (peer.name, exchange::list(&Http::new(), address, &key).await) });
+            }
+            questions.join_all().await
+        });
+        for (name, answer) in answers {
+            match answer {
+                Ok(ids) => _ = copies.lists.insert(name, ids),
+                Err(_) => copies.unknown.push(name),
+            }
+        }
+        copies.unknown.sort();
+
+        if let Some(newest) = &status.backup {
+            for name in &newest.on {
+                copies.lists.entry(name.clone()).or_default().push(newest.id.clone());
+            }
+        }
+        Ok(copies)
+    }
+
+    pub(super) fn list_holders(&self, id: &str) -> Vec<String> {
+        let holders = self.lists.iter().filter(|(_, ids)| ids.iter().any(|one| one == id));
+        holders.map(|(name, _)| name.clone()).collect()
+    }
+}
