@@ -23,7 +23,7 @@ use super::user_data::UserDataArgs;
 )]
 pub(super) struct Cli {
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
-    #[arg(long, global = true, value_enum, ignore_case = true)]
+    #[arg(short, long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
     /// Run the command on this machine, through ssh. The variable MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]

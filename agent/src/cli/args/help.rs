@@ -78,7 +78,7 @@ const TASKS: &[(&str, &[(&str, &str)])] = &[
     ),
 ];
 
-const OPTIONS: &str = "  --output json    Print for programs. MUSTER_OUTPUT=json does the same
+const OPTIONS: &str = "  -o json          Print JSON, as do --output json and MUSTER_OUTPUT=json
   --ssh USER@HOST  Run the command on that machine, from a workstation
   -h, --help       Print help, also after a command
   -V, --version    Print the version

@@ -42,7 +42,7 @@ pub(super) struct Cli {
     #[command(flatten)]
     pub(super) settings: Flags,
     /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
-    #[arg(long, global = true, value_enum, ignore_case = true)]
+    #[arg(short, long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
     /// Run the command on this machine, through ssh, such as ubuntu@10.0.0.11. Files in the command are those of this computer. The variable MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
@@ -141,9 +141,7 @@ pub(super) enum Command {
         verbose: bool,
     },
     /// Show the state of the cluster and of this machine.
-    #[command(
-        after_help = "Examples:\n  muster status\n  muster status --watch\n  muster status --output json"
-    )]
+    #[command(after_help = "Examples:\n  muster status\n  muster status --watch\n  muster status -o json")]
     Status(status::StatusArgs),
     /// Show what this machine waits for, what Muster does about it, and what you can do.
     #[command(

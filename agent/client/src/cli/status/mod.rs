@@ -13,9 +13,9 @@ pub mod metrics;
 use std::time::Duration;
 
 use console::Term;
-use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::headline;
+use muster_core::status::{Status, StatusPeer};
 use muster_core::types::{Phase, Why, span};
 use muster_report::{history, status_table, summary, why_text};
 use muster_sys::wrap::wrap;
@@ -37,6 +37,17 @@ pub struct StatusArgs {
     detail: Detail,
     #[command(flatten)]
     server: ServerArg,
+}
+
+#[derive(serde::Serialize)]
+struct StatusJson<'a> {
+    #[serde(flatten)]
+    status: &'a Status,
+    /// The rows of the table, this machine included.
+    machines: Vec<StatusPeer>,
+    /// Only for a status from another machine.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stale: Option<bool>,
 }
 
 /// The warning above a status that is too old.
@@ -77,13 +88,8 @@ pub fn status(ctx: &Invocation, args: StatusArgs) -> anyhow::Result<u8> {
             return Ok(text(ctx, status, args.detail.is_verbose()) + &name_reporter(ctx, status));
         }
 
-        let mut json = serde_json::to_string(status)?;
-        if ctx.remote.is_some() || machine.is_some() {
-            let mut object: serde_json::Value = serde_json::from_str(&json)?;
-            object["stale"] = is_old(status).into();
-            json = object.to_string();
-        }
-        Ok(json + "\n")
+        let stale = (ctx.remote.is_some() || machine.is_some()).then(|| is_old(status));
+        Ok(serde_json::to_string(&StatusJson { status, machines: status.machines(), stale })? + "\n")
     };
     if args.watch {
         return watch(ctx.json, || describe(&read_named(ctx, machine.as_ref())?));
