@@ -146,7 +146,7 @@ fn change_held(
         None => Why::new(
             Rule::K3sChangeHeld,
             format!("{name} is {wanted} in the settings, and k3s keeps running with {running}"),
-            format!("put the setting back: {harm}. {advice}"),
+            format!("the setting must stay {running}: {harm}. {advice}"),
         ),
     }
 }

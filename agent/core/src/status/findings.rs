@@ -116,7 +116,9 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
     let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
         && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
     let stays = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
-    let person = |why: &Why| lost(why) || stays(why) || needs_person(&why.rule);
+    let person = |why: &Why| {
+        lost(why) || stays(why) || needs_person(&why.rule) || why.rule == Rule::NetworkPluginMissing
+    };
     if let Some(why) = status.why.first().filter(|_| status.phase != Phase::Serving) {
         let fixed_by =
             if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };

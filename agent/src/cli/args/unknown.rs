@@ -50,7 +50,10 @@ const KNOWN: [(&[&str], &str); 17] = [
     ),
     (&["snapshot", "save"], "To make a backup now: muster backup now"),
     (&["kubectl", "get"], "On a server: k3s kubectl get nodes. The kubeconfig is /etc/rancher/k3s/k3s.yaml"),
-    (&["drain"], "To move the pods away and take this machine out of its cluster: muster leave"),
+    (
+        &["drain"],
+        "To move the pods off a node: kubectl drain NODE --ignore-daemonsets. To take it out of the cluster for good: muster remove NODE",
+    ),
 ];
 
 /// Suggests a command for the unknown word in this error, if clap has no suggestion.

@@ -304,17 +304,6 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
         };
         let diagnosis =
             format!("{name} {what} for {} s ({})", age.as_secs(), one.evidence.lines().join("; "));
-        if !is_lost(healer, one) {
-            let next = if one.verdict == Verdict::Failing {
-                let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
-                format!("replaced after {limit} s. For the cause, run there: muster why")
-            } else {
-                format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
-            };
-            let next = pause::holds(healer.seen).unwrap_or(next.into());
-            waiting.push(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
-            continue;
-        }
         // Removing a dead member gains nothing by itself, and its machine may return. Remove it only if there
         // is a replacement or a surplus.
         let asks = healer.live().any(|claim| claim.name == *name && waits_to_rejoin(claim));
@@ -325,6 +314,19 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
             || asks
             || (has_spare && !healer.seen.condition.are_orders_ignored)
             || !healer.coming(|peer| peer.live).is_empty();
+        if !is_lost(healer, one) {
+            let next = if !has_spare && !replaceable {
+                "it remains a member, because no machine can take its place. For the cause, run there: muster why".to_owned()
+            } else if one.verdict == Verdict::Failing {
+                let limit = damage::time_to_serve(healer.seen, healer.settings).as_secs();
+                format!("replaced after {limit} s. For the cause, run there: muster why")
+            } else {
+                format!("replaced after {} s without a sign of life", healer.settings.healing.grace.as_secs())
+            };
+            let next = pause::holds(healer.seen).unwrap_or(next.into());
+            waiting.push(Why::new(Rule::ServerSilent, diagnosis, next).about(name));
+            continue;
+        }
         if !replaceable {
             let next = if has_spare {
                 "it remains a member, because no spare can be promoted until the admission policy is in force: \

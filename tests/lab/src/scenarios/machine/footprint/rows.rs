@@ -55,7 +55,7 @@ pub(super) const ROWS: &[Row] = &[
     row("They tell a machine from a later one", IN_USE),
     row("The cluster autoscaler", End::PlayedBy("heal-surplus")),
     row("A machine keeps its Node", End::PlayedBy("heal-surplus")),
-    // The labels and taints are the user's, and pods may depend on them.
+    // The label is the user's, and pods may select it.
     row("A kubelet may not set every label", End::Stays),
     removed(
         "A machine is drained",
