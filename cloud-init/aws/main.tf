@@ -35,20 +35,20 @@ locals {
     if disk.device_name == data.aws_ami.this.root_device_name
   ]
   worker_types = distinct(concat([var.worker_type], var.other_worker_types))
-  group_names  = { server = aws_autoscaling_group.muster.name, worker = one(aws_autoscaling_group.workers[*].name) }
+  group_names  = merge({ server = aws_autoscaling_group.muster.name }, { for key, group in aws_autoscaling_group.workers : key => group.name })
 }
 
 resource "aws_launch_template" "muster" {
-  for_each = local.roles
+  for_each = local.groups
 
   name_prefix            = "muster-"
   image_id               = coalesce(var.image, one(terraform_data.stock_image[*].output))
-  instance_type          = each.key == "server" ? var.server_type : var.worker_type
+  instance_type          = each.value.types[0]
   vpc_security_group_ids = concat([aws_security_group.machines.id], var.security_groups)
   user_data              = base64encode(local.user_data[each.key])
 
   iam_instance_profile {
-    arn = aws_iam_instance_profile.muster[each.key].arn
+    arn = aws_iam_instance_profile.muster[each.value.role].arn
   }
   block_device_mappings {
     device_name = data.aws_ami.this.root_device_name
@@ -77,7 +77,7 @@ resource "aws_launch_template" "muster" {
     }
     precondition {
       condition     = length(local.subnets[each.key]) > 0
-      error_message = "No zone of the default VPC offers this machine type. Choose another ${each.key}_type."
+      error_message = "No zone of the default VPC offers the machine type ${each.value.types[0]}. Choose another."
     }
   }
 }
@@ -145,26 +145,26 @@ resource "aws_autoscaling_group" "muster" {
 }
 
 resource "aws_autoscaling_group" "workers" {
-  count = var.workers > 0 ? 1 : 0
+  for_each = { for key, group in local.groups : key => group if group.role == "worker" }
 
-  name_prefix         = "muster-workers-"
-  min_size            = var.workers
-  max_size            = max(var.workers, var.max_workers)
-  vpc_zone_identifier = local.subnets["worker"]
-  capacity_rebalance  = true
+  name_prefix         = each.value.pool == null ? "muster-workers-" : "muster-${each.key}-"
+  min_size            = each.value.size
+  max_size            = max(each.value.size, each.value.max_size)
+  vpc_zone_identifier = local.subnets[each.key]
+  capacity_rebalance  = each.value.spot
 
   mixed_instances_policy {
     instances_distribution {
-      on_demand_percentage_above_base_capacity = 0
+      on_demand_percentage_above_base_capacity = each.value.spot ? 0 : 100
       spot_allocation_strategy                 = "price-capacity-optimized"
     }
     launch_template {
       launch_template_specification {
-        launch_template_id = aws_launch_template.muster["worker"].id
-        version            = aws_launch_template.muster["worker"].latest_version
+        launch_template_id = aws_launch_template.muster[each.key].id
+        version            = aws_launch_template.muster[each.key].latest_version
       }
       dynamic "override" {
-        for_each = local.worker_types
+        for_each = each.value.types
         content {
           instance_type = override.value
         }
@@ -180,7 +180,7 @@ resource "aws_autoscaling_group" "workers" {
   ignore_failed_scaling_activities = true
 
   dynamic "tag" {
-    for_each = { Name = "${var.name}-worker", muster-cluster = var.name, muster-group = "${var.name}-worker" }
+    for_each = { Name = "${var.name}-${each.key}", muster-cluster = var.name, muster-group = "${var.name}-worker" }
     content {
       key                 = tag.key
       value               = tag.value
@@ -220,7 +220,7 @@ resource "aws_autoscaling_group" "workers" {
 
 # Muster completes the hooks with these two names. As initial_lifecycle_hook, they would replace an existing group.
 resource "aws_autoscaling_lifecycle_hook" "launch" {
-  for_each = local.is_current ? local.roles : []
+  for_each = toset(local.is_current ? keys(local.groups) : [])
 
   name                   = "muster-launch"
   autoscaling_group_name = local.group_names[each.key]
@@ -230,7 +230,7 @@ resource "aws_autoscaling_lifecycle_hook" "launch" {
 }
 
 resource "aws_autoscaling_lifecycle_hook" "terminate" {
-  for_each = local.is_current ? local.roles : []
+  for_each = toset(local.is_current ? keys(local.groups) : [])
 
   name                   = "muster-terminate"
   autoscaling_group_name = local.group_names[each.key]

@@ -23,3 +23,8 @@ moved {
   from = aws_iam_role_policy.discovery
   to   = aws_iam_role_policy.discovery["server"]
 }
+
+moved {
+  from = aws_autoscaling_group.workers[0]
+  to   = aws_autoscaling_group.workers["worker"]
+}

@@ -17,12 +17,12 @@ data "aws_subnet" "default" {
 }
 
 data "aws_ec2_instance_type_offerings" "zones" {
-  for_each = local.roles
+  for_each = local.groups
 
   location_type = "availability-zone"
   filter {
     name   = "instance-type"
-    values = each.key == "server" ? [var.server_type] : local.worker_types
+    values = each.value.types
   }
 }
 
@@ -38,17 +38,17 @@ data "aws_vpc" "this" {
 locals {
   default_subnets = { for subnet in data.aws_subnet.default : subnet.availability_zone => subnet.id }
   # Not every zone has every machine type.
-  offering_zones = { for role in local.roles : role => sort(setintersection(
+  offering_zones = { for key in keys(local.groups) : key => sort(setintersection(
     keys(local.default_subnets),
-    data.aws_ec2_instance_type_offerings.zones[role].locations,
+    data.aws_ec2_instance_type_offerings.zones[key].locations,
   )) }
   # A volume stays in its zone. With no more zones than servers, each zone keeps a machine.
   volume_zones = slice(local.offering_zones["server"], 0, min(3, length(local.offering_zones["server"])))
-  zones = { for role, zones in local.offering_zones : role => [
+  zones = { for key, zones in local.offering_zones : key => [
     for zone in zones : zone if !local.has_driver || contains(local.volume_zones, zone)
   ] }
-  subnets = { for role in local.roles : role => (
-    var.subnets == null ? [for zone in local.zones[role] : local.default_subnets[zone]] : var.subnets
+  subnets = { for key in keys(local.groups) : key => (
+    var.subnets == null ? [for zone in local.zones[key] : local.default_subnets[zone]] : var.subnets
   ) }
 
   all_subnets      = var.subnets == null ? sort(data.aws_subnets.default.ids) : var.subnets

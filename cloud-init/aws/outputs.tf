@@ -17,9 +17,9 @@ output "bucket" {
 output "keep_machines" {
   description = "The commands that make each group keep a machine whose termination hook runs out"
   value = [
-    for role in local.roles : join(" ", [
+    for name in values(local.group_names) : join(" ", [
       "aws autoscaling update-auto-scaling-group --region ${data.aws_region.this.name}",
-      "--auto-scaling-group-name ${local.group_names[role]}",
+      "--auto-scaling-group-name ${name}",
       "--instance-lifecycle-policy 'RetentionTriggers={TerminateHookAbandon=retain}'",
     ])
   ]
@@ -31,8 +31,8 @@ output "web_address" {
 }
 
 output "groups" {
-  description = "Names of the autoscaling groups, by role"
-  value       = { for role in local.roles : role => local.group_names[role] }
+  description = "Names of the autoscaling groups: server, worker and pool-NAME"
+  value       = local.group_names
 }
 
 output "identities" {

@@ -26,7 +26,7 @@ data "azurerm_location" "this" {
 }
 
 locals {
-  names        = { server = var.name, worker = "${var.name}-worker" }
+  names        = { for key in setunion(local.roles, keys(local.groups)) : key => key == "server" ? var.name : "${var.name}-${key}" }
   ssh_keys     = toset(compact(concat([var.ssh_key], var.ssh_keys)))
   region_zones = sort(data.azurerm_location.this.zone_mappings[*].logical_zone)
   zones        = var.zones == null ? local.region_zones : var.zones
@@ -35,17 +35,17 @@ locals {
 }
 
 resource "azurerm_linux_virtual_machine_scale_set" "muster" {
-  for_each = local.roles
+  for_each = local.groups
 
   name                 = local.names[each.key]
   computer_name_prefix = local.names[each.key]
   resource_group_name  = var.resource_group
   location             = var.location
   zones                = local.zones
-  sku                  = each.key == "server" ? local.server_type : var.worker_type
-  instances            = each.key == "server" ? var.servers : var.workers
-  priority             = each.key == "server" ? "Regular" : "Spot"
-  eviction_policy      = each.key == "server" ? null : "Delete"
+  sku                  = each.value.type
+  instances            = each.value.size
+  priority             = each.value.spot ? "Spot" : "Regular"
+  eviction_policy      = each.value.spot ? "Delete" : null
   admin_username       = "muster-admin"
   source_image_id      = var.image
   custom_data          = base64encode(local.user_data[each.key])
@@ -73,7 +73,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
   }
   identity {
     type         = "UserAssigned"
-    identity_ids = [azurerm_user_assigned_identity.muster[each.key].id]
+    identity_ids = [azurerm_user_assigned_identity.muster[each.value.role].id]
   }
   # Azure keeps the console's log only with this. A machine that waits says why there.
   boot_diagnostics {}
@@ -102,7 +102,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
     }
   }
   dynamic "spot_restore" {
-    for_each = each.key == "worker" ? [1] : []
+    for_each = each.value.spot ? [1] : []
     content {
       enabled = true
     }
@@ -123,7 +123,7 @@ resource "azurerm_linux_virtual_machine_scale_set" "muster" {
       error_message = "Azure demands a public SSH key. Set ssh_keys."
     }
     precondition {
-      condition     = local.is_current || var.workers == 0
+      condition     = local.is_current || !local.has_workers
       error_message = "Workers need Muster 0.4.0 or later to find the servers. Set program or image_is_current."
     }
     precondition {

@@ -19,7 +19,7 @@ output "web_address" {
 }
 
 output "groups" {
-  description = "IDs of the scale sets, by role"
+  description = "IDs of the scale sets: server, worker and pool-NAME"
   value       = { for role, set in azurerm_linux_virtual_machine_scale_set.muster : role => set.id }
 }
 

@@ -1,6 +1,7 @@
 # Adds this deployment's values to user-data.yaml, which is generated.
 locals {
-  roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
+  roles          = toset(local.has_workers ? ["server", "worker"] : ["server"])
+  has_workers    = var.workers > 0 || length(var.pools) > 0
   is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
 
@@ -28,11 +29,11 @@ locals {
     "secret='https://${basename(var.vault)}.vault.azure.net/secrets/${local.token_secrets[role]}'",
   ] }
 
-  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode({
-    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[role], [
-      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
+  user_data = { for key, group in local.groups : key => join("\n", ["#cloud-config", yamlencode({
+    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[group.role], local.pool_files[key], [
+      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[group.role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
-      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[role], local.release_variables)), permissions = "0600" },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[group.role], local.release_variables)), permissions = "0600" },
     ])
   })]) }
 }

@@ -12,16 +12,16 @@ terraform {
 locals {
   zones = length(var.zones) > 0 ? var.zones : [var.zone]
   # Each zone's share of the machines. Earlier zones get the remainder.
-  shares = { for role, total in { server = var.servers, worker = var.workers } : role => [
-    for index, zone in local.zones : ceil((total - index) / length(local.zones))
+  shares = { for key, group in local.groups : key => [
+    for index, zone in local.zones : ceil((group.size - index) / length(local.zones))
   ] }
 }
 
 resource "google_compute_instance_template" "muster" {
-  for_each = local.roles
+  for_each = local.groups
 
   name_prefix  = "${var.name}-"
-  machine_type = each.key == "server" ? var.server_type : var.worker_type
+  machine_type = each.value.type
   labels       = { muster-cluster = var.name }
   metadata     = { user-data = local.user_data[each.key] }
 
@@ -34,11 +34,11 @@ resource "google_compute_instance_template" "muster" {
     subnetwork = data.google_compute_subnetwork.this.self_link
   }
   service_account {
-    email  = google_service_account.muster[each.key].email
+    email  = google_service_account.muster[each.value.role].email
     scopes = ["cloud-platform"]
   }
   dynamic "scheduling" {
-    for_each = each.key == "worker" ? [1] : []
+    for_each = each.value.spot ? [1] : []
     content {
       provisioning_model          = "SPOT"
       preemptible                 = true
@@ -94,7 +94,7 @@ resource "google_compute_instance_group_manager" "muster" {
 }
 
 resource "google_compute_health_check" "arrived" {
-  count = var.workers > 0 && local.is_current ? 1 : 0
+  count = local.has_workers && local.is_current ? 1 : 0
 
   name                = "${var.name}-arrived"
   check_interval_sec  = 30

@@ -19,8 +19,11 @@ output "web_address" {
 }
 
 output "groups" {
-  description = "IDs of the managed instance groups, by role"
-  value       = { server = google_compute_instance_group_manager.muster[*].id, worker = google_compute_instance_group_manager.workers[*].id }
+  description = "IDs of the managed instance groups: server, worker and pool-NAME"
+  value = merge(
+    { server = google_compute_instance_group_manager.muster[*].id, worker = google_compute_instance_group_manager.workers[*].id },
+    { for key, group in google_compute_instance_group_manager.pools : "pool-${dirname(key)}" => group.id... },
+  )
 }
 
 output "identities" {

@@ -1,6 +1,7 @@
 # Adds this deployment's values to user-data.yaml, which is generated.
 locals {
-  roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
+  roles          = toset(local.has_workers ? ["server", "worker"] : ["server"])
+  has_workers    = var.workers > 0 || length(var.pools) > 0
   is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
 
@@ -17,7 +18,7 @@ locals {
     var.k3s_version == null ? [] : ["k3s.version = \"${var.k3s_version}\""],
     role == "worker" ? ["role = \"agent\""] : [],
     local.is_current ? ["healing.forget-agents-s = 3600"] : [],
-    local.is_current || var.workers > 0 || length(local.zones) > 1 ? ["discovery.gcp.find = \"label:muster-cluster=${var.name}\""] : [],
+    local.is_current || local.has_workers || length(local.zones) > 1 ? ["discovery.gcp.find = \"label:muster-cluster=${var.name}\""] : [],
     role == "server" ? local.backup_settings : [],
   ) }
 
@@ -30,11 +31,11 @@ locals {
 
   ssh = length(var.ssh_keys) > 0 ? { ssh_authorized_keys = [for key in var.ssh_keys : trimspace(key)] } : {}
 
-  user_data = { for role in local.roles : role => join("\n", ["#cloud-config", yamlencode(merge(local.ssh, {
-    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[role], [
-      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
+  user_data = { for key, group in local.groups : key => join("\n", ["#cloud-config", yamlencode(merge(local.ssh, {
+    write_files = concat(yamldecode(file("${path.module}/user-data.yaml")).write_files, local.driver_files[group.role], local.pool_files[key], [
+      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[group.role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
-      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[role], local.release_variables)), permissions = "0600" },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[group.role], local.release_variables)), permissions = "0600" },
     ])
   }))]) }
 }

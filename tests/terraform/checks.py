@@ -41,6 +41,10 @@ RELEASE_0_5 = "19546a38"
 RELEASE_0_7 = "4b81c0c4"
 SSH_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIB8eHRwbGhkYFxYVFBMSERAPDg0MCwoJCAcGBQQDAgEA me@example.org"
 OPTIONAL_INPUTS = {"k3s_version": "v1.36.3", "storage_driver": True, "web_cidrs": ["0.0.0.0/0"], "ssh_keys": [SSH_KEY]}
+POOLS = {
+    "pools": {"db": {"workers": 1, "type": "m5.large", "spot": False}, "gpu": {"workers": 2, "type": "g4dn.xlarge", "spot": True}},
+    "settings": '[pools.db]\n[pools.gpu]\ntaints = ["gpu=true:NoSchedule"]',
+}
 # What a state of 0.4.0 has with another value. The provider changes it in place, or the module ignores the change.
 CHANGED_SINCE_0_4 = {
     "google_compute_instance_template": {"metadata"},
@@ -360,6 +364,56 @@ def an_aws_stack_of_0_7_keeps_its_storage():
     assert not [path for path in Machine(describe_machines()[0]["user_data"]).files if "/server/manifests/" in path]
 
 
+def google_and_azure_create_pools():
+    for cloud, kind in [("gcp", "google_compute_instance_template"), ("azure", "azurerm_linux_virtual_machine_scale_set")]:
+        inputs = PLACE[cloud] | POOLS | {"program": args.muster}
+        applies = Applies(load(cloud), cloud, inputs, inputs | {"settings": "[pools.gpu]"})
+        assert len(applies.states) == 1 and "Add the section [pools.db]" in applies.errors, applies.errors
+
+        (state,) = applies.states
+        for name, pool in POOLS["pools"].items():
+            group, machine = state.resources[f'{kind}.muster["pool-{name}"]'], state.machine(f"pool-{name}")
+            check_pool(machine, name)
+            assert group.get("machine_type", group.get("sku")) == pool["type"]
+            assert bool(group.get("scheduling") or group.get("spot_restore")) == pool["spot"]
+        assert sorted(state.outputs["identities"]) == ["server", "worker"]
+        assert {"pool-db", "pool-gpu"} <= state.outputs["groups"].keys()
+        assert cloud != "gcp" or [one["target_size"] for one in state.list("google_compute_instance_group_manager.pools")] == [1, 2]
+
+
+def check_pool(machine, name):
+    assert machine.files["/etc/muster/conf.d/25-pool.toml"]["content"] == f'pool = "{name}"'
+    assert machine.settings["role"] == "agent" and "backup" not in machine.settings
+    assert "worker-token" in machine.files["/var/lib/cloud/muster/20-terraform.env"]["content"]
+
+
+def an_aws_stack_of_0_7_keeps_its_workers_next_to_new_pools():
+    urllib.request.urlopen(f"http://{moto_address}/moto-api/reset", data=b"")
+    publish_stock_image()
+    for name in ["/muster/token", "/muster/worker-token"]:
+        client("ssm").put_parameter(Name=name, Type="SecureString", Value="unused")
+    run("git", "archive", f"--output={work}/pools.tar", RELEASE_0_7, "cloud-init/aws")
+    shutil.unpack_archive(work / "pools.tar", work / "pools")
+    old = Module(work / "pools/cloud-init/aws")
+    old.set(program=args.muster, workers=1)
+    old.apply()
+
+    old.load("cloud-init/aws")
+    old.set(program=args.muster, workers=1, **POOLS)
+    assert not [one["address"] for one in old.plan() if "delete" in one["change"]["actions"]]
+    old.apply()
+
+    names = json.loads(old.tofu("output", "-json", "groups"))
+    groups = {group["AutoScalingGroupName"]: group for group in list_groups()}
+    assert len(groups) == 4 and all(list_hooks(group) == ["muster-launch", "muster-terminate"] for group in groups.values())
+    for name, pool in POOLS["pools"].items():
+        group = groups[names[f"pool-{name}"]]
+        template = group["MixedInstancesPolicy"]["LaunchTemplate"]["LaunchTemplateSpecification"]["LaunchTemplateId"]
+        data = client("ec2").describe_launch_template_versions(LaunchTemplateId=template)["LaunchTemplateVersions"][-1]["LaunchTemplateData"]
+        assert (group["MinSize"], data["InstanceType"]) == (pool["workers"], pool["type"])
+        check_pool(Machine(base64.b64decode(data["UserData"])), name)
+
+
 def the_module_applies_with_only_a_program():
     global module
     token_file = work / "token"
@@ -521,6 +575,7 @@ CHECKS = [
     google_takes_every_input,
     azure_takes_every_input,
     hetzner_takes_every_input,
+    google_and_azure_create_pools,
     states_of_0_4_keep_their_resources,
     an_azure_stack_of_0_5_keeps_its_server_type,
     only_a_new_stack_changes_its_default_storage,
@@ -533,6 +588,7 @@ CHECKS = [
     a_released_state_keeps_its_machines,
     an_aws_state_of_0_4_keeps_its_machines,
     an_aws_stack_of_0_7_keeps_its_storage,
+    an_aws_stack_of_0_7_keeps_its_workers_next_to_new_pools,
 ]
 
 parser = argparse.ArgumentParser()
