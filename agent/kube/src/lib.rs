@@ -18,6 +18,7 @@ pub mod local_volumes;
 pub mod network_targets;
 pub mod objects;
 pub mod orders;
+pub mod pools;
 pub mod protection;
 pub mod quotes;
 pub mod removals;

@@ -140,8 +140,8 @@ impl<'a> NodeUpdate<'a> {
     pub fn new(node: &'a NodeInfo, pools: &Pools, zone: Option<&'a str>) -> Self {
         let pool = pools.for_node(node.is_server(), pool_of(node));
         // 0.7.0 set labels without a record.
-        let mut before =
-            Applied::read(node).unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
+        let mut before = Applied::read(node)
+            .unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
 
         let arguments = read_arguments(node);
         let flags = arguments.as_deref().map(Flags::of).or_else(|| before.flags.clone());
@@ -263,8 +263,7 @@ impl<'a> NodeUpdate<'a> {
 
         // Others write the list of taints too, so the patch names the version that was read.
         let annotations = json!({ APPLIED: json!(record).to_string() });
-        let mut patch =
-            json!({ "metadata": { "resourceVersion": self.node.resource_version, "annotations": annotations } });
+        let mut patch = json!({ "metadata": { "resourceVersion": self.node.resource_version, "annotations": annotations } });
         if !labels.is_empty() {
             patch["metadata"]["labels"] = labels.into();
         }
@@ -283,7 +282,8 @@ fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
 impl KubeReader<'_> {
     /// The patch for a Node. `None` if it needs none.
     pub async fn plan_update(&self, update: &NodeUpdate<'_>) -> anyhow::Result<Option<Value>> {
-        let tenants = if update.adds_taint() { self.read_tenants(update.node).await? } else { Tenants::default() };
+        let tenants =
+            if update.adds_taint() { self.read_tenants(update.node).await? } else { Tenants::default() };
         Ok(update.build_patch(&tenants))
     }
 }

@@ -173,6 +173,8 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::DataDamaged, Runs),
     (Rule::K3sHangs, Looks),
     (Rule::ServerUseless, Looks),
+    (Rule::NodeNotUpdated, Outside("there are no pools in the simulator")),
+    (Rule::PoolUnknown, Outside("there are no pools in the simulator")),
     (Rule::TaintWeakened, Outside("there are no taints in the simulator")),
     (Rule::DiskFailing, HOST),
     (Rule::K3sPasswordsChanging, Restores),

@@ -21,7 +21,6 @@ use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
-use crate::types::labels::Labelled;
 use crate::types::version::Version;
 use crate::types::{
     AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Known, LogEnd, MemberSeen,
@@ -86,7 +85,6 @@ pub struct SurveyReading {
     pub turn: Known<Holder>,
     pub nodes: Known<Vec<NodeSeen>>,
     pub predates_remedy: bool,
-    pub labelled: Option<Vec<Labelled>>,
     pub census: Option<Arc<super::heal::Census>>,
     pub overdue: BTreeSet<String>,
     pub reach: BTreeMap<IpAddr, Reach>,
@@ -272,7 +270,7 @@ impl HealReadings {
     fn interpret(self, seen: &Observed) -> HealSeen {
         let mut survey = self.survey;
         if !super::tasks::surveys(seen) {
-            survey = SurveyReading { turn: survey.turn, labelled: survey.labelled, ..Default::default() };
+            survey = SurveyReading { turn: survey.turn, ..Default::default() };
         }
         let is_member = seen.record.is_member_server();
         let marked = match self.node.as_ref() {
@@ -295,7 +293,6 @@ impl HealReadings {
             turn: survey.turn,
             nodes: survey.nodes,
             predates_remedy: survey.predates_remedy,
-            labelled: survey.labelled,
             census: survey.census,
             overdue: survey.overdue,
             departed: Vec::new(),

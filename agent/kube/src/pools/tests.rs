@@ -59,7 +59,8 @@ fn list_taints(node: &NodeInfo) -> Vec<String> {
 
 #[test]
 fn a_change_removes_what_muster_has_set_and_nothing_of_an_operator() {
-    let mut node = register("agent", json!({ POOL_LABEL: "gpu", "same": "1" }), &["own:NoSchedule", STARTUP_TAINT]);
+    let mut node =
+        register("agent", json!({ POOL_LABEL: "gpu", "same": "1" }), &["own:NoSchedule", STARTUP_TAINT]);
     update(&mut node, &pool("gpu", "", ""));
 
     update(&mut node, &pool("gpu", "a=1 edited=1 same=1", "gpu=true:NoSchedule own:NoSchedule"));
@@ -118,7 +119,8 @@ fn changed_flags_reach_the_node_and_a_taint_that_a_plugin_has_removed_stays_away
 #[test]
 fn a_worker_gains_nothing_by_lying_about_its_flags_or_its_pool() {
     let pools = pool(SERVERS, "node-restriction.kubernetes.io/trusted=yes", "");
-    let labels = json!({ POOL_LABEL: SERVERS, "node-restriction.kubernetes.io/pci": "no", labels::ORDER: "reboot" });
+    let labels =
+        json!({ POOL_LABEL: SERVERS, "node-restriction.kubernetes.io/pci": "no", labels::ORDER: "reboot" });
     let mut node = register("agent", labels.clone(), &[]);
     update(&mut node, &pools);
     node.taints.extend(parse("quarantine:NoSchedule"));
@@ -135,7 +137,9 @@ fn a_worker_gains_nothing_by_lying_about_its_flags_or_its_pool() {
 
 #[test]
 fn a_weakened_taint_is_completed_once_no_pod_objects_and_goes_with_its_setting() {
-    for (pools, command) in [(pool(AGENTS, "", DEDICATED), "agent"), (Pools::default(), "agent --node-taint D")] {
+    for (pools, command) in
+        [(pool(AGENTS, "", DEDICATED), "agent"), (Pools::default(), "agent --node-taint D")]
+    {
         let mut node = register("agent", json!({}), &[]);
         update(&mut node, &Pools::default());
         start_k3s(&mut node, &command.replace('D', DEDICATED));
@@ -159,8 +163,11 @@ fn a_weakened_taint_is_completed_once_no_pod_objects_and_goes_with_its_setting()
 fn a_server_that_the_previous_release_has_promoted_exchanges_its_taints() {
     let mut k3s = settings(&[]).k3s;
     k3s.agent_config.insert("node-taint+".into(), json!("spot:NoExecute"));
-    let mut node =
-        register(&format!("server --node-taint {DEDICATED}"), json!({}), &["spot:NoExecute", "own:NoSchedule"]);
+    let mut node = register(
+        &format!("server --node-taint {DEDICATED}"),
+        json!({}),
+        &["spot:NoExecute", "own:NoSchedule"],
+    );
 
     let promotion = NodeUpdate::for_promoted(&node, &Pools::default(), &k3s).unwrap();
     let patch = promotion.build_patch(&Tenants::default());

@@ -80,7 +80,6 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
         Remedy::Free { .. }
         | Remedy::Forget { .. }
         | Remedy::Withdraw { .. }
-        | Remedy::Label { .. }
         | Remedy::Settle { .. }
         | Remedy::MarkSilent { .. }
         | Remedy::Readmit { .. } => Operation::Repair,

@@ -776,10 +776,6 @@ rules! {
             "this machine could not become a server in time"
             | "joins as an agent, and is not promoted for ten minutes"
             | "`muster log -v` has the cause";
-        LabelsSet "labels-set" Muster:
-            "a Node lacks a label from `labels.on-servers` or `labels.on-agents`"
-            | "sets it"
-            | "";
         CertificateRenewal "certificate-renewal" Muster(Rollout):
             "k3s's certificates on this machine expire within 30 days"
             | "restarts k3s, which renews them; one server at a time"
@@ -901,9 +897,17 @@ rules! {
             | "keeps its data and its etcd membership until a spare can replace it"
             | "check the disk, and TCP 2379 and 2380 between the servers. Only if those work: `muster reset`";
         TaintWeakened "taint-weakened" Either:
-            "this machine has changed its role, and a taint of `node-taint` would have evicted or stranded its pods"
-            | "gives the taint a [weaker effect](healing.md#pods-on-a-promoted-machine)"
-            | "move the pods away, or let them tolerate the taint. Then set it with `kubectl taint`";
+            "a configured taint would evict or strand pods on this machine"
+            | "gives the taint a [weaker effect](node-pools.md#taints-and-running-pods), and completes it when that is safe"
+            | "move the pods away, or let them tolerate the taint";
+        NodeNotUpdated "node-not-updated" Either:
+            "a Node lacks a label or taint of its [pool](node-pools.md), or a server cannot change it"
+            | "the healer sets labels and taints from its own settings, and tries again"
+            | "run `muster why` on the servers. If only this machine's file has the label or taint, set it with `muster config set`";
+        PoolUnknown "pool-unknown" Either [Alert]:
+            "this machine names a [pool](node-pools.md) that the cluster does not have"
+            | "keeps pods off a new Node, and removes the pool's labels and taints from an existing one"
+            | "correct `pool` on this machine, or create the pool";
         DiskFailing "disk-failing" Person:
             "this machine was damaged twice in a week, or its disk is read-only"
             | "does not choose it as a server"

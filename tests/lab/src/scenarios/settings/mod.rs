@@ -1,5 +1,6 @@
 //! Changes of the cluster's settings.
 
+mod pools;
 pub(super) mod revisions;
 mod revisions_carry;
 mod revisions_undo;
@@ -7,4 +8,4 @@ mod revisions_undo;
 use super::Scenario;
 
 pub(super) const FILES: &[&[Scenario]] =
-    &[revisions::SCENARIOS, revisions_carry::SCENARIOS, revisions_undo::SCENARIOS];
+    &[pools::SCENARIOS, revisions::SCENARIOS, revisions_carry::SCENARIOS, revisions_undo::SCENARIOS];

@@ -47,7 +47,8 @@ fn expect_max_pods(ctx: &Context, is_real: bool, server: &Host, worker: &Host, p
 
 fn follow_guide(ctx: &mut Context) -> Result<()> {
     let page = std::fs::read_to_string(workspace().join("docs/node-pools.md"))?;
-    let pools = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).context("no TOML")?;
+    let pools =
+        page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).context("no TOML")?;
     let mut commands = page.lines().filter_map(|line| line.strip_prefix("muster config "));
     let mut type_next = |ctx: &mut Context, server: &Host, fact: &str| {
         let line = commands.next().context("the page has no further command")?;
@@ -65,7 +66,8 @@ fn follow_guide(ctx: &mut Context) -> Result<()> {
     let worker = invite_host(ctx, &mut lab, invitation.context("no invitation")?.0)?;
     expect_node(ctx, &server, &worker, Some("a100"), &[GPU_TAINT])?;
     expect_max_pods(ctx, lab.real, &server, &worker, "50")?;
-    let selected = server.shell(page.lines().find(|line| line.starts_with("kubectl get")).context("no selector")?)?;
+    let selected =
+        server.shell(page.lines().find(|line| line.starts_with("kubectl get")).context("no selector")?)?;
     ensure!(selected.contains(&worker.name) && !selected.contains(&server.name), "{selected}");
 
     wait_for(ctx, &server, &format!("muster status | grep '^{} .* gpu '", worker.name), 30)?;
@@ -82,7 +84,10 @@ fn follow_guide(ctx: &mut Context) -> Result<()> {
     type_next(ctx, &server, "label_seconds")?;
     type_next(ctx, &server, "taint_seconds")?;
     expect_node(ctx, &server, &worker, Some("h100"), &taints)?;
-    ensure!(read_node(&server, &worker)?["metadata"]["labels"]["own"] == "yes", "an operator's label has gone");
+    ensure!(
+        read_node(&server, &worker)?["metadata"]["labels"]["own"] == "yes",
+        "an operator's label has gone"
+    );
     ensure!(pid(&worker, "k3s-agent.service")? == worker_pid, "k3s has restarted for a label or a taint");
 
     type_next(ctx, &server, "flag_seconds")?;
