@@ -15,7 +15,7 @@ output "web_address" {
 
 output "machines" {
   description = "Public addresses of the machines, by name"
-  value       = { for machine in concat(hcloud_server.muster, hcloud_server.workers) : machine.name => machine.ipv4_address }
+  value       = { for machine in concat(hcloud_server.muster, hcloud_server.workers, values(hcloud_server.pools)) : machine.name => machine.ipv4_address }
 }
 
 output "balancer" {

@@ -1,6 +1,6 @@
 # Adds this deployment's values to user-data.yaml, which is generated.
 locals {
-  roles          = toset(var.workers > 0 ? ["server", "worker"] : ["server"])
+  roles          = toset(var.workers > 0 || length(var.pools) > 0 ? ["server", "worker"] : ["server"])
   is_current     = local.installs_program || var.image_is_current
   program_sha256 = var.program == null ? "" : filesha256(var.program)
 
@@ -41,15 +41,15 @@ locals {
     echo 'k3s.tls-san = ["${var.public ? hcloud_load_balancer.api.ipv4 : local.balancer_ip}",' "$own]" >/etc/muster/conf.d/10-addresses.toml
   SCRIPT
 
-  user_data = { for role in local.roles : role => [for address in local.addresses[role] : join("\n", ["#cloud-config", yamlencode({
+  user_data = { for key, group in local.groups : key => [for address in group.addresses : join("\n", ["#cloud-config", yamlencode({
     bootcmd = [local.name_addresses]
-    write_files = concat(local.generated_files, local.private_card_files, role == "server" ? concat(local.backup_files, local.driver_files) : [], [
-      { path = "/etc/muster/token", content = local.tokens[role], permissions = "0600" },
+    write_files = concat(local.generated_files, local.private_card_files, group.role == "server" ? concat(local.backup_files, local.driver_files) : [], local.pool_files[key], [
+      { path = "/etc/muster/token", content = local.tokens[group.role], permissions = "0600" },
       # Muster waits for this address, and never joins with the public one.
       { path = "/etc/muster/conf.d/15-node-ip.toml", content = "node-ip = \"${address}\"" },
-      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[role]) },
+      { path = "/etc/muster/conf.d/20-terraform.toml", content = join("\n", local.settings[group.role]) },
       { path = "/etc/muster/conf.d/30-settings.toml", content = var.settings },
-      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[role], local.release_variables)), permissions = "0600" },
+      { path = "/var/lib/cloud/muster/20-terraform.env", content = join("\n", concat(local.script_variables[group.role], local.release_variables)), permissions = "0600" },
     ])
   })])] }
 }
