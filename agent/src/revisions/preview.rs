@@ -8,7 +8,7 @@ use muster_config::files::content::list_objects;
 use muster_config::files::file_kinds::{FileKind, REGISTRIES};
 use muster_config::{Loaded, items};
 use muster_core::config::DatastoreSettings;
-use muster_core::config::pools::ignore_startup_taint;
+use muster_core::config::pools::{find_restarted_pool, ignore_startup_taint};
 use muster_core::config::revisions::Revision;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{CaHash, url_host};
@@ -31,6 +31,8 @@ pub(crate) struct Effects {
     pub(crate) aligned: Vec<String>,
     pub(crate) restarts_servers: bool,
     pub(crate) restarts_agents: bool,
+    /// The pools whose flags change.
+    pub(crate) restarts_pools: BTreeSet<String>,
     /// Muster restarts for any new value, and it carries the connections to the API at the floating address.
     pub(crate) closes_api_connections: bool,
     /// The new number of servers, if it changes.
@@ -67,6 +69,10 @@ impl Effects {
             servers: Some(after.settings.servers).filter(|servers| *servers != before.settings.servers),
             ..Self::default()
         };
+
+        for change in effects.changes.iter().filter(|change| !change.is_file) {
+            effects.restarts_pools.extend(find_restarted_pool(&change.name).map(str::to_owned));
+        }
 
         let disabled =
             after.settings.k3s.disable.iter().filter(|name| !before.settings.k3s.disable.contains(name));
@@ -151,6 +157,18 @@ mod tests {
         let ca = &server.record.certificate.as_ref().unwrap().ca_hash;
         let load = |revision| server.checker().load_with(revision).unwrap();
         Effects::of(&server.paths, ca, &load(before), &load(after)).unwrap()
+    }
+
+    #[test]
+    fn only_a_flag_restarts_k3s_for_a_pool() {
+        let server = Server::with_settings("");
+        let marks = "pools.servers.taints = ['a:NoSchedule']\npools.agents.taints = ['b:NoSchedule']\n\
+                     pools.db.labels = ['c=d']\npools.gpu.kubelet-arg = ['v=2']";
+
+        let found = effects(&server, &Revision::default(), &revision(marks, &[]));
+
+        assert!(!found.restarts_servers && !found.restarts_agents);
+        assert_eq!(Vec::from_iter(found.restarts_pools), ["gpu"]);
     }
 
     #[test]

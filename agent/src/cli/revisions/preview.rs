@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use muster_config::Loaded;
 use muster_config::files::file_kinds::{FileKind, path_of};
+use muster_config::items;
 use muster_core::config::revisions::Revision;
 use muster_core::decide::heal::quorum::restart_stops_api;
 use muster_core::gossip::Role;
@@ -31,8 +32,20 @@ pub(super) fn print_effects(effects: &Effects, status: &Status) {
         (true, true) => println!("k3s restarts on the servers, one at a time, then on the agents."),
         (true, false) => println!("k3s restarts on the servers, one at a time."),
         (false, true) => println!("k3s restarts on the agents."),
-        (false, false) if effects.servers.is_some() => {}
+        (false, false) if effects.servers.is_some() || !effects.restarts_pools.is_empty() => {}
         (false, false) => println!("k3s does not restart."),
+    }
+    for pool in &effects.restarts_pools {
+        println!("k3s restarts on the machines of the pool {pool}.");
+    }
+    for change in effects.changes.iter().filter(|change| change.name == "k3s.tls-san") {
+        let is_kept = |name| change.after.iter().flat_map(items).any(|kept| kept == name);
+        if !change.before.iter().flat_map(items).all(is_kept) {
+            paragraph!(
+                "k3s keeps a removed name in the API's certificate. To get rid of it, see \
+                 docs/ageing.md#replace-the-apis-certificate"
+            );
+        }
     }
     if effects.restarts_servers && !is_healthy(status) {
         println!("Servers that are not healthy do not wait for their turn.");
