@@ -48,18 +48,28 @@ fn table(status: &Status, machines: &[StatusPeer]) -> String {
     let (counted, shown): (Vec<_>, Vec<_>) =
         machines.iter().partition(|machine| machines.len() > LISTED && is_well(machine) && !is_own(machine));
     let known = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
+    let has_pools = machines.iter().any(|machine| !machine.pool.is_empty());
     let rows = shown.into_iter().map(|machine| {
         [
             format!("{}{}", machine.name, if is_own(machine) { " (this)" } else { "" }),
             if machine.address.is_unspecified() { "-".to_owned() } else { machine.address.to_string() },
             describe_role(machine).to_owned(),
+            known(Some(&machine.pool).filter(|pool| !pool.is_empty())),
             machine.state().to_owned(),
             known(machine.k3s_version.as_ref().filter(|_| machine.runs_k3s())),
             known(machine.version.as_ref()),
         ]
     });
-    let head = ["MACHINE", "ADDRESS", "ROLE", "STATE", "K3S", "MUSTER"].map(str::to_owned);
-    let mut text = columns(&std::iter::once(head).chain(rows).collect::<Vec<_>>());
+    let head = ["MACHINE", "ADDRESS", "ROLE", "POOL", "STATE", "K3S", "MUSTER"].map(str::to_owned);
+    let rows: Vec<[String; 7]> = std::iter::once(head).chain(rows).collect();
+    let mut text = if has_pools {
+        columns(&rows)
+    } else {
+        let without_pool = |[name, address, role, _, state, k3s, muster]: [String; 7]| {
+            [name, address, role, state, k3s, muster]
+        };
+        columns(&Vec::from_iter(rows.into_iter().map(without_pool)))
+    };
     if !counted.is_empty() {
         let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
     }

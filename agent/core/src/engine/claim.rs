@@ -56,6 +56,7 @@ pub fn build_claim(
         eligible: plan.eligible,
         fitness: Fitness { class: seen.node.fitness },
         zone: seen.zone(settings).to_owned(),
+        pool: settings.pool.clone().unwrap_or_default(),
         instance: seen.heal.instances.own.clone(),
         departed: seen.heal.departed.clone(),
         removed: Vec::new(),

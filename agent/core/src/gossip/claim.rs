@@ -344,6 +344,9 @@ pub struct Claim {
     /// Its failure domain; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    /// The node pool that it names; empty if none. It is only displayed.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pool: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
     /// The latest silent machines that no longer have a Node. Published by the healer.
@@ -514,6 +517,7 @@ impl Claim {
             api: None,
             ready: None,
             zone: String::new(),
+            pool: String::new(),
             instance: None,
             departed: Vec::new(),
             removed: Vec::new(),

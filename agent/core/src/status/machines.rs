@@ -44,6 +44,7 @@ impl Status {
             silent_seconds: None,
             why: blocks.map(|why| why.rule.to_string()).unwrap_or_default(),
             zone: self.node.zone.clone(),
+            pool: self.node.pool.clone(),
             k3s_version: known(&self.k3s.version),
             k3s_next: self.k3s.next.clone(),
             unwell: self.k3s.unwell,

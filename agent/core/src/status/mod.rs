@@ -293,6 +293,9 @@ pub struct StatusNode {
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    /// The node pool that it names; empty if none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pool: String,
 }
 
 impl Status {
@@ -358,6 +361,9 @@ pub struct StatusPeer {
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
+    /// The node pool that it names; empty if none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub pool: String,
     /// Its release of k3s; none when unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,

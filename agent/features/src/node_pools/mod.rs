@@ -124,25 +124,29 @@ mod tests {
     use super::*;
     use crate::testing::{facts_of, healer, serving_situation, settings, view_of};
 
-    fn list_rules(ours: &Settings, seconds_differing: u64) -> Vec<Rule> {
+    fn list_rules(ours: &Settings, seconds_differing: u64) -> Vec<String> {
         let (mut seen, _) = healer(ours);
         seen.now = seen.now.max(Duration::from_secs(100));
         let since = seen.now - Duration::from_secs(seconds_differing);
         let facts = facts_of::<NodePools>(&mut seen);
         (facts.differences, facts.differs_since) = (vec!["lacks the label a=b".to_owned()], Some(since));
 
-        NodePools::plan(view_of(&seen), ours, serving_situation()).why.iter().map(|why| why.rule).collect()
+        NodePools::plan(view_of(&seen), ours, serving_situation())
+            .why
+            .iter()
+            .map(|why| why.rule.to_string())
+            .collect()
     }
 
     #[test]
     fn a_difference_is_reported_once_the_healer_has_had_its_time() {
-        assert_eq!(list_rules(&settings(&[]), 74), []);
-        assert_eq!(list_rules(&settings(&[]), 75), [Rule::NodeNotUpdated]);
+        assert_eq!(list_rules(&settings(&[]), 74), [""; 0]);
+        assert_eq!(list_rules(&settings(&[]), 75), [Rule::NodeNotUpdated.name()]);
     }
 
     #[test]
     fn a_pool_that_does_not_exist_is_reported_at_once() {
         let ours = Settings { pool: Some("gpi".to_owned()), ..settings(&[]) };
-        assert_eq!(list_rules(&ours, 0), [Rule::PoolUnknown]);
+        assert_eq!(list_rules(&ours, 0), [Rule::PoolUnknown.name()]);
     }
 }

@@ -68,7 +68,8 @@ fn needs_machine(all: &[OsString]) -> bool {
     }
 
     // Each flag that may precede a command has a value.
-    let is_value = |at: usize| at > 0 && words[at - 1].starts_with("--") && !words[at - 1].contains('=');
+    let takes_value = |word: &str| word == "-o" || word.starts_with("--") && !word.contains('=');
+    let is_value = |at: usize| at > 0 && takes_value(&words[at - 1]);
     let mut command =
         (0..words.len()).filter(|at| !is_value(*at) && !words[*at].starts_with('-')).map(|at| &*words[at]);
     !matches!(

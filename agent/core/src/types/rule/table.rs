@@ -198,7 +198,7 @@ rules! {
             "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or visitors do not reach the ingress"
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
-        IngressUnchecked "ingress-unchecked" Person [Remark]:
+        IngressUnchecked "ingress-unchecked" Muster(Steady):
             "the cluster has an ingress and only one machine, so nobody checks that its firewall admits visitors"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
