@@ -38,6 +38,8 @@ mod settings_check;
 pub mod start;
 pub mod state_files;
 pub(crate) mod store_search;
+#[cfg(test)]
+mod stories;
 pub(crate) mod tasks;
 #[cfg(test)]
 pub(crate) mod testing;

@@ -465,7 +465,7 @@ pub mod testing {
             File::options().read(true).write(true).create(true).truncate(true).open(path).unwrap(),
         )
         .unwrap();
-        for name in ["auth", "key", "meta"] {
+        for name in ["auth", "key", "members", "meta"] {
             let mut tree = writer.bucket(&super::super::bolt::testing::named(name));
             if name == "key" {
                 for (at, (key, value)) in changes.iter().enumerate() {

@@ -1,5 +1,6 @@
 //! One machine in virtual time, whose Muster starts again after each crash.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use muster_config::Flags;
@@ -38,7 +39,7 @@ pub struct Machine<S: Story> {
     runtime: Runtime,
 }
 
-fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
+pub fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
     let script = Arc::clone(script);
     let install = move || seam::install(Some(script.clone()));
     let test = std::thread::current().name().unwrap_or_default().to_owned();
@@ -50,6 +51,24 @@ fn build_runtime<S: Story>(script: &Arc<Script<S>>) -> Runtime {
         .on_thread_start(install)
         .build()
         .unwrap()
+}
+
+/// A machine with systemd, alone on its network.
+pub(in crate::engine) fn place_of(name: &str, address: IpAddr) -> Place {
+    let chosen = Choice {
+        ip: address,
+        second: None,
+        interface: "eth0".into(),
+        because: Vec::new(),
+        passed_over: Vec::new(),
+    };
+    Place {
+        name: name.to_owned(),
+        chosen,
+        peers: PeerHints::default(),
+        init: Arc::new(Systemd),
+        network: Arc::new(MemoryNetwork::default()),
+    }
 }
 
 impl<S: Story> Machine<S> {
@@ -106,20 +125,7 @@ impl<S: Story> Machine<S> {
     /// Runs code of the real engine on this machine, next to the scene's peers. It has no feature.
     pub fn call_engine<T>(&self, work: impl AsyncFnOnce(&mut Real, &Observed) -> T) -> T {
         let scene = &self.process.scene;
-        let chosen = Choice {
-            ip: scene.node.address,
-            second: None,
-            interface: "eth0".into(),
-            because: Vec::new(),
-            passed_over: Vec::new(),
-        };
-        let place = Place {
-            name: scene.node.name.clone(),
-            chosen,
-            peers: PeerHints::default(),
-            init: Arc::new(Systemd),
-            network: Arc::new(MemoryNetwork::default()),
-        };
+        let place = place_of(&scene.node.name, scene.node.address);
 
         // Its tasks hold the ledger until their runtime ends.
         build_runtime(&self.script).block_on(async {

@@ -182,7 +182,7 @@ impl<S: Story> Process<S> {
     }
 }
 
-pub(super) fn load_settings<S: Story>(script: &Script<S>) -> Loaded {
+pub fn load_settings<S: Story>(script: &Script<S>) -> Loaded {
     script.with_story(|story, outside| {
         let paths = &outside.paths;
         let mut loaded = muster_k3s::settings::load(&paths.root, &Env::of(&[]), &Flags::default()).unwrap();
@@ -324,6 +324,7 @@ impl<S: Story> World for Process<S> {
             return Outcome::Done;
         };
 
+        self.script.with_story(|story, outside| story.precede_step(outside, act));
         // A crash after this step must leave it its effects.
         let crashes_afterwards = std::mem::take(&mut self.script.faults().has_crashed);
         let (drivers, context) = self.split_off_drivers();

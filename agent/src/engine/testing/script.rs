@@ -167,6 +167,9 @@ impl<S: Story> Seam for Script<S> {
 
     fn answer(&self, request: &Request) -> io::Result<hyper::Response<Vec<u8>>> {
         self.admit(&format!("{} {}", request.method(), request.uri().path()))?;
+        if !self.with_story(|story, _| story.is_listening(request)) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
         let answer = self.with_story(|story, outside| match story.answer(outside, request) {
             Some(response) => Ok(response),
             None if request.uri().port_u16() == Some(6443) => Ok(outside.api.answer(request)),

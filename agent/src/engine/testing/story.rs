@@ -41,6 +41,10 @@ pub(crate) trait Story: Sized + Send + 'static {
     /// Changes what the kernel reads in a tick.
     fn edit_readings(&mut self, _outside: &Outside, _readings: &mut Readings) {}
 
+    /// Whether a connection for this request is accepted at all.
+    fn is_listening(&self, _request: &Request) -> bool {
+        true
+    }
     /// `None` leaves the request to the API's objects. At any other port, nothing then listens.
     fn answer(&mut self, _outside: &mut Outside, _request: &Request) -> Option<HttpResponse> {
         None
@@ -49,6 +53,8 @@ pub(crate) trait Story: Sized + Send + 'static {
     fn run_command(&mut self, _outside: &mut Outside, _line: &str) -> Option<String> {
         None
     }
+    /// Changes the world after Muster has decided on one of the driver's steps, and before it takes that step.
+    fn precede_step(&mut self, _outside: &mut Outside, _step: &Act) {}
     fn follow_kernel(&mut self, _outside: &mut Outside, _act: &Act, _seen: &Observed) {}
     /// Plays Kubernetes and the other machines, which have heard this claim.
     fn pass_time(&mut self, _outside: &mut Outside, _claim: &Claim, _seen: &Observed) {}

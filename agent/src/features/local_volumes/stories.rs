@@ -175,3 +175,14 @@ fn a_claim_that_a_person_has_deleted_is_not_replaced_and_keeps_its_pod() {
     machine.run_until("its last step", |machine| machine.has_tried("Tie"));
     assert!(machine.effects().iter().all(|call| !call.contains("cache")));
 }
+
+#[test]
+fn no_step_is_repeated_from_the_list_that_it_has_outdated() {
+    let mut machine = Machine::new(World::default());
+    machine.run_until("all steps are taken", Machine::is_at_goal);
+
+    let effects = machine.effects();
+    for write in ["PATCH /api/v1/nodes/node2", "PATCH /api/v1/persistentvolumes/data"] {
+        assert_eq!(effects.iter().filter(|call| *call == write).count(), 1, "{write} in {effects:?}");
+    }
+}

@@ -10,9 +10,10 @@ use muster_core::types::Known;
 use muster_features::reboots::Reboots;
 
 use crate::engine::testing::Need::{Answers, Configuration, Lease, Members, Nodes, Own, Turn};
-use crate::engine::testing::{Expected, Outside, OwnFact, Story, nodes_of, survives_every_fault};
+use crate::engine::testing::{Expected, Machine, Outside, OwnFact, Story, nodes_of, survives_every_fault};
 
 const FLAG: &str = "run/reboot-required";
+const INHIBITOR: &str = "run/systemd/inhibit/7";
 
 #[derive(Default)]
 struct World {
@@ -20,6 +21,8 @@ struct World {
     order: Option<Order>,
     /// The order at each reboot.
     reboots: Vec<Option<Order>>,
+    /// Whether a program blocks the shutdown just after Muster has decided to reboot.
+    is_inhibited_late: bool,
 }
 
 impl Story for World {
@@ -75,6 +78,12 @@ impl Story for World {
         Some(String::new())
     }
 
+    fn precede_step(&mut self, outside: &mut Outside, step: &Act) {
+        if self.is_inhibited_late && format!("{step:?}").contains("reboots: Reboot") {
+            outside.write(INHIBITOR, "WHAT=shutdown\nMODE=block\nWHO=pg_dump\n");
+        }
+    }
+
     fn follow_kernel(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
         match act {
             Act::Heal { remedy: Remedy::Reboot { .. }, .. } => self.order = Some(Order::Reboot),
@@ -97,4 +106,18 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+#[test]
+fn an_inhibitor_that_comes_after_the_decision_still_prevents_the_reboot() {
+    let mut machine = Machine::new(World { is_inhibited_late: true, ..World::default() });
+    machine.run_until("it decides to reboot", |machine| machine.has_tried("reboots: Reboot"));
+    machine.run_until("the status names the program", |machine| machine.shows("pg_dump"));
+    machine.with_story(|world, outside| {
+        assert_eq!(world.reboots, []);
+        world.is_inhibited_late = false;
+        outside.remove(INHIBITOR);
+    });
+
+    machine.run_until("it reboots", Machine::is_at_goal);
 }

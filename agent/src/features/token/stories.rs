@@ -1,12 +1,14 @@
 //! The token was rotated on this server, or on another one.
 
+use std::fs::File;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use muster_config::token::next_token_file::FILE;
 use muster_core::config::Settings;
 use muster_core::config::next_token::{NextToken, Stage};
 use muster_core::config::testing::VARIABLES;
-use muster_core::decide::{Observed, Readings};
+use muster_core::decide::{Act, Observed, Readings};
 use muster_core::founding::testing::id;
 use muster_core::gossip::testing::signer;
 use muster_core::gossip::{Claim, TokenClaim};
@@ -20,7 +22,7 @@ use muster_sys::edge::http::HttpResponse;
 use super::handover::Handover;
 use crate::engine::testing::Need::Own;
 use crate::engine::testing::{
-    Expected, Outside, OwnFact, Request, Story, claims_of, peers_act, relay, survives_every_fault,
+    Expected, Machine, Outside, OwnFact, Request, Story, claims_of, peers_act, relay, survives_every_fault,
 };
 
 struct World {
@@ -28,6 +30,8 @@ struct World {
     /// The endpoint of the other servers.
     handover: Handover,
     began_with_new: bool,
+    /// The token that `muster token rotate` writes between the decision on a step and the step.
+    rotated_meanwhile: Option<NextToken>,
 }
 
 fn old_token() -> Secret {
@@ -75,6 +79,7 @@ impl Story for World {
             of_others,
             handover: Handover::new("muster", &signer(2).into()),
             began_with_new: false,
+            rotated_meanwhile: None,
         };
         vec![story(None), story(Some(Stage::Known))]
     }
@@ -110,6 +115,17 @@ impl Story for World {
         self.handover.answer(request).map(relay)
     }
 
+    fn precede_step(&mut self, outside: &mut Outside, step: &Act) {
+        let is_writing = format!("{step:?}").contains("List");
+        let Some(token) = self.rotated_meanwhile.take_if(|_| is_writing) else { return };
+        FILE.write(&outside.paths.state_dir, &token).unwrap();
+        // Two writes within a few milliseconds can get the same time.
+        File::open(FILE.path(&outside.paths.state_dir))
+            .unwrap()
+            .set_modified(SystemTime::UNIX_EPOCH)
+            .unwrap();
+    }
+
     fn pass_time(&mut self, outside: &mut Outside, claim: &Claim, seen: &Observed) {
         if peers_act(seen) && claim.token == claim_at(read_stage(outside)) {
             self.of_others = self.of_others.max(read_stage(outside));
@@ -130,4 +146,15 @@ impl Story for World {
 #[test]
 fn the_driver_survives_every_fault() {
     survives_every_fault::<World>();
+}
+
+#[test]
+fn a_token_that_an_operator_writes_after_the_decision_is_not_overwritten() {
+    let newer = successor::next(&new_token(Stage::Known).token, [8; 32]).unwrap();
+    let rotated_meanwhile = Some(NextToken::new(newer.clone(), clock::wall_seconds(), false));
+    let mut machine = Machine::new(World { rotated_meanwhile, ..World::list().remove(0) });
+
+    machine.run_until("it lists the members", |machine| machine.has_tried("List"));
+    let saved = machine.with_story(|_, outside| FILE.read(&outside.paths.state_dir));
+    assert!(saved.yes().is_some_and(|saved| saved.token == newer));
 }
