@@ -124,8 +124,9 @@ impl World {
 
     pub fn order_file_restore(&mut self, number: u8, backup: &str, is_alone: bool) {
         self.say(number, || format!("a person says: muster recover --from {backup}"));
+        let machine = self.machine(number);
         let request = OpenRequest {
-            era: self.machine(number).record.era.max(1) + 1,
+            era: machine.record.era.max(machine.ears.view.find_last_era().unwrap_or(1)) + 1,
             until_ms: u64::MAX,
             reason: "back to a backup".to_owned(),
             restores: Some(backup.to_owned()),

@@ -113,6 +113,12 @@ impl PeerView {
         self.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim)
     }
 
+    /// The last era of which a peer, live or silent, knows a cluster. A restore needs a later one, or its machine
+    /// would join that cluster, which may be the copy of a drill.
+    pub fn find_last_era(&self) -> Option<u64> {
+        self.peers.values().filter_map(|peer| Some(peer.claim.certificate.as_ref()?.era)).max()
+    }
+
     /// The claims of a cluster's live machines.
     pub fn live_in<'a>(&'a self, cluster: &'a ClusterId) -> impl Iterator<Item = &'a Claim> {
         self.live().filter(move |claim| claim.is_of(cluster))

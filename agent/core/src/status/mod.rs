@@ -286,6 +286,9 @@ pub struct StatusNode {
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentKind>,
     pub era: u64,
+    /// The last era of which a peer knows a cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_heard_era: Option<u64>,
     pub generation: u64,
     /// Set if another tool installed its k3s.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]

@@ -48,6 +48,7 @@ pub fn status(
             role: plan.role,
             balances: settings.balances && record.data == Data::None,
             era: record.era,
+            last_heard_era: seen.peers.find_last_era(),
             adoption: crate::decide::adoption::claim(seen, record),
             generation: seen.node.generation,
             zone: seen.zone(settings).to_owned(),

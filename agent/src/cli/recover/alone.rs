@@ -96,7 +96,7 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     let status =
         read_current_status(here).context("nothing was restored, because a server may still answer")?;
     refuse_live_server(&status)?;
-    let era = order(here, &preparation.about, file)?;
+    let era = order(here, &preparation.about, file, &status)?;
     println!("This machine restores the cluster. To follow it: muster why");
     follow_founding(here, OrderKind::Recover, era, args.wait)
 }
@@ -217,10 +217,11 @@ fn show(preparation: &Preparation) {
 }
 
 /// Hands the backup to Muster. Returns the era of the restored cluster.
-fn order(ctx: &Invocation, about: &About, file: &Path) -> anyhow::Result<u64> {
+fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyhow::Result<u64> {
     let settings = ctx.settings()?;
     let (restore, next_era) = consult_store(&settings, about)?;
-    let era = ctx.record()?.era.max(about.era).saturating_add(1).max(next_era);
+    let last_heard = status.node.last_heard_era.unwrap_or_default();
+    let era = ctx.record()?.era.max(about.era).max(last_heard).saturating_add(1).max(next_era);
 
     let backup_dir = BackupDir::new(&settings.state_dir);
     let scratch = backup_dir.scratch_dir()?;

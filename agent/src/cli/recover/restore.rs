@@ -224,7 +224,8 @@ pub(super) fn all_lost(
     };
     let reason = format!("back to backup {}", about.id);
     // The restored cluster has a later era, so an old server can see that its own cluster has ended.
-    let era = record.era.max(contents.next_era()).max(about.version.era.saturating_add(1));
+    let last = about.version.era.max(ctx.status()?.node.last_heard_era.unwrap_or_default());
+    let era = record.era.max(contents.next_era()).max(last.saturating_add(1));
     request_opening(&settings.run_dir, era, &reason, Some(restore))?;
     paragraph!(
         "\nAll machines that reach this one take part, for the next {} minutes. To follow it: muster why",
