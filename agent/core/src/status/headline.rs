@@ -131,7 +131,7 @@ impl<'a> Cluster<'a> {
             servers_away: Vec::new(),
             agents_away: Vec::new(),
         };
-        for peer in &status.peers {
+        for peer in status.peers.iter().filter(|peer| !peer.in_other_cluster) {
             let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
             match (peer.live, peer.role) {
                 (true, _) if !served => {

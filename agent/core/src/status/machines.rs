@@ -39,6 +39,7 @@ impl Status {
             voter: self.k3s.voter,
             ready: self.k3s.ready,
             log: None,
+            in_other_cluster: false,
             live: true,
             quiet: false,
             silent_seconds: None,
@@ -101,6 +102,7 @@ impl StatusPeer {
     pub fn state(&self) -> &'static str {
         match (self.phase, self.ready) {
             _ if !self.live => "silent",
+            _ if self.in_other_cluster => "other cluster",
             _ if self.has_left() => "has left",
             _ if self.why == Rule::Leaving => "leaving",
             (Phase::Serving, Some(true)) => "Ready",
@@ -132,6 +134,16 @@ mod tests {
         let mut status = cluster();
         status.peers.splice(0..0, [peer("node10", "agent"), peer("alpha", "agent")]);
         assert_eq!(names(&status), ["node1", "node2", "node3", "alpha", "node4", "node10"]);
+    }
+
+    #[test]
+    fn the_machines_of_a_second_cluster_are_listed_but_not_counted() {
+        let mut status = cluster();
+        status.peers[..2].iter_mut().for_each(|peer| peer.in_other_cluster = true);
+
+        assert_eq!(status.machines()[1].state(), "other cluster");
+        let headline = crate::status::headline::headline(&status);
+        assert!(headline.starts_with("1 of 3 servers"), "{headline}");
     }
 
     #[test]

@@ -350,6 +350,9 @@ pub struct StatusPeer {
     /// How far etcd's log on its disk reaches, where it is a server that does not vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log: Option<LogEnd>,
+    /// Whether it runs in a second cluster that a restore or a recovery has left.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_other_cluster: bool,
     /// Whether the failure detector considers it live.
     pub live: bool,
     /// Whether it polls members from time to time instead of gossiping.

@@ -14,7 +14,7 @@ use crate::decide::admission::{queue, refused_requests};
 use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
-use crate::decide::{Observed, Plan, UnitSeen, Waits};
+use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
 use crate::feature::Among;
 use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
 use crate::ledger::{Data, Record};
@@ -23,6 +23,11 @@ use crate::types::{Known, Pause, Phase, Why, brief};
 
 /// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
+
+/// An agent that has not yet heard of a recovery is in no other cluster.
+fn is_in_other_cluster(record: &Record, peer: &Claim) -> bool {
+    (peer.votes() || peer.era != record.era) && precedence::compare(record, peer).is_rival()
+}
 
 /// The part of a status that follows from a tick and the settings. The engine adds the rest.
 pub fn status(
@@ -80,6 +85,7 @@ pub fn status(
                 voter: peer.claim.voter,
                 ready: peer.claim.ready,
                 log: peer.claim.log,
+                in_other_cluster: peer.live && is_in_other_cluster(record, &peer.claim),
                 live: peer.live,
                 quiet: peer.quiet,
                 silent_seconds: (!peer.live)
