@@ -48,8 +48,6 @@ impl World {
         if dice.chance(700) {
             if dice.chance(600) {
                 self.resume(&original);
-                // The next restorer may not learn of the first copy.
-                self.truth.allow_second_restore(2);
             }
             let copy = self.restore_while_off(&original);
             self.destroy(copy);
