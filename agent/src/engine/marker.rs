@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use muster_core::decide::{Act, redundant};
-use muster_core::ledger::{Lineage, Record};
+use muster_core::ledger::{Branch, Record};
 use muster_k3s::data::discard::resolved;
 use muster_report::discarded;
 use muster_sys::edge::{clock, fs};
@@ -15,7 +15,8 @@ pub(crate) const MARK: &str = "muster-redundant.json";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Mark {
-    pub(crate) lineage: Lineage,
+    #[serde(rename = "lineage")]
+    pub(crate) branch: Branch,
     pub(crate) moved_unix: i64,
 }
 
@@ -43,9 +44,9 @@ impl Marker {
         Self::before_step(data_dir, redundant::find_holder(act, record)?, clock::wall_seconds())
     }
 
-    pub(crate) fn before_step(data_dir: &Path, lineage: Lineage, now_unix: i64) -> Option<Self> {
+    pub(crate) fn before_step(data_dir: &Path, branch: Branch, now_unix: i64) -> Option<Self> {
         let before = list_discarded(data_dir).ok()?;
-        Some(Self { data_dir: data_dir.to_owned(), before, mark: Mark { lineage, moved_unix: now_unix } })
+        Some(Self { data_dir: data_dir.to_owned(), before, mark: Mark { branch, moved_unix: now_unix } })
     }
 
     pub(crate) fn mark_new_directories(self) -> anyhow::Result<()> {

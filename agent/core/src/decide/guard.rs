@@ -247,7 +247,7 @@ fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Resu
     match guard {
         Guard::None | Guard::Managed => Ok(()),
         Guard::Member => ledger(record.is_member()),
-        Guard::MemberOf(lineage) => ledger(record.is_member() && record.lineage().as_ref() == Some(lineage)),
+        Guard::MemberOf(branch) => ledger(record.is_member() && record.branch().as_ref() == Some(branch)),
         Guard::Server => ledger(record.is_member_server()),
         Guard::ServerWithQuorum => {
             ledger(record.is_member_server())?;

@@ -5,7 +5,7 @@
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, RepairCause};
-use crate::ledger::{Data, Lineage, Record, Redundant};
+use crate::ledger::{Branch, Data, Record, Redundant};
 use crate::types::Rule;
 
 /// These rules give data up only if the other servers keep their quorum, or if this one never served.
@@ -28,18 +28,18 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
 
     if others_hold_it && another_serves && !is_disputed {
         let number = seen.record.next_discarded();
-        next.redundant = seen.record.lineage().map(|lineage| Redundant { number, lineage });
+        next.redundant = seen.record.branch().map(|branch| Redundant { number, branch });
     }
 }
 
-/// The lineage that also holds what this step moves aside.
-pub fn find_holder(act: &Act, record: &Record) -> Option<Lineage> {
+/// The branch that also holds what this step moves aside.
+pub fn find_holder(act: &Act, record: &Record) -> Option<Branch> {
     match act {
         Act::Discard { number } => {
-            record.redundant.as_ref().filter(|data| data.number == *number).map(|data| data.lineage.clone())
+            record.redundant.as_ref().filter(|data| data.number == *number).map(|data| data.branch.clone())
         }
         // It moves only files that can be made again.
-        Act::Repair { cause: RepairCause::DamagedFiles, .. } => record.lineage(),
+        Act::Repair { cause: RepairCause::DamagedFiles, .. } => record.branch(),
         _ => None,
     }
 }

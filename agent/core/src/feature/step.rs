@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 use crate::decide::admission::Operation;
 use crate::footprint::Write;
 use crate::gossip::Role;
-use crate::ledger::Lineage;
+use crate::ledger::Branch;
 use crate::types::Rule;
 
 /// A change that a feature makes. It may be repeated without harm, and holds no secret.
@@ -46,8 +46,8 @@ pub enum Guard {
     /// Muster runs this machine's k3s.
     Managed,
     Member,
-    /// The cluster has had no recovery since it had this lineage.
-    MemberOf(Lineage),
+    /// The cluster is still on this branch, so it has had no recovery since.
+    MemberOf(Branch),
     Server,
     ServerWithQuorum,
     OnlyVoter,

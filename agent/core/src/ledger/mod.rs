@@ -2,4 +2,4 @@
 
 mod record;
 
-pub use record::{Data, Fold, GivenUp, Lineage, Record, RecoveryStep, Redundant, Remembered};
+pub use record::{Branch, Data, Fold, GivenUp, Record, RecoveryStep, Redundant, Remembered};

@@ -97,9 +97,9 @@ pub struct Remembered {
     pub voter: bool,
 }
 
-/// A cluster between two recoveries. Within it, no acknowledged write is lost.
+/// A part of a lineage: one cluster between two recoveries. Within it, no acknowledged write is lost.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Lineage {
+pub struct Branch {
     pub cluster: ClusterId,
     /// The number of the last recovery; 0 for none.
     pub recovery: u64,
@@ -109,7 +109,8 @@ pub struct Lineage {
 pub struct Redundant {
     /// The number of the data, as in [`Record::discarded`].
     pub number: u64,
-    pub lineage: Lineage,
+    #[serde(rename = "lineage")]
+    pub branch: Branch,
 }
 
 /// The servers that this machine gave up as the survivor of a recovery.
@@ -332,9 +333,9 @@ impl Record {
         self.discarded.saturating_add(1)
     }
 
-    pub fn lineage(&self) -> Option<Lineage> {
+    pub fn branch(&self) -> Option<Branch> {
         let cluster = self.certificate.as_ref()?.cluster_id.clone();
-        Some(Lineage { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
+        Some(Branch { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
     }
 
     pub fn descent(&self) -> Option<Descent> {

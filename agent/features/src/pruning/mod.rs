@@ -7,7 +7,7 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Feature, Situation, View, Work};
 use muster_core::gossip::Role;
-use muster_core::ledger::{Data, Lineage};
+use muster_core::ledger::{Branch, Data};
 
 pub use step::{Prune, PruneStep};
 
@@ -27,7 +27,7 @@ impl Feature for Pruning {
     }
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PruneStep> {
-        let due = seen.own.due.clone().filter(|data| find_deletable(seen).as_ref() == Some(&data.lineage));
+        let due = seen.own.due.clone().filter(|data| find_deletable(seen).as_ref() == Some(&data.branch));
         Work::of(due.map(PruneStep::DeleteData))
     }
 }
@@ -37,8 +37,8 @@ pub fn tends_programs(seen: View<'_, Pruning>) -> bool {
     seen.record.is_member() && seen.record.adopting().is_none()
 }
 
-/// The lineage whose redundant data may be deleted now.
-pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Lineage> {
+/// The branch whose redundant data may be deleted now.
+pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Branch> {
     let Data::Member { role, .. } = seen.record.data else { return None };
     if !seen.kernel.is_ready(role)
         || seen.k3s.damage.only_reports
@@ -46,7 +46,7 @@ pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Lineage> {
     {
         return None;
     }
-    seen.record.lineage()
+    seen.record.branch()
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
-use muster_core::ledger::Lineage;
+use muster_core::ledger::Branch;
 use muster_core::types::Rule;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,8 +18,8 @@ pub enum PruneStep {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prune {
-    /// The lineage that also holds the data.
-    pub lineage: Lineage,
+    /// The branch that also holds the data.
+    pub branch: Branch,
     pub paths: Vec<PathBuf>,
 }
 
@@ -35,7 +35,7 @@ impl Step for PruneStep {
     fn declare(&self) -> Declaration {
         let (admission, guard, log) = match self {
             Self::DeleteData(data) => {
-                (Some(Operation::Heal), Guard::MemberOf(data.lineage.clone()), Some(data.describe()))
+                (Some(Operation::Heal), Guard::MemberOf(data.branch.clone()), Some(data.describe()))
             }
             // k3s unpacks them again if it needs them.
             Self::DeletePrograms => (None, Guard::Managed, None),

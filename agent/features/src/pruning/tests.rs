@@ -8,7 +8,7 @@ use crate::testing::{act_of, facts_of, heal_of, healer, pause, settings, view_of
 #[test]
 fn pruning_is_an_act_that_the_table_and_the_ledger_must_allow() {
     let mut seen = healer(&settings(&[])).0;
-    let data = Prune { lineage: seen.record.lineage().unwrap(), paths: vec!["/old".into()] };
+    let data = Prune { branch: seen.record.branch().unwrap(), paths: vec!["/old".into()] };
     facts_of::<Pruning>(&mut seen).due = Some(data.clone());
     let act = act_of::<Pruning>(PruneStep::DeleteData(data));
     assert!(muster_core::decide::decide(&seen, &settings(&[])).acts.contains(&act));

@@ -52,9 +52,9 @@ fn each_step_that_can_do_harm_names_its_row_and_its_guard() {
 
     let by = GoneProof::of_deleted_node();
     expect(VolumeStep::Free { claim: "a/b".into(), volume: "c".into(), by }, Some(Heal), Guard::Healer);
-    let lineage = in_its_turn().record.lineage().unwrap();
-    let data = Prune { lineage: lineage.clone(), paths: Vec::new() };
-    expect(PruneStep::DeleteData(data), Some(Heal), Guard::MemberOf(lineage));
+    let branch = in_its_turn().record.branch().unwrap();
+    let data = Prune { branch: branch.clone(), paths: Vec::new() };
+    expect(PruneStep::DeleteData(data), Some(Heal), Guard::MemberOf(branch));
     expect(PruneStep::DeletePrograms, None, Guard::Managed);
 }
 

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_core::ledger::Lineage;
+use muster_core::ledger::Branch;
 use muster_core::types::Known;
 use muster_features::pruning::{Prune, PruneStep, Pruning, find_deletable, tends_programs};
 use muster_k3s::Paths;
@@ -85,7 +85,7 @@ fn delete_entries(directory: &Path, except: &[&str]) -> anyhow::Result<()> {
 #[derive(Clone)]
 struct Pruner {
     paths: Paths,
-    lineage: Lineage,
+    branch: Branch,
 }
 
 impl Pruner {
@@ -93,7 +93,7 @@ impl Pruner {
         let mut redundant = Vec::new();
         for directory in list_discarded(&self.paths.data_dir)? {
             if let Known::Yes(mark) = fs::known_json::<Mark>(&directory.join(MARK))
-                && mark.lineage == self.lineage
+                && mark.branch == self.branch
             {
                 redundant.push((mark.moved_unix, directory));
             }
@@ -113,7 +113,7 @@ impl Pruner {
 
     /// The logs of all but the last recoveries, with their numbers.
     fn find_recoveries(&self) -> anyhow::Result<Vec<(u64, PathBuf)>> {
-        let old = 1..=self.lineage.recovery.saturating_sub(KEPT_RECOVERIES);
+        let old = 1..=self.branch.recovery.saturating_sub(KEPT_RECOVERIES);
         let find = |name: String| {
             let number = name.strip_prefix("recovery-")?.split_once('-')?.0.parse::<u64>().ok()?;
             old.contains(&number).then(|| (number, self.paths.state_dir.join(name)))
@@ -168,7 +168,7 @@ impl Sensor for Pruner {
         let pruner = self.clone();
         match spawn_blocking(move || pruner.find_due(&read_mounts()?, clock::wall_seconds())).await {
             Ok(Ok(paths)) => {
-                output.publish((!paths.is_empty()).then(|| Prune { lineage: self.lineage.clone(), paths }));
+                output.publish((!paths.is_empty()).then(|| Prune { branch: self.branch.clone(), paths }));
             }
             Ok(Err(error)) => tracing::warn!("old data could not be listed: {error:#}"),
             Err(_panic) => {}
@@ -180,8 +180,8 @@ impl Sensor for Pruner {
 /// Finds redundant data in the background, and deletes it when a plan says so.
 pub(super) struct PruningDriver {
     probe: Probe<Pruner>,
-    /// The lineage for which the probe runs.
-    lineage: Option<Lineage>,
+    /// The branch for which the probe runs.
+    branch: Option<Branch>,
     programs: Probe<ProgramSearch>,
 }
 
@@ -189,7 +189,7 @@ impl Driver for PruningDriver {
     type Feature = Pruning;
 
     async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self { probe: Probe::new(context.wake), lineage: None, programs: Probe::new(context.wake) }
+        Self { probe: Probe::new(context.wake), branch: None, programs: Probe::new(context.wake) }
     }
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> Pruning {
@@ -200,13 +200,13 @@ impl Driver for PruningDriver {
         let search = || ProgramSearch { data_dir: context.k3s().paths.data_dir.clone() };
         self.programs.run_if(tends_programs(seen), search);
 
-        let lineage = find_deletable(seen);
-        if lineage != self.lineage {
+        let branch = find_deletable(seen);
+        if branch != self.branch {
             self.probe.stop();
-            self.lineage.clone_from(&lineage);
+            self.branch.clone_from(&branch);
         }
-        if let Some(lineage) = lineage {
-            self.probe.run_if(true, || Pruner { paths: context.k3s().paths.clone(), lineage });
+        if let Some(branch) = branch {
+            self.probe.run_if(true, || Pruner { paths: context.k3s().paths.clone(), branch });
         }
     }
 
@@ -223,7 +223,7 @@ impl Driver for PruningDriver {
             return Ok(controls.begin_job(deletion, forget));
         };
 
-        let pruner = Pruner { paths: controls.k3s().paths.clone(), lineage: data.lineage };
+        let pruner = Pruner { paths: controls.k3s().paths.clone(), branch: data.branch };
         let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
         let deletion = async { spawn_blocking(delete).await?.context("old data could not be deleted") };
         Ok(controls.begin_job(deletion, |driver: &mut Self, ()| driver.probe.output.amend(|due| *due = None)))

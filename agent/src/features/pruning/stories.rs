@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 
 use muster_core::founding::testing::certificate;
-use muster_core::ledger::Lineage;
+use muster_core::ledger::Branch;
 use muster_core::ledger::Record;
 use muster_features::pruning::Pruning;
 use nix::sys::stat::lutimes;
@@ -35,10 +35,10 @@ impl Story for World {
     }
 
     fn prepare(&mut self, outside: &mut Outside, record: &mut Record) {
-        let other = Lineage { cluster: certificate(7).cluster_id.clone(), recovery: 0 };
-        for (directory, lineage) in [(OURS, record.lineage().unwrap()), (FOREIGN, other)] {
+        let other = Branch { cluster: certificate(7).cluster_id.clone(), recovery: 0 };
+        for (directory, branch) in [(OURS, record.branch().unwrap()), (FOREIGN, other)] {
             outside.write(format!("{directory}/{DATABASE}"), "data");
-            outside.write(format!("{directory}/{MARK}"), json!(Mark { lineage, moved_unix: 0 }).to_string());
+            outside.write(format!("{directory}/{MARK}"), json!(Mark { branch, moved_unix: 0 }).to_string());
         }
     }
 

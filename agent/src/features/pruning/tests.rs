@@ -26,18 +26,17 @@ impl Machine {
     fn new() -> Self {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(&root.path().canonicalize().unwrap());
-        let lineage = Lineage { cluster: ClusterId::from_digest(&[1; 32]), recovery: 0 };
-        Self { _root: root, pruner: Pruner { paths, lineage } }
+        let branch = Branch { cluster: ClusterId::from_digest(&[1; 32]), recovery: 0 };
+        Self { _root: root, pruner: Pruner { paths, branch } }
     }
 
     /// Moves a database and one more file aside. The data is redundant if it has a time.
     fn discard(&self, file: &str, redundant_at: Option<i64>) {
-        let Pruner { paths, lineage } = &self.pruner;
+        let Pruner { paths, branch } = &self.pruner;
         put(&paths.data_dir.join(DATABASE));
         put(&paths.data_dir.join(file));
 
-        let marker =
-            redundant_at.map(|at| Marker::before_step(&paths.data_dir, lineage.clone(), at).unwrap());
+        let marker = redundant_at.map(|at| Marker::before_step(&paths.data_dir, branch.clone(), at).unwrap());
         discard::perform(&discard::plan(paths, &no_mounts()).unwrap()).unwrap();
         if let Some(marker) = marker {
             marker.mark_new_directories().unwrap();
@@ -74,7 +73,7 @@ fn only_the_newest_redundant_data_stays_and_only_for_a_month() {
 fn data_that_may_be_the_only_copy_stays() {
     let mut machine = Machine::new();
     machine.discard("server/token", Some(1));
-    machine.pruner.lineage.recovery += 1;
+    machine.pruner.branch.recovery += 1;
     machine.discard("server/token", None);
     for file in ["server/db/snapshots/on-demand-node1-1", "server/db/etcd-old-1/db", "server/tls/root-ca.key"]
     {
@@ -112,7 +111,7 @@ fn the_last_two_recoveries_keep_their_copies_and_a_persons_snapshot_stays() {
         keep_snapshots(&paths, number).unwrap();
     }
 
-    machine.pruner.lineage.recovery = 4;
+    machine.pruner.branch.recovery = 4;
     machine.delete_due(&no_mounts(), 0);
     let count = |number| names(&kept_snapshots(&paths.data_dir, number, false)).unwrap().len();
     assert_eq!([1, 2, 3, 4].map(count), [0, 1, 2, 2]);
