@@ -35,7 +35,7 @@ fn remove(ctx: &mut Context, server: &Host, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// With its API down, a server has only its file. If that is damaged, any caller may be a removed machine.
+/// While its API does not answer, a server has only its file. If that is damaged, any caller may be a removed machine.
 fn damage_record(ctx: &Context, server: &Host, member: &Host, removed: &Host) -> Result<()> {
     let await_status = |host: &Host, wanted: &str| {
         ctx.until(&format!("{} gets {wanted}", host.name), 60, || {
@@ -43,7 +43,8 @@ fn damage_record(ctx: &Context, server: &Host, member: &Host, removed: &Host) ->
         })
     };
     server.shell(
-        "systemctl stop k3s && echo damaged >/var/lib/muster/removed-machines.json && systemctl restart muster",
+        "set -e; systemctl kill --signal STOP k3s
+         echo damaged >/var/lib/muster/removed-machines.json; systemctl restart muster",
     )?;
     ctx.reports_file(server, "removed-machines.json")?;
     ctx.throughout(10, || {
@@ -51,7 +52,7 @@ fn damage_record(ctx: &Context, server: &Host, member: &Host, removed: &Host) ->
         Ok(())
     })?;
 
-    server.shell("systemctl start k3s")?;
+    server.shell("systemctl kill --signal CONT k3s")?;
     await_status(member, "200")?;
     await_status(removed, "403").map(drop)
 }

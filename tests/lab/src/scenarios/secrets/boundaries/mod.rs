@@ -78,7 +78,9 @@ fn check_table(ctx: &mut Context) -> Result<()> {
 }
 
 fn build_site(ctx: &mut Context) -> Result<Site> {
-    let mut lab = ctx.cluster().default_waits().off()?;
+    let plan = ctx.cluster().default_waits();
+    let mut lab =
+        plan.configure(|conf| (conf.founders, conf.listed) = (None, vec![net::address(1)])).off()?;
     let server = lab.hosts[0].clone();
     let (bucket, cloud) = (Bucket::open(&lab.net())?, Cloud::open(&lab.net())?);
     snapshots::tells(ctx, &server, &bucket, "ask")?;
