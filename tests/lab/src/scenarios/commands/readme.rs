@@ -74,13 +74,14 @@ fn follow_readme(ctx: &mut Context) -> Result<()> {
         ctx.until(line, 60, || Ok(workstation.shell(&format!("{KUBECTL} {line}")).ok()))
     };
 
-    let growth = commands("README.md", "Add two more")?;
+    let growth = commands("README.md", "Add two more servers")?;
     old.boot(ctx, workstation)?;
     old.type_commands(ctx, &old.0[0], &commands("README.md", "One machine")?)?;
     old.type_commands(ctx, &old.0[0], &growth)?;
     ctx.formed(&lab, old.0, 3, 120)?;
     old.0[0].shell("k3s kubectl label namespace default owner=saved")?;
-    old.type_commands(ctx, workstation, &commands("README.md", "Keep three files elsewhere")?)?;
+    let backup = commands("README.md", "Back up the token, the kubeconfig and the cluster state")?;
+    old.type_commands(ctx, workstation, &backup)?;
 
     old.0[0].power_cut()?;
     kubectl(ctx, "label --overwrite namespace default owner=later")?;
@@ -88,7 +89,7 @@ fn follow_readme(ctx: &mut Context) -> Result<()> {
     old.0[1..].iter().try_for_each(Host::power_cut)?;
     new.boot(ctx, workstation)?;
     copy(&["/root/token", "/root/cluster.backup"], workstation, &new.0[0])?;
-    new.type_commands(ctx, &new.0[0], &commands("README.md", "If all three are lost")?)?;
+    new.type_commands(ctx, &new.0[0], &commands("README.md", "Restore after losing every machine")?)?;
     let invitations = Vec::from_iter(growth.into_iter().filter(|line| line.starts_with("muster invite")));
     new.type_commands(ctx, &new.0[0], &invitations)?;
     ctx.formed(&lab, new.0, 3, 180)?;
