@@ -28,6 +28,16 @@ resource "aws_iam_role" "muster" {
     Version   = "2012-10-17"
     Statement = [{ Effect = "Allow", Action = "sts:AssumeRole", Principal = { Service = "ec2.amazonaws.com" } }]
   })
+
+  description = "Machines of a Muster cluster"
+  lifecycle {
+    ignore_changes = [description]
+  }
+}
+
+# Every released module has the resource above, so only a new stack gets its description.
+locals {
+  is_new_stack = aws_iam_role.muster["server"].description == "Machines of a Muster cluster"
 }
 
 resource "aws_iam_instance_profile" "muster" {

@@ -15,7 +15,7 @@ locals {
 }
 
 resource "terraform_data" "fixed_inputs" {
-  input = merge(local.fixed_inputs, { default_server_type = "Standard_B2ls_v2", default_storage_driver = true })
+  input = merge(local.fixed_inputs, { default_server_type = "Standard_B2ls_v2", default_storage_driver = local.is_new_stack })
 
   lifecycle {
     ignore_changes = [input]

@@ -9,6 +9,16 @@ resource "azurerm_user_assigned_identity" "muster" {
   name                = local.names[each.key]
   resource_group_name = var.resource_group
   location            = var.location
+
+  tags = { description = "Machines of a Muster cluster" }
+  lifecycle {
+    ignore_changes = [tags]
+  }
+}
+
+# Every released module has the resource above, so only a new stack gets its description.
+locals {
+  is_new_stack = try(azurerm_user_assigned_identity.muster["server"].tags.description, "") == "Machines of a Muster cluster"
 }
 
 resource "azurerm_role_assignment" "token" {

@@ -8,6 +8,16 @@ locals {
 resource "google_service_account" "muster" {
   for_each   = local.roles
   account_id = local.account_ids[each.key]
+
+  description = "Machines of a Muster cluster"
+  lifecycle {
+    ignore_changes = [description]
+  }
+}
+
+# Every released module has the resource above, so only a new stack gets its description.
+locals {
+  is_new_stack = google_service_account.muster["server"].description == "Machines of a Muster cluster"
 }
 
 resource "google_secret_manager_secret_iam_member" "token" {
