@@ -49,6 +49,8 @@ POOLS = {
 CHANGED_SINCE_0_4 = {
     "google_compute_instance_template": {"metadata"},
     "azurerm_linux_virtual_machine_scale_set": {"custom_data", "zones", "sku", "boot_diagnostics"},
+    "google_service_account": {"description"},
+    "azurerm_user_assigned_identity": {"tags"},
     "azurerm_lb": {"frontend_ip_configuration"},
     "azurerm_role_definition": {"name"},
     "hcloud_server": {"user_data", "location"},
@@ -331,6 +333,7 @@ def an_azure_stack_of_0_5_keeps_its_server_type():
     stack.apply()
 
     shutil.copy("cloud-init/azure/fixed-inputs.tf", stack.directory)
+    (stack.directory / "permissions.tf").write_text("locals { is_new_stack = false }")
     (stack.directory / "outputs.tf").write_text('output "server_type" { value = local.server_type }')
     stack.apply()
     assert stack.tofu("output", "-raw", "server_type") == "Standard_B2s"
