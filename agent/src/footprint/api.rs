@@ -150,9 +150,10 @@ const WRITES: &[Write] = &[
         ],
         purpose: Purpose {
             why: "`muster rebind` replaces a volume with one on another node, and restarts the pods that wait for it. \
-                  Meanwhile a ConfigMap with the label `muster.internal/rebind` has a copy of the old one",
-            stopped_by: "Only that command writes them",
-            undone: "Run it on the old node",
+                  Before Muster deletes a Node, it replaces local-path's `hostPath` volumes there with ones whose \
+                  pods wait for a missing directory. Meanwhile a ConfigMap with the label `muster.internal/rebind` has a copy of the old one",
+            stopped_by: "Nothing else writes them",
+            undone: "Run `muster rebind` on the old node",
         },
     },
 ];
