@@ -70,7 +70,8 @@ pub struct Effective {
 impl Effective {
     /// A flag is found with or without its `+`.
     pub fn find(&self, name: &str) -> Option<&Setting> {
-        self.values.iter().find(|(other, _)| plain_key(other) == plain_key(name)).map(|(_, setting)| setting)
+        let name = plain_key(name);
+        self.values.get(name).or_else(|| self.values.get(&format!("{name}+")))
     }
 }
 

@@ -84,6 +84,11 @@ impl Cluster<'_> {
         let in_force = self.sources.resolve_for_cluster(current);
         let mut applied = Applied { revision: current.clone(), warnings: Vec::new() };
         if mode == Mode::Prune {
+            // A failed download or template leaves an empty file.
+            ensure!(
+                !description.values.is_empty(),
+                "the description has no settings, so it would remove all of them"
+            );
             applied.revision.values.clear();
         }
 

@@ -30,6 +30,7 @@ pub const FILES_KEY: &str = "files";
 /// The most that a description or a revision may hold. Each file has at most [`text::MOST`].
 pub const MAX_BYTES: usize = 4 << 20;
 const MAX_FILES: usize = 500;
+const MAX_SETTINGS: usize = 2_000;
 /// `containerd/certs.d/HOST/hosts.toml` is the deepest fixed place. The limit also ends a loop of links.
 const MAX_LEVELS: usize = 10;
 /// What `muster config export` prints in place of a secret.
@@ -97,6 +98,7 @@ impl Description {
         let data_dir = sources.own.text(Key::K3sDataDir).unwrap_or_default().into();
         let mut values = sources.resolve_for_cluster(&Default::default());
         values.retain(|_, setting| setting.origin != SetBy::Default);
+        ensure!(values.len() <= MAX_SETTINGS, "{} has more than {MAX_SETTINGS} settings", path.display());
 
         let directory = fs::directory_of(path).to_owned();
         let mut description =

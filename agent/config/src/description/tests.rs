@@ -129,7 +129,7 @@ fn only_pruning_removes_a_key_and_a_file_that_the_user_data_brought() {
     let web = manifest("web");
     let server =
         Server::created_from(&read("files = ['web.yaml']\nhealing.grace-s = 900", &[("web.yaml", &web)]));
-    let (none, empty) = (Revision::default(), read("", &[]));
+    let (none, empty) = (Revision::default(), read("servers = 3", &[]));
 
     assert!(server.apply(&none, &empty, Mode::Merge).1.is_empty());
     let (pruned, changed) = server.apply(&none, &empty, Mode::Prune);
@@ -158,6 +158,7 @@ fn a_permanent_key_must_match_and_an_option_is_not_pruned_by_accident() {
     let apply = |toml: &str, mode| server.cluster().apply(&Revision::default(), &read(toml, &[]), mode);
 
     assert!(refusal(apply("cluster = 'blog'", Mode::Merge)).contains("fixed for the life of a cluster"));
+    assert!(refusal(apply("# empty", Mode::Prune)).contains("has no settings"));
     assert!(refusal(apply("cluster = 'shop'", Mode::Prune)).contains("servers = 5"));
     assert_eq!(apply("servers = 3", Mode::Prune).unwrap().revision.values["servers"], 3);
 

@@ -49,6 +49,11 @@ pub fn inline_secret(key: &str) -> Option<&'static str> {
 
 /// Suggests a replacement for an unknown key.
 pub fn unknown_hint(key: &str) -> String {
+    if key.rsplit('.').next() == Some("files") {
+        return "`files` belongs before the first section of a description, which you give to muster up --settings, \
+                muster user-data --settings or muster config apply"
+            .to_owned();
+    }
     let name = key.strip_prefix("k3s.").unwrap_or(key);
     if muster_core::config::k3s_flags::free().any(|flag| flag == name) {
         let tables = if muster_core::config::k3s_flags::is_for_agents(name) {
