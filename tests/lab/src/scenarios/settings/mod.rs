@@ -1,5 +1,6 @@
 //! Changes of the cluster's settings.
 
+mod gitops;
 mod pools;
 pub(super) mod revisions;
 mod revisions_carry;
@@ -7,5 +8,10 @@ mod revisions_undo;
 
 use super::Scenario;
 
-pub(super) const FILES: &[&[Scenario]] =
-    &[pools::SCENARIOS, revisions::SCENARIOS, revisions_carry::SCENARIOS, revisions_undo::SCENARIOS];
+pub(super) const FILES: &[&[Scenario]] = &[
+    gitops::SCENARIOS,
+    pools::SCENARIOS,
+    revisions::SCENARIOS,
+    revisions_carry::SCENARIOS,
+    revisions_undo::SCENARIOS,
+];
