@@ -75,6 +75,10 @@ If sudo asks for a password, save the invitation as a file first:
     exec muster up --brief
   fi
 
+  if ip -o address 2>/dev/null | grep -qF " $host/"; then
+    fail "the server's address $host is also an address of this machine. Nothing was changed. On the server, set interface to the network that both are in, run muster up, and make a new invitation"
+  fi
+
   if [ "$(uname -m)" = "$processor" ]; then
     # Not in /tmp, where programs may be forbidden to run.
     room=$(mktemp -d /var/lib/muster-invite.XXXXXX)

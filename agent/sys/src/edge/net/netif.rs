@@ -122,8 +122,8 @@ pub enum AddressError {
 
 /// The scores of an address. The family counts most, because a node must be reachable in the family of its
 /// pods. Then comes the route to the peers, then an interface without a public address, because etcd and the
-/// pods' packets should not use a public network, then the default route, unless it uses Wi-Fi and
-/// there is a cable. The rest breaks ties. A private address next to a public one may be for the cloud's own
+/// pods' packets should not use a public network, then the default route, unless it is a mere uplink
+/// and there is a cable. The rest breaks ties. A private address next to a public one may be for the cloud's own
 /// use, so it counts less.
 const FAMILY_POINTS: u32 = 2_000;
 const PEER_ROUTE_POINTS: u32 = 800;
@@ -247,18 +247,25 @@ fn score(
     let is_hidden = is_private(address.ip) && !has_public_neighbour(address, facts.addresses);
     let has_route = facts.route == Some(address.interface.as_str());
     let is_cable = address.interface.starts_with("en") || address.interface.starts_with("eth");
-    let beats_wifi = is_cable && is_hidden && facts.route.is_some_and(|route| route.starts_with("wl"));
+    let beats_uplink = is_cable && is_hidden && !has_route && has_mere_uplink(facts);
     let criteria = [
         (address.ip.is_ipv6() == settings.v6_first, FAMILY_POINTS, None),
         (facts.toward_peers.contains(&address.ip), PEER_ROUTE_POINTS, Some("the way to the peers")),
         (is_private(address.ip), PRIVATE_ADDRESS_POINTS, Some("a private address")),
         (is_hidden, PRIVATE_INTERFACE_POINTS, None),
-        (beats_wifi, CABLE_POINTS, Some("wired, unlike the default route's interface")),
+        (beats_uplink, CABLE_POINTS, Some("a wired network beside the uplink")),
         (has_route, DEFAULT_ROUTE_POINTS, Some("the default route's interface")),
         (!has_no_network(address), SUBNET_POINTS, None),
     ];
     let met = || criteria.iter().filter(|(holds, ..)| *holds);
     (met().map(|(_, points, _)| points).sum(), met().filter_map(|(.., reason)| *reason).collect())
+}
+
+/// Whether the default route uses Wi-Fi, or the NAT in which VirtualBox and QEMU give every machine the same address.
+fn has_mere_uplink(facts: AddressFacts<'_>) -> bool {
+    let Some(route) = facts.route else { return false };
+    let is_nat = |address: &Address| address.interface == route && address.ip == Ipv4Addr::new(10, 0, 2, 15);
+    route.starts_with("wl") || facts.addresses.iter().any(is_nat)
 }
 
 /// The main reason against an address that was not chosen.
@@ -814,8 +821,8 @@ mod tests {
             ),
             ("a network that is swept", &NAT, peers(&[], &[], &[("192.168.56.0", 24)]), "192.168.56.11"),
             ("alone on the list", &NAT, peers(&["192.168.56.11"], &[], &[]), "192.168.56.11"),
-            ("the loopback tells nothing", &NAT, peers(&[], &["127.0.1.1"], &[]), "10.0.2.15"),
-            ("nothing is told", &NAT, peers(&[], &[], &[]), "10.0.2.15"),
+            ("the loopback tells nothing", &NAT, peers(&[], &["127.0.1.1"], &[]), "192.168.56.11"),
+            ("nothing is told", &NAT, peers(&[], &[], &[]), "192.168.56.11"),
             ("a private network beside the public one", &CLOUD, peers(&[], &[], &[]), "10.0.1.5"),
             ("peers at public addresses", &CLOUD, peers(&["203.0.113.10"], &[], &[]), "203.0.113.9"),
             ("a cloud's own address", &ANCHOR, peers(&[], &[], &[]), "10.114.0.4"),
