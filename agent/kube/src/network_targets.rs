@@ -80,6 +80,11 @@ fn list_steady_pods(pods: &[Pod]) -> impl Iterator<Item = &Pod> {
     })
 }
 
+fn is_restarted_dns(pod: &Pod) -> bool {
+    pod.metadata.label("k8s-app") == Some("kube-dns")
+        && pod.status.container_statuses.iter().any(|container| container.restarts > 0)
+}
+
 fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip?.parse().ok()?, port))
 }
@@ -146,10 +151,16 @@ impl KubeReader<'_> {
         self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
     }
 
-    /// DNS without a ready pod is no target: that is a workload that is down, or one that is still starting.
-    async fn find_dns_address(&self, controller: &Self) -> Result<Option<SocketAddr>, KubeError> {
+    /// DNS without a ready pod may still be starting, so it is a target only on a machine where CoreDNS crashes.
+    async fn find_dns_address(
+        &self,
+        controller: &Self,
+        own_pods: &[Pod],
+    ) -> Result<Option<SocketAddr>, KubeError> {
         let endpoints: Option<Endpoints> = controller.find_object(DNS_ENDPOINTS).await?;
-        if endpoints.iter().flat_map(|one| &one.subsets).all(|subset| subset.addresses.is_empty()) {
+        let is_ready =
+            endpoints.iter().flat_map(|one| &one.subsets).any(|subset| !subset.addresses.is_empty());
+        if !is_ready && !own_pods.iter().any(is_restarted_dns) {
             return Ok(None);
         }
 
@@ -167,9 +178,10 @@ impl KubeReader<'_> {
         node: &str,
         peers: &[String],
     ) -> Result<NetworkTargets, KubeError> {
+        let own_pods = controller.list_system_pods(node).await?;
         let mut addresses = Vec::new();
         addresses.extend(self.find_service_address(API_SERVICE, 443).await?.map(|at| (Target::Service, at)));
-        addresses.extend(self.find_dns_address(controller).await?.map(|at| (Target::Dns, at)));
+        addresses.extend(self.find_dns_address(controller, &own_pods).await?.map(|at| (Target::Dns, at)));
 
         for peer in peers {
             let pods = controller.list_system_pods(peer).await?;
@@ -180,7 +192,6 @@ impl KubeReader<'_> {
             addresses.extend(ingress.map(|at| (Target::Ingress(peer.clone()), at)));
         }
 
-        let own_pods = controller.list_system_pods(node).await?;
         addresses.extend(self.find_ingress(controller, &own_pods).await?.map(|at| (Target::OwnIngress, at)));
         let sources = list_steady_pods(&own_pods)
             .map(|pod| SourcePod { name: pod.metadata.name.clone(), uid: pod.metadata.uid.clone() })
@@ -238,6 +249,16 @@ mod tests {
             let endpoints = serde_json::from_value(json!({ "subsets": subsets })).unwrap();
             let address = find_visitors_address(&pod, &stored(json!({ "spec": spec })), &endpoints);
             assert_eq!(address.is_some(), is_visited, "{spec} {subsets}");
+        }
+    }
+
+    #[test]
+    fn dns_that_has_crashed_is_told_from_dns_that_is_still_starting() {
+        for (app, restarts, is_target) in [("kube-dns", 3, true), ("kube-dns", 0, false), ("other", 3, false)]
+        {
+            let status = json!({ "containerStatuses": [{ "restartCount": restarts }] });
+            let pod = stored(json!({ "metadata": { "labels": { "k8s-app": app } }, "status": status }));
+            assert_eq!(is_restarted_dns(&pod), is_target);
         }
     }
 

@@ -35,6 +35,8 @@ pub enum Target {
     Ingress(String),
     FloatingIngress,
     Dns,
+    /// DNS as a pod with `hostNetwork` reaches it.
+    HostDns,
     /// The name servers behind the cluster's DNS. They are probed only while they answer the machine itself.
     OutsideNames,
     /// An outside name below this search domain of the pods.
@@ -70,7 +72,7 @@ impl Round {
         let may_not_leave = self.policies.egress && self.source.is_some();
         let is_excused = move |target: &Target| match target {
             Target::Service => may_not_leave,
-            Target::Machine(_) | Target::Dns => may_not_leave || self.policies.ingress,
+            Target::Machine(_) | Target::Dns | Target::HostDns => may_not_leave || self.policies.ingress,
             // CoreDNS and ServiceLB's pods must leave for these.
             Target::OutsideNames
             | Target::SearchDomain(_)
@@ -221,6 +223,7 @@ fn describe_fault(
             format!("a visitor does not reach the ingress at the floating address {address}")
         }
         Target::Dns => misses("the cluster's DNS"),
+        Target::HostDns => format!("pods with hostNetwork do not reach the cluster's DNS at {address}"),
         Target::OutsideNames => misses("a name server for outside names through the cluster's DNS"),
         Target::SearchDomain(domain) => {
             format!("pods resolve outside names wrongly, because they try the search domain {domain} first")
@@ -250,6 +253,9 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                  them. To check firewall and forwarding, run on both: muster doctor"
             )
         }
+        Target::HostDns => "some kernels and network drivers give these packets a wrong checksum in the tunnel. To \
+                            test that, run here: ethtool -K flannel.1 tx-checksum-ip-generic off"
+            .to_owned(),
         Target::OwnIngress => "check that the ingress has a ready pod: kubectl get pods -A -o wide".to_owned(),
         Target::Ingress(name) => {
             // The firewall of this machine has no part in it.

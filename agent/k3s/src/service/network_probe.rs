@@ -75,7 +75,7 @@ impl NetworkProbe {
         }
     }
 
-    fn find_error(&self) -> Option<String> {
+    pub fn find_error(&self) -> Option<String> {
         let mut last_error = None;
         for _ in 0..ATTEMPTS {
             last_error = Some(self.send_once().err()?);

@@ -87,6 +87,8 @@ pub struct PodStatus {
 pub struct ContainerStatus {
     #[serde(default)]
     pub name: String,
+    #[serde(default, rename = "restartCount")]
+    pub restarts: u32,
     #[serde(default)]
     pub state: ContainerState,
 }

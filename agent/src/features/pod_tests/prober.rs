@@ -95,7 +95,9 @@ impl Prober {
     async fn play_round(&mut self) -> anyhow::Result<Round> {
         let began = clock::since_boot();
         let NetworkTargets { sources, mut addresses, policies } = self.find_targets(began).await?;
-        if let Some(&(_, dns)) = addresses.iter().find(|(target, _)| *target == Target::Dns)
+        let dns = addresses.iter().find(|(target, _)| *target == Target::Dns).map(|(_, address)| *address);
+        addresses.extend(dns.map(|address| (Target::HostDns, address)));
+        if let Some(dns) = dns
             && self.resolves_outside_names().await
         {
             addresses.push((Target::OutsideNames, dns));
@@ -110,6 +112,12 @@ impl Prober {
                 Target::Service => NetworkProbe::Connect(address),
                 Target::Machine(_) => NetworkProbe::Reach(address),
                 Target::Dns => NetworkProbe::Resolve { server: address, name: name.clone() },
+                Target::HostDns => {
+                    let probe = NetworkProbe::Resolve { server: address, name: name.clone() };
+                    let error = task::blocking(move || probe.find_error()).await;
+                    results.push(ProbeResult { target, address, error });
+                    continue;
+                }
                 Target::OutsideNames => NetworkProbe::ResolveRoot(address),
                 Target::SearchDomain(domain) => {
                     NetworkProbe::Search { server: address, domain: domain.clone() }

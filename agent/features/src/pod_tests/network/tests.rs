@@ -24,7 +24,7 @@ fn failing(targets: &[Target]) -> Round {
         target,
     };
     let mut all = vec![Target::Service, Target::Dns, Target::OutsideNames, machine(2), machine(3)];
-    all.extend([Target::OwnIngress, ingress(), Target::FloatingIngress, search_domain()]);
+    all.extend([Target::HostDns, Target::OwnIngress, ingress(), Target::FloatingIngress, search_domain()]);
     let results = all.into_iter().map(result).collect();
     Round { source: Some("svclb".into()), results, ..Round::default() }
 }
@@ -56,6 +56,8 @@ fn each_part_has_its_own_advice_and_only_a_fault_of_this_machine_cuts_it_off() {
         (vec![search_domain()], Reach::Enough, "home.test", "resolv-conf"),
         (vec![ingress(), Target::OwnIngress], Reach::Enough, "the ingress", "check that the ingress has"),
         (vec![ingress(), Target::FloatingIngress], Reach::Enough, "443 of node2", "firewall"),
+        (vec![Target::HostDns], Reach::Enough, "hostNetwork", "ethtool"),
+        (vec![Target::HostDns, Target::Dns], Reach::Enough, "DNS", "CoreDNS's log"),
         (vec![Target::FloatingIngress], Reach::Enough, "floating address", "ServiceLB"),
     ] {
         let verdict = judge_lasting(&failing(&targets));
