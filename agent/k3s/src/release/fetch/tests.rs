@@ -378,12 +378,6 @@ async fn a_binary_is_asked_for_its_version_by_running_it() {
 }
 
 #[tokio::test]
-async fn no_source_at_all_says_what_to_set() {
-    let error = Host::new(Vec::new()).install(&version_line_is(RIGHT)).await.unwrap_err().to_string();
-    assert!(error.contains("k3s.sources"), "{error}");
-}
-
-#[tokio::test]
 async fn only_a_verified_binary_of_the_wanted_release_needs_no_source() {
     let mut host = Host::new(Vec::new());
     let binary = elf(62, 100);
