@@ -90,9 +90,6 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
     if !has_flannel(wanted) {
         return None;
     }
-    if let Some(found) = node_behind_other_interface(live, wanted) {
-        return Some(found);
-    }
     let counts = |route: &&Route| {
         let is_flannels = route.gateway.is_some() && wanted.flannel_backend == "host-gw";
         // A route for the whole service network is the usual substitute for a default route.
@@ -107,29 +104,6 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
     let used: Vec<Used> = live.routes.yes()?.iter().filter(counts).map(used).collect();
     let found = conflicts(&used, live, wanted);
     (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
-}
-
-/// VXLAN's packets leave only by flannel's interface, so they miss a node that is attached to another one.
-fn node_behind_other_interface(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let own = wanted.interface.as_ref().filter(|_| !wanted.options.is_set("flannel-iface"))?;
-    let attached: Vec<&Route> =
-        live.routes.yes()?.iter().filter(|route| route.gateway.is_none() && !route.is_default()).collect();
-    for node in live.vxlan_peers.yes()? {
-        let routes: Vec<&&Route> = attached.iter().filter(|route| route.destination.contains(node)).collect();
-        if let Some(Route { interface, .. }) = routes.first().copied()
-            && routes.iter().all(|route| route.interface != *own)
-        {
-            return Some(RowResult::missing(
-                format!(
-                    "the node {node} is attached to {interface}, but pod traffic leaves by {own}, which has this node's address"
-                ),
-                format!(
-                    "set interface = \"{interface}\" in /etc/muster/muster.toml on this machine, and run muster up"
-                ),
-            ));
-        }
-    }
-    None
 }
 
 /// The row `flannel-iface`: an interface that is named in k3s's options must have an address.
@@ -349,18 +323,6 @@ mod tests {
             assert_eq!(found.blocks, Blocks::Nothing);
             assert!(!found.why.next.contains("cluster-cidr ="), "{found:?}");
         }
-    }
-
-    #[test]
-    fn a_router_whose_address_is_on_its_uplink_is_told_the_interface_of_the_other_nodes() {
-        let mut facts = machine(&[("eth0", "192.168.1.5/24"), ("eth1", "10.0.0.1/24")]);
-        facts.live.as_mut().unwrap().vxlan_peers =
-            Known::Yes(vec![[172, 16, 0, 9].into(), [10, 0, 0, 2].into()]);
-        let with = |interface: &str| {
-            finding(&facts, &HostWanted { interface: Some(interface.into()), ..wanted(&[]) })
-        };
-        assert!(with("eth0").unwrap().why.next.starts_with("set interface = \"eth1\""));
-        assert_eq!(with("eth1"), None);
     }
 
     #[test]
