@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn a_machine_gets_the_flags_of_its_pool_from_a_file_or_a_revision() {
         let values = values_of(std::path::Path::new("f"), POOLS).unwrap();
-        assert_eq!(masked("pools.gpu.labels", &values["pools.gpu.labels"]), r#"["tier=gpu","env=prod"]"#);
+        assert_eq!(masked("pools.gpu.labels", &values["pools.gpu.labels"]), json!(["tier=gpu", "env=prod"]));
 
         let from_file = load_text(&format!("pool = 'gpu'\n{POOLS}"), Revision::default());
         let from_revision = load_text("pool = 'gpu'", Revision { number: 1, values, ..Revision::default() });

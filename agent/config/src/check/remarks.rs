@@ -107,8 +107,10 @@ fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
         let Some(advice) = advise_on_flag(merged, table, flag, value) else { continue };
         let text = format!("{} has {flag} ({}), which is {advice}", table.name(), merged.origin(table));
         remarks.push(Remark { key: format!("{}.{name}", table.name()), text });
+        if remarks.len() == MOST_PROBLEMS {
+            break;
+        }
     }
-    remarks.truncate(MOST_PROBLEMS);
     remarks
 }
 

@@ -26,7 +26,7 @@ const WRITES: &[Write] = &[Write {
         ],
     )],
     purpose: Purpose {
-        why: "A kubelet may not set every label itself, and cannot change its taints. The annotation lists what Muster has set",
+        why: "A kubelet may not set every label itself, and cannot change its taints. The annotation lists what Muster has set. The first write removes the taint `muster.internal/uninitialized:NoSchedule` from a new Node of a pool",
         stopped_by: "",
         undone: "Muster removes a label or taint when you remove its setting. The zone and the annotation go with their Node",
     },

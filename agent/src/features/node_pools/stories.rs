@@ -7,7 +7,7 @@ use muster_core::types::labels::APPLIED;
 use muster_kube::NODE_ARGUMENTS;
 use serde_json::json;
 
-use crate::engine::testing::Need::Lease;
+use crate::engine::testing::Need::{Answers, Lease};
 use crate::engine::testing::{Expected, Outside, Story, survives_every_fault};
 
 const NODE: &str = "/api/v1/nodes/node4";
@@ -24,7 +24,7 @@ fn list_taints(outside: &Outside) -> Vec<&str> {
 
 impl Story for World {
     type Driver = super::PoolDriver;
-    const STEPS: &[Expected] = &[Expected::new("UpdateNodes", &[Lease]).also_in_pause()];
+    const STEPS: &[Expected] = &[Expected::new("UpdateNodes", &[Lease, Answers]).also_in_pause()];
 
     fn list() -> Vec<Self> {
         vec![Self::New, Self::Changed]
