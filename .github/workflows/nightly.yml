@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stages: [life, "deny,store", other-stores, windows, "lab,lab-rest", sim-full, deliver, "qemu,pxe", golden, terraform, cgroup2, selinux, mutants, fuzz]
+        stages: [life, one-machine, "deny,store", other-stores, windows, "lab,lab-rest", sim-full, deliver, "qemu,pxe", golden, terraform, cgroup2, selinux, mutants, fuzz]
     uses: ./.github/workflows/stages.yml
     with:
       arguments: --only packages,${{ matrix.stages }}

@@ -66,6 +66,14 @@ jobs:
       - name: Choose the releases of k3s
         if: inputs.official-k3s
         run: .github/scripts/choose-k3s target/next-k3s >>"$GITHUB_ENV"
+      - name: Download the official k3s for the README's machine
+        if: contains(inputs.arguments, 'one-machine')
+        run: |
+          .github/scripts/download-k3s target/k3s
+          mkdir target/k3s/images
+          mv target/k3s/k3s-airgap-images-* target/k3s/images/
+          echo "MUSTER_LAB_K3S=$PWD/target/k3s/k3s" >>"$GITHUB_ENV"
+          echo "MUSTER_LAB_IMAGES=$PWD/target/k3s/images" >>"$GITHUB_ENV"
       - name: Run the stages
         env:
           ARGUMENTS: ${{ inputs.arguments }}
