@@ -12,6 +12,7 @@ mod client;
 pub mod drain;
 pub mod failover;
 pub mod former_server;
+pub mod gateway_api;
 pub mod heal;
 pub mod leftovers;
 pub mod local_volumes;

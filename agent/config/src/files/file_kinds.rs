@@ -11,7 +11,8 @@ pub const AUDIT: &str = "audit.yaml";
 pub const DROP_INS: &str = "config.yaml.d/";
 pub const CREDENTIAL_PROVIDERS: &str = "var/lib/rancher/credentialprovider/config.yaml";
 /// k3s writes these manifests at every start.
-pub const PACKAGED: [&str; 6] = ["ccm", "coredns", "local-storage", "rolebindings", "runtimes", "traefik"];
+pub const PACKAGED: [&str; 7] =
+    ["ccm", "coredns", "gateway-api-crd", "local-storage", "rolebindings", "runtimes", "traefik"];
 /// Where a file that a setting names may lie. Other programs own the rest of the machine.
 const NAMED_DIRECTORIES: [&str; 3] = ["etc/muster", "etc/rancher/k3s", "etc/kubernetes"];
 /// The files with k3s's tokens, which Muster writes.

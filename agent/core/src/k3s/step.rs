@@ -48,6 +48,11 @@ impl Release {
         matches!((self.minor, self.patch), (33, 10..) | (34, 6..) | (35, 3..) | (36.., _))
     }
 
+    /// Whether this release installs the CRDs of the Gateway API with a chart of their own.
+    pub fn packages_gateway_api(self) -> bool {
+        self.minor >= 37
+    }
+
     fn has_etcd_36(self) -> bool {
         (self.minor, self.patch) >= (33, 11)
     }

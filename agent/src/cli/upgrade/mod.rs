@@ -1,6 +1,7 @@
 //! `muster upgrade`: upgrades k3s or Muster in the whole cluster.
 
 mod cancel;
+mod gateway_api;
 pub(super) mod self_upgrade;
 pub(super) mod trial;
 
@@ -259,6 +260,7 @@ fn k3s(
     };
     let is_new = !upgrade.running.contains(&release);
     upgrade.check().map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
+    gateway_api::check(ctx, &settings.k3s, &upgrade)?;
     let given: Vec<String> = sums.iter().map(|(arch, sum)| format!(" --sha256 {arch}={sum}")).collect();
     if !here.may_restart(yes, &format!("muster upgrade k3s {release}{}", given.concat())) {
         return Ok(FAILED);

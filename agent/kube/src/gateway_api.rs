@@ -1,0 +1,55 @@
+//! From v1.37 on, k3s installs the CRDs of the Gateway API with a packaged chart. That chart overwrites CRDs
+//! that exist already (`takeOwnership` and `forceConflicts` in k3s's `manifests/gateway-api-crd.yaml`), and a
+//! rollback of k3s does not restore them.
+
+use super::objects::Object;
+use super::{KubeError, KubeReader};
+
+/// The chart's name, which is also its name in `k3s.disable`.
+pub const CHART: &str = "gateway-api-crd";
+/// Up to v1.36, the chart of k3s's Traefik installs the same CRDs.
+const K3S_CHARTS: [&str; 2] = ["traefik-crd", CHART];
+/// Every installation of the Gateway API has these.
+const CRDS: [&str; 2] = ["gateways.gateway.networking.k8s.io", "httproutes.gateway.networking.k8s.io"];
+
+impl KubeReader<'_> {
+    /// The name of a Gateway API CRD that k3s has not installed.
+    pub async fn find_users_gateway_crd(&self) -> Result<Option<&'static str>, KubeError> {
+        for name in CRDS {
+            let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");
+            if self.find_object(&path).await?.is_some_and(|crd| !is_installed_by_k3s(&crd)) {
+                return Ok(Some(name));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn is_installed_by_k3s(crd: &Object) -> bool {
+    let release = crd.metadata.annotation("meta.helm.sh/release-name").unwrap_or_default();
+    K3S_CHARTS.contains(&release)
+        && crd.metadata.annotation("meta.helm.sh/release-namespace") == Some("kube-system")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_the_crds_of_k3ss_own_charts_may_be_overwritten() {
+        let installed_by = |release: Option<&str>, namespace: &str| {
+            let annotations = release.map(|release| {
+                json!({ "meta.helm.sh/release-name": release, "meta.helm.sh/release-namespace": namespace })
+            });
+            let metadata =
+                json!({ "name": CRDS[0], "uid": "1", "resourceVersion": "1", "annotations": annotations });
+            is_installed_by_k3s(&serde_json::from_value(json!({ "metadata": metadata })).unwrap())
+        };
+        assert!(installed_by(Some("traefik-crd"), "kube-system"));
+        assert!(!installed_by(Some("traefik-crd"), "ingress"));
+        assert!(!installed_by(Some("envoy-gateway"), "kube-system"));
+        assert!(!installed_by(None, ""));
+    }
+}
