@@ -1,6 +1,7 @@
 //! Changes of the cluster's settings.
 
 mod gitops;
+mod guides;
 mod pools;
 pub(super) mod revisions;
 mod revisions_carry;
@@ -10,6 +11,7 @@ use super::Scenario;
 
 pub(super) const FILES: &[&[Scenario]] = &[
     gitops::SCENARIOS,
+    guides::SCENARIOS,
     pools::SCENARIOS,
     revisions::SCENARIOS,
     revisions_carry::SCENARIOS,

@@ -1,0 +1,90 @@
+//! Types the guides on CIS hardening, OIDC and other CNI plugins, as far as a lab without the internet can.
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use super::revisions::wait_for;
+use crate::host::Host;
+use crate::scenarios::Scenario;
+use crate::scenarios::context::Context;
+use crate::setup::binaries::workspace;
+
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "guides",
+    "a hardened cluster rejects a privileged pod, takes OIDC flags, and keeps its own Gateway API in an upgrade",
+    follow_guides,
+)
+.long()
+.real_only("only a real API server enforces Pod Security and RBAC")];
+
+fn follow_guides(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().default_waits().up()?;
+    let server = &lab.hosts[0];
+
+    follow(ctx, server, "docs/cni.md")?;
+    server.shell("grep -q 'manifests/cilium.yaml' /root/docs/cni.md/user-data.yaml")?;
+
+    keep_own_gateway_api(ctx, server)?;
+
+    let privileged = "k3s kubectl run probe --image=busybox --privileged --dry-run=server 2>&1";
+    wait_for(ctx, server, privileged, 60)?;
+    follow(ctx, server, "docs/hardening.md")?;
+    wait_for(ctx, server, &format!("{privileged} | grep 'violates PodSecurity'"), 60)?;
+    server.shell("grep -q /namespaces/default/pods /var/lib/rancher/k3s/server/logs/audit.log")?;
+
+    follow(ctx, server, "docs/oidc.md")?;
+    let flags = server.shell("cat /etc/rancher/k3s/config.yaml")?;
+    ensure!(flags.contains("oidc-issuer-url") && flags.contains("audit-policy-file"), "{flags}");
+    let may = |verb: &str| {
+        server.shell(&format!("k3s kubectl auth can-i {verb} pods --as=someone --as-group=oidc:developers"))
+    };
+    ensure!(may("list").is_ok() && may("delete").is_err(), "the group has other rights than the guide says");
+    wait_for(ctx, server, "muster health --ready", 120)
+}
+
+/// Runs the page's shell blocks in a directory of their own, and answers each question with yes.
+fn follow(ctx: &mut Context, server: &Host, page: &str) -> Result<()> {
+    let text = std::fs::read_to_string(workspace().join(page))?;
+    let mut script = format!("set -e; exec 2>&1; mkdir -p /root/{page}; cd /root/{page}\n");
+    for block in text.split("```").filter_map(|block| block.strip_prefix("sh\n")) {
+        // The blocks are items of a list.
+        let lines = Vec::from_iter(block.lines().map(|line| line.strip_prefix("   ").unwrap_or(line)));
+        script += lines.join("\n").trim_end();
+        script += if block.contains("muster config") { " --yes\n" } else { "\n" };
+    }
+
+    let done = server.inside(&["sh", "-c", &script], ctx.limit(900))?;
+    ensure!(done.success(), "{page}: {}", done.stdout);
+    ctx.fact(page, done.stdout);
+    Ok(())
+}
+
+fn keep_own_gateway_api(ctx: &mut Context, server: &Host) -> Result<()> {
+    if !server.shell("k3s --version")?.contains("v1.36.") {
+        ctx.fact("gateway_api", "not tried: only the upgrade from v1.36 brings that chart");
+        return Ok(());
+    }
+    let schema = json!({ "openAPIV3Schema": { "type": "object" } });
+    let definition = json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {
+            "name": "gateways.gateway.networking.k8s.io",
+            "annotations": { "api-approved.kubernetes.io": "unapproved, for a test" },
+        },
+        "spec": {
+            "group": "gateway.networking.k8s.io",
+            "scope": "Namespaced",
+            "names": { "plural": "gateways", "kind": "Gateway" },
+            "versions": [{ "name": "v1", "served": true, "storage": true, "schema": schema }],
+        },
+    });
+    server.write("/root/gateways.json", definition.to_string())?;
+    server.shell("k3s kubectl delete --ignore-not-found -f /root/gateways.json")?;
+    server.shell("k3s kubectl create -f /root/gateways.json")?;
+
+    let said = server.shell("muster upgrade k3s v1.37.9 --yes 2>&1; test $? = 1")?;
+    ensure!(said.contains("gateway-api-crd"), "the upgrade would overwrite the CRDs: {said}");
+    ctx.fact("gateway_api", said);
+    Ok(())
+}
