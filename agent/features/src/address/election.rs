@@ -11,6 +11,7 @@
 
 mod advert;
 mod holder_monitor;
+mod instant;
 mod neighbours;
 mod peers;
 mod rank;
@@ -23,6 +24,7 @@ use std::time::Duration;
 pub use self::advert::{Advert, Identity, MacAddress, Verdict};
 use self::holder_monitor::HolderMonitor;
 pub use self::holder_monitor::{Answer, CHECK_TIMEOUT, Check, Holder};
+use self::instant::Instant;
 use self::neighbours::Neighbours;
 use self::peers::Peers;
 use self::rank::Ranking;
@@ -85,16 +87,16 @@ pub struct Output {
 enum State {
     /// It has just begun to receive, and listens first.
     Initialize {
-        until: Duration,
+        until: Instant,
     },
     Backup,
     /// The address is free, and better machines go first.
     Waiting {
-        since: Duration,
+        since: Instant,
         skew: Duration,
     },
     Probing {
-        since: Duration,
+        since: Instant,
     },
     /// It has no carrier, or hears nobody.
     Isolated,
@@ -104,7 +106,7 @@ enum State {
     },
     /// It has given way to a machine outside the election. `partners` is the fewest that it has had since.
     Deferring {
-        since: Duration,
+        since: Instant,
         partners: usize,
     },
 }
@@ -114,26 +116,27 @@ enum State {
 #[derive(Debug)]
 pub struct Election {
     own: Identity,
-    now: Duration,
+    now: Instant,
     state: State,
     conditions: Conditions,
     /// Whether the address was on the card at the end of the last round.
     is_held: bool,
-    released_at: Duration,
+    released_at: Instant,
     is_unreachable: bool,
     /// When a frame or an advert last showed that its link works.
-    received_at: Option<Duration>,
+    received_at: Option<Instant>,
     ranking: Ranking,
     peers: Peers,
     monitor: HolderMonitor,
     neighbours: Neighbours,
     last_advert: Option<Advert>,
-    advert_at: Duration,
+    advert_at: Instant,
 }
 
 impl Election {
     /// A machine that has the address from an earlier run keeps it.
     pub fn new(now: Duration, own: Identity, is_held: bool) -> Self {
+        let now = Instant(now);
         Self {
             own,
             now,
@@ -160,6 +163,7 @@ impl Election {
         is_held: bool,
         heard: Vec<Heard>,
     ) -> bool {
+        let now = Instant(now);
         self.now = now;
         self.conditions = conditions;
         self.ranking.update(now, if self.is_unplugged() { None } else { conditions.fitness });
@@ -182,6 +186,7 @@ impl Election {
     }
 
     pub fn speak(&mut self, now: Duration, is_held: bool) -> Output {
+        let now = Instant(now);
         self.now = now;
         let was_held = std::mem::replace(&mut self.is_held, is_held);
         if is_held && !was_held {
@@ -223,7 +228,7 @@ impl Election {
         };
         let deadlines = self.monitor.deadlines().into_iter().chain(of_state).chain(self.peers.next_expiry());
 
-        deadlines.filter(|at| *at > self.now).fold(self.advert_at, Duration::min)
+        deadlines.filter(|at| *at > self.now).fold(self.advert_at, Instant::min).0
     }
 
     pub fn holder(&self) -> Option<Holder> {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::instant::Instant;
 use super::peers::Peer;
 use super::{ADVERT_INTERVAL, DOWN_INTERVAL, MacAddress, Verdict};
 
@@ -63,30 +64,30 @@ impl Holder {
 
 #[derive(Debug, Default)]
 pub(super) struct HolderMonitor {
-    began: Duration,
+    began: Instant,
     /// The last sign of a living holder.
-    alive_at: Option<Duration>,
+    alive_at: Option<Instant>,
     /// The same without ARP, which may come from a cache.
-    proven_at: Option<Duration>,
+    proven_at: Option<Instant>,
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
     /// The card that had the address last, and when ARP showed that after its last advert.
     card: Option<MacAddress>,
-    card_shown_at: Option<Duration>,
-    checked_at: Option<Duration>,
-    answer: Option<(Duration, Answer)>,
+    card_shown_at: Option<Instant>,
+    checked_at: Option<Instant>,
+    answer: Option<(Instant, Answer)>,
     /// When the kernel last looked the card up. `None` if its cache may be wrong.
-    looked_up_at: Option<Duration>,
+    looked_up_at: Option<Instant>,
     /// Whether the holder is new. Some switches keep its announcements from the kernel.
     has_moved: bool,
     /// The holder at the last lookup. A former holder may forward the checks, and so hide a filter.
     looked_up_for: Option<IpAddr>,
-    failing_since: Option<Duration>,
+    failing_since: Option<Instant>,
     is_reached: Option<bool>,
 }
 
 impl HolderMonitor {
-    pub(super) fn new(now: Duration) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         // A check in the middle of a hand-over would only fail.
         Self { began: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
     }
@@ -106,7 +107,7 @@ impl HolderMonitor {
         }
     }
 
-    pub(super) fn note_answer(&mut self, now: Duration, answer: Answer) {
+    pub(super) fn note_answer(&mut self, now: Instant, answer: Answer) {
         self.answer = Some((now, answer));
         if answer == Answer::Given {
             self.alive_at = Some(now);
@@ -129,7 +130,7 @@ impl HolderMonitor {
     }
 
     /// A new card gets the time to answer a check. The same card again proves nothing, because caches repeat it.
-    pub(super) fn note_card(&mut self, now: Duration, card: MacAddress) {
+    pub(super) fn note_card(&mut self, now: Instant, card: MacAddress) {
         if self.card != Some(card) {
             if self.peer.is_some() || self.card_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
                 return;
@@ -150,7 +151,7 @@ impl HolderMonitor {
         self.card.get_or_insert(card);
     }
 
-    pub(super) fn holder(&self, now: Duration) -> Option<Holder> {
+    pub(super) fn holder(&self, now: Instant) -> Option<Holder> {
         if self.peer.is_some() {
             return self.card.map(Holder::Peer);
         }
@@ -159,19 +160,19 @@ impl HolderMonitor {
 
     /// Until when this machine tells the others that the address has a holder. It stops one advert before it gives
     /// the holder up itself, because its last advert still counts if it fails, too.
-    pub(super) fn vouches_until(&self) -> Duration {
-        self.proven_at.map_or(Duration::ZERO, |at| at + self.patience() - ADVERT_INTERVAL)
+    pub(super) fn vouches_until(&self) -> Instant {
+        self.proven_at.map_or(Instant::BOOT, |at| at + self.patience() - ADVERT_INTERVAL)
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
         Some(Verdict { holder: self.peer?, is_reached: self.is_reached? })
     }
 
-    pub(super) fn silent_since(&self) -> Duration {
+    pub(super) fn silent_since(&self) -> Instant {
         self.alive_at.unwrap_or(self.began)
     }
 
-    pub(super) fn has_checked_since(&self, since: Duration) -> bool {
+    pub(super) fn has_checked_since(&self, since: Instant) -> bool {
         self.answer.is_some_and(|(at, _)| at >= since)
     }
 
@@ -188,7 +189,7 @@ impl HolderMonitor {
         self.checked_at = None;
     }
 
-    pub(super) fn take_check(&mut self, now: Duration, is_judge: bool) -> Option<Check> {
+    pub(super) fn take_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
         let is_advertised = self.peer.is_some() && now < self.silent_since() + LATE_TIME;
         let is_failing = self.failing_since.is_some();
         let is_at_rest = is_advertised && !is_failing && self.is_reached.is_some();
@@ -200,7 +201,7 @@ impl HolderMonitor {
 
         // Without adverts, a lost lookup would make a living holder seem dead.
         let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
-        let is_current = |at: Duration| now < at + lifetime && self.looked_up_for == self.peer;
+        let is_current = |at: Instant| now < at + lifetime && self.looked_up_for == self.peer;
         if self.looked_up_at.is_some_and(|at| !is_advertised || is_current(at)) {
             return Some(Check::Cached);
         }
@@ -209,7 +210,7 @@ impl HolderMonitor {
         Some(Check::Fresh)
     }
 
-    pub(super) fn deadlines(&self) -> [Duration; 4] {
+    pub(super) fn deadlines(&self) -> [Instant; 4] {
         let next_check = self.checked_at.unwrap_or_default() + ADVERT_INTERVAL;
         [
             next_check,

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use super::MacAddress;
+use super::instant::Instant;
 
 pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,8 +27,8 @@ const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs
 #[derive(Debug, Clone, Copy)]
 struct Rival {
     card: MacAddress,
-    since: Duration,
-    heard_at: Duration,
+    since: Instant,
+    heard_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -37,20 +38,20 @@ pub(super) struct Neighbours {
     holder: Option<MacAddress>,
     rival: Option<Rival>,
     /// The last sign of a rival that is gone.
-    rival_left_at: Duration,
+    rival_left_at: Instant,
     /// The end of the trial, if this machine has taken the address from a rival that may still live.
-    trial_until: Option<Duration>,
-    next_probe: Option<Duration>,
-    probed_at: Duration,
-    next_announcement: Duration,
+    trial_until: Option<Instant>,
+    next_probe: Option<Instant>,
+    probed_at: Instant,
+    next_announcement: Instant,
     announcements_left: u32,
     partners: usize,
     is_reached: bool,
-    reminder_at: Option<Duration>,
+    reminder_at: Option<Instant>,
 }
 
 impl Neighbours {
-    pub(super) fn new(now: Duration) -> Self {
+    pub(super) fn new(now: Instant) -> Self {
         // The switch still counts the frames of the previous run.
         let first = now + ANNOUNCEMENT_INTERVAL;
         Self { next_probe: Some(first), probed_at: now, next_announcement: first, ..Self::default() }
@@ -74,7 +75,7 @@ impl Neighbours {
         self.holder.replace(card)
     }
 
-    pub(super) fn note_rival(&mut self, now: Duration, card: MacAddress) {
+    pub(super) fn note_rival(&mut self, now: Instant, card: MacAddress) {
         if let Some(rival) = &mut self.rival {
             rival.heard_at = now;
         } else {
@@ -84,7 +85,7 @@ impl Neighbours {
         }
     }
 
-    pub(super) fn expire(&mut self, now: Duration) {
+    pub(super) fn expire(&mut self, now: Instant) {
         if let Some(gone) = self.rival.take_if(|rival| now >= rival.heard_at + RIVAL_LIFETIME) {
             self.rival_left_at = gone.heard_at;
             self.announce_from(now);
@@ -98,7 +99,7 @@ impl Neighbours {
         self.rival.map(|rival| rival.card)
     }
 
-    pub(super) fn rival_left_at(&self) -> Duration {
+    pub(super) fn rival_left_at(&self) -> Instant {
         self.rival_left_at
     }
 
@@ -112,7 +113,7 @@ impl Neighbours {
 
     /// Next to a rival this is a trial: one announcement corrects a stale cache, and a live rival's defence brings its
     /// clients back at once.
-    pub(super) fn begin_holding(&mut self, now: Duration) {
+    pub(super) fn begin_holding(&mut self, now: Instant) {
         self.trial_until = self.rival.take().map(|_| now + TRIAL_TIME);
         self.next_announcement = now;
         self.announcements_left = if self.trial_until.is_some() {
@@ -125,7 +126,7 @@ impl Neighbours {
     }
 
     /// A machine on the other side of a split may draw the clients to itself.
-    pub(super) fn follow_partners(&mut self, now: Duration, partners: usize, has_api: bool) {
+    pub(super) fn follow_partners(&mut self, now: Instant, partners: usize, has_api: bool) {
         let before = std::mem::replace(&mut self.partners, partners);
         if partners < before {
             self.reminder_at = Some(now + REMINDER_DELAY);
@@ -142,19 +143,19 @@ impl Neighbours {
     }
 
     /// Until the checks reach the holder, a filter may drop its announcements. So at least one must follow.
-    pub(super) fn follow_checks(&mut self, now: Duration, is_reached: bool) {
+    pub(super) fn follow_checks(&mut self, now: Instant, is_reached: bool) {
         let was_reached = std::mem::replace(&mut self.is_reached, is_reached);
         if is_reached && !was_reached && self.announcements_left == 0 {
             self.announce_from(now);
         }
     }
 
-    pub(super) fn announce_from(&mut self, at: Duration) {
+    pub(super) fn announce_from(&mut self, at: Instant) {
         self.next_announcement = self.next_announcement.max(at);
         self.announcements_left = ANNOUNCEMENT_COUNT;
     }
 
-    pub(super) fn take_announcement(&mut self, now: Duration) -> bool {
+    pub(super) fn take_announcement(&mut self, now: Instant) -> bool {
         if self.announcements_left == 0 || now < self.next_announcement {
             return false;
         }
@@ -167,12 +168,12 @@ impl Neighbours {
         true
     }
 
-    pub(super) fn probe_at(&mut self, at: Duration) {
+    pub(super) fn probe_at(&mut self, at: Instant) {
         self.next_probe = Some(at);
     }
 
     /// Whether a probe is due: a single one, or the next one at this interval.
-    pub(super) fn take_probe(&mut self, now: Duration, interval: Option<Duration>) -> bool {
+    pub(super) fn take_probe(&mut self, now: Instant, interval: Option<Duration>) -> bool {
         let repeat_at = interval.map(|interval| self.probed_at + interval);
         let is_due = [self.next_probe, repeat_at].into_iter().flatten().any(|at| now >= at);
         if is_due {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::time::Duration;
 
+use super::instant::Instant;
 use super::{Advert, DOWN_INTERVAL, MacAddress};
 
 /// More machines than this take no part, so that an advert stays small.
@@ -14,23 +14,23 @@ const JUDGE_COUNT: usize = 3;
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) advert: Advert,
-    pub(super) heard_at: Duration,
+    pub(super) heard_at: Instant,
 }
 
 #[derive(Debug)]
 pub(super) struct Peers {
     own: IpAddr,
     all: Vec<Peer>,
-    alone_at: Duration,
+    alone_at: Instant,
 }
 
 impl Peers {
     pub(super) fn new(own: IpAddr) -> Self {
-        Self { own, all: Vec::new(), alone_at: Duration::ZERO }
+        Self { own, all: Vec::new(), alone_at: Instant::BOOT }
     }
 
     /// Returns the sender's previous advert.
-    pub(super) fn insert(&mut self, now: Duration, advert: Advert) -> Option<Advert> {
+    pub(super) fn insert(&mut self, now: Instant, advert: Advert) -> Option<Advert> {
         let node = advert.from.node;
         let peer = Peer { advert, heard_at: now };
         if let Some(known) = self.all.iter_mut().find(|known| known.advert.from.node == node) {
@@ -47,18 +47,18 @@ impl Peers {
         self.all.retain(|peer| peer.advert.from.node != node);
     }
 
-    pub(super) fn expire(&mut self, now: Duration) {
+    pub(super) fn expire(&mut self, now: Instant) {
         self.all.retain(|peer| now < peer.heard_at + DOWN_INTERVAL);
         if self.partners().next().is_none() {
             self.alone_at = now;
         }
     }
 
-    pub(super) fn next_expiry(&self) -> Option<Duration> {
+    pub(super) fn next_expiry(&self) -> Option<Instant> {
         self.all.iter().map(|peer| peer.heard_at + DOWN_INTERVAL).min()
     }
 
-    pub(super) fn was_alone(&self, now: Duration) -> bool {
+    pub(super) fn was_alone(&self, now: Instant) -> bool {
         now < self.alone_at + 2 * DOWN_INTERVAL
     }
 

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::instant::Instant;
+
 /// How long a holder keeps the rank of a working API. This outlasts most elections of etcd.
 const API_GRACE: Duration = Duration::from_secs(8);
 /// How long a machine on which the address was unreachable ranks last. Each further failure doubles that.
@@ -40,17 +42,17 @@ impl Rank {
 #[derive(Debug, Default)]
 pub(super) struct Ranking {
     fitness: Option<Fitness>,
-    had_api_at: Option<Duration>,
+    had_api_at: Option<Instant>,
     demotion: Duration,
-    demoted_until: Duration,
+    demoted_until: Instant,
 }
 
 impl Ranking {
-    pub(super) fn new(now: Duration, is_held: bool) -> Self {
+    pub(super) fn new(now: Instant, is_held: bool) -> Self {
         Self { had_api_at: is_held.then_some(now), ..Self::default() }
     }
 
-    pub(super) fn update(&mut self, now: Duration, fitness: Option<Fitness>) {
+    pub(super) fn update(&mut self, now: Instant, fitness: Option<Fitness>) {
         if [self.fitness, fitness].iter().flatten().any(|fitness| fitness.has_api) {
             self.had_api_at = Some(now);
         }
@@ -58,7 +60,7 @@ impl Ranking {
     }
 
     /// Records whether the others reach the address on this machine.
-    pub(super) fn judge(&mut self, now: Duration, is_reached: Option<bool>) {
+    pub(super) fn judge(&mut self, now: Instant, is_reached: Option<bool>) {
         let Some(is_reached) = is_reached else { return };
         if is_reached {
             self.demotion = Duration::ZERO;
@@ -68,13 +70,13 @@ impl Ranking {
         self.demoted_until = now + self.demotion;
     }
 
-    pub(super) fn proven(&self, now: Duration) -> Option<Rank> {
+    pub(super) fn proven(&self, now: Instant) -> Option<Rank> {
         Some(self.rank(now, self.fitness?))
     }
 
     /// A holder gets the benefit of the doubt, and a candidate does not. So the address does not follow whichever
     /// machine notices a change first.
-    pub(super) fn as_holder(&self, now: Duration) -> Option<Rank> {
+    pub(super) fn as_holder(&self, now: Instant) -> Option<Rank> {
         let fitness = self.fitness?;
         let is_web_open = Some(fitness.is_web_open != Some(false));
         let has_api = self.had_api_at.is_some_and(|at| now < at + API_GRACE);
@@ -82,7 +84,7 @@ impl Ranking {
         Some(self.rank(now, Fitness { is_web_open, has_api, ..fitness }))
     }
 
-    fn rank(&self, now: Duration, fitness: Fitness) -> Rank {
+    fn rank(&self, now: Instant, fitness: Fitness) -> Rank {
         let Fitness { balances, is_web_open, stays, runs_k3s, has_api } = fitness;
         let facts =
             [now >= self.demoted_until, balances, is_web_open == Some(true), stays, runs_k3s, has_api];

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use super::instant::Instant;
 use super::{
     ADVERT_INTERVAL, Advert, CHECK_TIMEOUT, DOWN_INTERVAL, Election, HANDOVER_TIMEOUT, MEMBER_DEFERRAL,
     SKEW_TIME, STRANGER_DEFERRAL, State,
@@ -77,7 +78,7 @@ impl Election {
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own)
     }
 
-    fn await_turn(&mut self, since: Duration, skew: Duration) -> State {
+    fn await_turn(&mut self, since: Instant, skew: Duration) -> State {
         if self.now < since + skew {
             return State::Waiting { since, skew };
         }
@@ -86,7 +87,7 @@ impl Election {
         State::Probing { since: self.now }
     }
 
-    fn finish_probe(&self, since: Duration) -> State {
+    fn finish_probe(&self, since: Instant) -> State {
         let has_checked = self.is_held || self.monitor.has_checked_since(since);
         if self.now < since + CHECK_TIMEOUT || !has_checked {
             return self.state;
