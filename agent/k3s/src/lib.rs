@@ -4,7 +4,7 @@
 //! settings, certificate --> spec --> render --> files and units (pure) --> place
 //! settings --> release (which artefact, which sum) --> fetch [edge]    (verified, then renamed into place)
 //! disk, units, endpoints --> probe [edge] --> facts --> the decision, and the gate (local facts only)
-//! journal --> logtext --> a row of the hazard table
+//! journal --> logtext --> a row of the table of patterns
 //! data that must not be used again --> discard --> moves, performed one by one
 //! ```
 //!

@@ -264,7 +264,7 @@ async fn nothing_is_asked_when_nothing_runs_and_the_journal_when_it_fails() {
     assert_eq!(cluster.server.paths(), Vec::<String>::new());
     let failed = Scripted { server: unit("failed"), agent: Known::Absent, tail };
     let facts = probe(&paths, failed, ports).0.read().await;
-    assert_eq!(facts.findings.yes().unwrap()[0].hazard.number, 6);
+    assert_eq!(facts.findings.yes().unwrap()[0].pattern.number, 6);
     let unknown = Scripted { server: Known::unknown("unit", "no bus"), agent: Known::Absent, tail };
     let facts = probe(&paths, unknown, ports).0.read().await;
     assert!(facts.live.is_unknown() && facts.voter().is_unknown());

@@ -1,7 +1,7 @@
 //! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
 //! too often.
 //!
-//! Each row is a hazard with its own number. The table of rules has its meaning and its advice. Specific rows
+//! Each row is a pattern with its own number. The table of rules has its meaning and its advice. Specific rows
 //! come before general ones, because k3s wraps one message in another and the first row that matches a line
 //! wins.
 
@@ -11,8 +11,8 @@ use muster_kube::quotes::unquote;
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Hazard {
-    /// Number in the hazard table.
+pub struct LogPattern {
+    /// Number in the table of patterns.
     pub number: u8,
     /// The rule that reports it.
     pub rule: Rule,
@@ -20,10 +20,10 @@ pub struct Hazard {
     pub fragments: &'static [&'static [&'static str]],
 }
 
-/// A line of the journal with the hazard it shows.
+/// A line of the journal with the pattern that it matches.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalFinding {
-    pub hazard: &'static Hazard,
+    pub pattern: &'static LogPattern,
     /// The line, cut and without tokens.
     pub line: String,
     /// How often it is in the tail.
@@ -32,13 +32,13 @@ pub struct JournalFinding {
 
 impl JournalFinding {
     pub fn why(&self) -> Why {
-        logged(self.hazard.rule, &self.line)
+        logged(self.pattern.rule, &self.line)
     }
 }
 
-macro_rules! hazards {
+macro_rules! patterns {
     ($($number:literal $rule:ident $([$($part:literal)&+]),+;)+) => {
-        &[$(Hazard {
+        &[$(LogPattern {
             number: $number,
             rule: Rule::$rule,
             fragments: &[$(&[$($part),+]),+],
@@ -47,7 +47,7 @@ macro_rules! hazards {
 }
 
 #[rustfmt::skip]
-pub const HAZARDS: &[Hazard] = hazards![
+pub const PATTERNS: &[LogPattern] = patterns![
     63 K3sProxy ["failed to do connect handshake"];
     13 K3sOtherCa ["token CA hash does not match the Cluster CA certificate hash"], ["CA cert validation failed" & "signed by unknown authority"];
     23 K3sNodePassword ["Node password rejected"], ["unable to verify password for node"], ["NodePasswordValidationFailed"];
@@ -114,10 +114,10 @@ pub const HAZARDS: &[Hazard] = hazards![
 
 /// How the Go runtime begins the report of a crash. k3s also logs panics from which it recovers, within a line.
 const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
-/// Hazards that k3s logs once per start and that hold until the next. The whole run's log is searched for
+/// Patterns that k3s logs once per start and that hold until the next. The whole run's log is searched for
 /// them.
 const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
-/// Other hazards must be recent, because most messages during a start are transient.
+/// Other patterns must be recent, because most messages during a start are transient.
 const RECENT_LINES: usize = 50;
 /// The start of k3s's first log line, in both roles.
 const BEGIN: &str = "Starting k3s ";
@@ -134,7 +134,7 @@ fn last_start(lines: &[&str]) -> usize {
     gate.filter(|_| lines[last].contains(BEGIN)).unwrap_or(last)
 }
 
-/// The hazards in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
+/// The patterns in a journal tail that holds at least one whole start of k3s, the newest last. `restarted`
 /// means that the init system has restarted k3s by itself. The cause of the last exit then counts until k3s
 /// gets further than it did then.
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
@@ -145,23 +145,23 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let end = last.iter().filter(|line| ended && ends(line));
     let recent = run.len().saturating_sub(RECENT_LINES);
     let persistent = run[..recent].iter().filter(|line| {
-        classify(line).is_some_and(|hazard| PERSISTENT.contains(&hazard.number)) || ends(line)
+        classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || ends(line)
     });
     let mut found = findings(end.chain(persistent).chain(&run[recent..]).copied());
     // A proxy may well carry etcd's calls. It is blamed only when they time out.
-    if found.iter().any(|finding| finding.hazard.rule == Rule::K3sMemberAddTimeout)
+    if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
         && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
-        && let Some(hazard) = HAZARDS.iter().find(|row| row.rule == Rule::K3sProxy)
+        && let Some(pattern) = PATTERNS.iter().find(|row| row.rule == Rule::K3sProxy)
     {
-        found.retain(|finding| finding.hazard != hazard);
-        found.push(JournalFinding { hazard, line: clean(line), times: 1 });
+        found.retain(|finding| finding.pattern != pattern);
+        found.push(JournalFinding { pattern, line: clean(line), times: 1 });
     }
     found
 }
 
 /// Adds the finding for a k3s that keeps exiting, unless its last exit has one of its own.
 pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
-    const EXITS: &Hazard = &Hazard { number: 91, rule: Rule::K3sExits, fragments: &[] };
+    const EXITS: &LogPattern = &LogPattern { number: 91, rule: Rule::K3sExits, fragments: &[] };
     let lines: Vec<&str> = tail.lines().collect();
     let before = &lines[..last_start(&lines)];
     let last = &before[last_start(before)..];
@@ -172,7 +172,7 @@ pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
     let error = super::exits::find_last_error(last).unwrap_or("nothing");
     // People see the newest finding first, and a known cause has the better advice.
     let place = if classify(error).is_some() { 0 } else { found.len() };
-    found.insert(place, JournalFinding { hazard: EXITS, line: clean(error), times: 1 });
+    found.insert(place, JournalFinding { pattern: EXITS, line: clean(error), times: 1 });
 }
 
 /// Whether k3s ended with this line.
@@ -183,7 +183,7 @@ fn ends(line: &str) -> bool {
         || GO_CRASHES.iter().any(|begin| line.starts_with(begin))
 }
 
-/// The hazards in a journal tail, ordered by their last occurrence, the newest last.
+/// The patterns in a journal tail, ordered by their last occurrence, the newest last.
 pub fn read(tail: &str) -> Vec<JournalFinding> {
     findings(tail.lines())
 }
@@ -191,23 +191,23 @@ pub fn read(tail: &str) -> Vec<JournalFinding> {
 fn findings<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<JournalFinding> {
     let mut findings: Vec<JournalFinding> = Vec::new();
     for line in lines {
-        let Some(hazard) = classify(line) else { continue };
+        let Some(pattern) = classify(line) else { continue };
         let mut times = 1;
-        if let Some(at) = findings.iter().position(|finding| finding.hazard == hazard) {
+        if let Some(at) = findings.iter().position(|finding| finding.pattern == pattern) {
             times += findings.remove(at).times;
         }
-        findings.push(JournalFinding { hazard, line: clean(line), times });
+        findings.push(JournalFinding { pattern, line: clean(line), times });
     }
     findings
 }
 
 /// The row that a line shows.
-pub fn classify(line: &str) -> Option<&'static Hazard> {
+pub fn classify(line: &str) -> Option<&'static LogPattern> {
     // Since September 2025 a reason arrives quoted and escaped; none of the fragments needs its quotes.
-    let row = HAZARDS
+    let row = PATTERNS
         .iter()
         .find(|row| row.fragments.iter().any(|parts| parts.iter().all(|part| line.contains(part))));
-    let row = row.or_else(|| HAZARDS.last().filter(|_| ends(line)));
+    let row = row.or_else(|| PATTERNS.last().filter(|_| ends(line)));
     // A server also logs the refusals that it sends to other machines.
     row.filter(|row| row.rule != Rule::K3sPasswordRefused || !line.contains(" response to "))
 }
@@ -245,46 +245,46 @@ mod tests {
         let mut seen = BTreeSet::new();
         for sample in SAMPLES.lines().filter(|line| !line.starts_with('#') && !line.is_empty()) {
             let (number, line) = sample.split_once('\t').unwrap();
-            let found = classify(line).map_or(0, |hazard| hazard.number);
+            let found = classify(line).map_or(0, |pattern| pattern.number);
             assert_eq!(found, number.parse::<u8>().unwrap(), "{line}");
             seen.insert(found);
         }
-        let rows: BTreeSet<u8> = HAZARDS.iter().map(|row| row.number).chain([0]).collect();
+        let rows: BTreeSet<u8> = PATTERNS.iter().map(|row| row.number).chain([0]).collect();
         assert_eq!(rows, seen, "every row has a sample, and so has a line that is none");
     }
 
     #[test]
     fn a_database_without_the_shared_keys_is_not_blamed_on_the_token() {
-        let hazard_of = |error: &str| {
+        let why_of = |error: &str| {
             let line = format!(
                 "level=fatal msg=\"Error: preparing server: failed to bootstrap cluster data: {error}\""
             );
             read(&line)[0].why()
         };
         let empty = "failed to reconcile with local datastore: no bootstrap data found in datastore - check server token value and verify datastore integrity";
-        let why = hazard_of(empty);
+        let why = why_of(empty);
         assert_eq!(why.rule, "k3s-no-bootstrap-data");
         assert!(why.detail.contains("The token is not the cause") && !why.next.contains("token"), "{why:?}");
         assert_eq!(
-            hazard_of("bootstrap data already found and encrypted with different token").rule,
+            why_of("bootstrap data already found and encrypted with different token").rule,
             "k3s-other-token"
         );
-        assert_eq!(hazard_of("no bootstrap data found").rule, "k3s-bootstrap-data-taken");
+        assert_eq!(why_of("no bootstrap data found").rule, "k3s-bootstrap-data-taken");
     }
 
     #[test]
     fn names_and_numbers_are_unique() {
-        let names: BTreeSet<&str> = HAZARDS.iter().map(|row| row.rule.name()).collect();
-        let numbers: BTreeSet<u8> = HAZARDS.iter().map(|row| row.number).collect();
-        assert_eq!((names.len(), numbers.len()), (HAZARDS.len(), HAZARDS.len()));
+        let names: BTreeSet<&str> = PATTERNS.iter().map(|row| row.rule.name()).collect();
+        let numbers: BTreeSet<u8> = PATTERNS.iter().map(|row| row.number).collect();
+        assert_eq!((names.len(), numbers.len()), (PATTERNS.len(), PATTERNS.len()));
     }
 
     #[test]
-    fn the_newest_hazard_comes_last_and_repeats_are_counted() {
+    fn the_newest_pattern_comes_last_and_repeats_are_counted() {
         let learner = "Waiting for other members to finish joining etcd cluster: etcdserver: too many learner members in cluster";
         let tail = format!("{learner}\nnothing\netcdserver: unhealthy cluster\n{learner}\n");
         let findings = read(&tail);
-        let counts: Vec<(u8, usize)> = findings.iter().map(|f| (f.hazard.number, f.times)).collect();
+        let counts: Vec<(u8, usize)> = findings.iter().map(|f| (f.pattern.number, f.times)).collect();
         assert_eq!(counts, [(2, 1), (1, 2)]);
         assert_eq!(findings[1].why().rule, "k3s-another-learner");
     }
@@ -293,7 +293,7 @@ mod tests {
     fn a_proxy_is_blamed_only_when_the_join_times_out() {
         let newest = |gate: &str, late: &str| {
             let tail = format!("{GATE_OPENED}\n{gate}\n{}{late}\n", start("", ""));
-            read_runs(&tail, false).pop().map(|finding| finding.hazard.rule)
+            read_runs(&tail, false).pop().map(|finding| finding.pattern.rule)
         };
         let (proxied, timeout) = (format!("{PROXIED} 10.0.0.2"), "MemberAdd request timed out");
         assert_eq!(newest(&proxied, timeout), Some(Rule::K3sProxy));
@@ -316,7 +316,7 @@ mod tests {
         let ended =
             r#"level=error msg="Shutdown request received: \"apiserver exited: unknown flag: --bogus\"""#;
         let names = |tail: &str, restarted| {
-            read_runs(tail, restarted).iter().map(|finding| finding.hazard.rule.name()).collect::<Vec<_>>()
+            read_runs(tail, restarted).iter().map(|finding| finding.pattern.rule.name()).collect::<Vec<_>>()
         };
         let flag = r#"level=warning msg="Unknown flag --secret-encryption found in config.yaml, skipping\n""#;
         let passing = "level=info msg=\"etcdserver: unhealthy cluster\"";
@@ -346,7 +346,7 @@ mod tests {
     #[test]
     fn the_log_of_an_earlier_run_does_not_count_while_k3s_unpacks_itself() {
         let removed = format!("{GATE_OPENED}\n{BEGIN}v1\nThis node has been removed from the cluster\n");
-        assert_eq!(read_runs(&removed, false)[0].hazard.rule, Rule::K3sRemoved);
+        assert_eq!(read_runs(&removed, false)[0].pattern.rule, Rule::K3sRemoved);
         assert_eq!(read_runs(&format!("{removed}{GATE_OPENED}\nPreparing data dir\n"), false), []);
     }
 
@@ -354,7 +354,7 @@ mod tests {
     fn the_gate_and_k3s_mark_one_run_together() {
         let start = format!("{GATE_OPENED}\n{BEGIN}v1\n");
         let tail = format!("{start}level=fatal msg=\"out of luck\"\n{start}");
-        assert_eq!(read_runs(&tail, true)[0].hazard.rule, Rule::K3sFatal);
+        assert_eq!(read_runs(&tail, true)[0].pattern.rule, Rule::K3sFatal);
     }
 
     /// k3s logs many other lines while it waits for a clock.
@@ -365,7 +365,7 @@ mod tests {
             "msg=\"{BEGIN}v1\"\n{refused}{}",
             "level=info msg=\"Waiting\"\n".repeat(2 * RECENT_LINES)
         );
-        assert_eq!(read_runs(&tail, false)[0].hazard.rule, Rule::K3sCertificateTime);
+        assert_eq!(read_runs(&tail, false)[0].pattern.rule, Rule::K3sCertificateTime);
     }
 
     #[test]

@@ -90,7 +90,7 @@ impl K3s {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
         let served = facts.live.yes().and_then(|live| live.ca.yes());
         let logged = || {
-            facts.findings.yes().into_iter().flatten().any(|logged| logged.hazard.rule == Rule::K3sOtherCa)
+            facts.findings.yes().into_iter().flatten().any(|logged| logged.pattern.rule == Rule::K3sOtherCa)
         };
         served.is_some_and(|ca| !kept.has(ca)) || logged()
     }

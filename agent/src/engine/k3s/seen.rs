@@ -162,12 +162,12 @@ fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
     // then.
     let meant = |finding: &&JournalFinding| match facts.datastore() {
         Datastore::Etcd => true,
-        Datastore::Database => finding.hazard.rule != Rule::K3sNotEtcd,
+        Datastore::Database => finding.pattern.rule != Rule::K3sNotEtcd,
     };
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
     let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
     let logged = findings.into_iter().flatten().filter(meant).rev();
-    let logged = logged.map(|finding| Trouble::Logged(finding.hazard.rule, finding.line.clone()));
+    let logged = logged.map(|finding| Trouble::Logged(finding.pattern.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
     foreign.cloned().map(Trouble::Foreign).chain(logged).collect()

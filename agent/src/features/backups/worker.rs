@@ -37,7 +37,7 @@ pub(super) enum Finished {
 /// etcd's gateway reaches its own member through k3s's proxy, if there is one. No retry cures that.
 fn not_made(cause: &anyhow::Error) -> (String, Option<Rule>) {
     let cause = logged(Rule::BackupFailed, format!("{cause:#}"));
-    let rule = logtext::read(&cause).pop().map(|finding| finding.hazard.rule);
+    let rule = logtext::read(&cause).pop().map(|finding| finding.pattern.rule);
     (cause, rule.filter(|rule| *rule == Rule::K3sProxy))
 }
 
