@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use muster_core::decide::Fault;
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 
 use super::keys::Key;
 use super::load::{Loaded, load_with};
@@ -34,10 +33,12 @@ pub struct ConfigWatcher {
     env: Env,
     flags: Flags,
     started_with: Vec<ShownSetting>,
-    standing: Vec<Fault>,
+    standing: Vec<Why>,
     fingerprint: SourceStamps,
     looked: Option<Duration>,
-    changed: Option<Fault>,
+    changed: Option<Why>,
+    /// Whether the settings could not be loaded at the last check.
+    is_invalid: bool,
     /// Whether the cluster's own values are in force instead of some in the files.
     kept: bool,
 }
@@ -51,10 +52,11 @@ impl ConfigWatcher {
             env,
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
-            standing: loaded.faults(),
+            standing: loaded.why(),
             fingerprint: loaded.fingerprint.clone(),
             looked: None,
             changed: None,
+            is_invalid: false,
             kept: loaded.kept.is_some(),
         }
     }
@@ -65,28 +67,34 @@ impl ConfigWatcher {
             self.looked = Some(now);
             self.check();
         }
-        self.changed.iter().chain(&self.standing).map(Fault::why).collect()
+        self.changed.iter().chain(&self.standing).cloned().collect()
     }
 
     /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
     /// they were changed, or its former cluster's values are still in force.
     pub fn is_outdated(&self, parked: bool) -> bool {
-        self.kept || parked && matches!(self.changed, Some(Fault::SettingsChanged { .. }))
+        self.kept || parked && self.changed.is_some() && !self.is_invalid
     }
 
     fn check(&mut self) {
         // An error may end without a change of any file, as a failed read does.
-        if self.fingerprint.holds() && !matches!(self.changed, Some(Fault::SettingsInvalid(_))) {
+        if self.fingerprint.holds() && !self.is_invalid {
             return;
         }
-        match load_with(self.k3s, &self.root, &self.env, &self.flags) {
+        let loaded = load_with(self.k3s, &self.root, &self.env, &self.flags);
+        self.is_invalid = loaded.is_err();
+        match loaded {
             Ok(now) => {
-                self.standing = now.faults();
+                self.standing = now.why();
                 self.changed = changed(&self.started_with, &now.shown);
                 self.fingerprint = now.fingerprint;
             }
             Err(errors) => {
-                self.changed = Some(Fault::SettingsInvalid(errors.to_string()));
+                self.changed = Some(Why::new(
+                    Rule::ConfigurationChanged,
+                    format!("the settings have an error now: {errors}"),
+                    "fix it before the next start of Muster. It still uses the settings with which it started",
+                ));
                 self.fingerprint = errors.fingerprint;
             }
         }
@@ -94,7 +102,7 @@ impl ConfigWatcher {
 }
 
 /// The warning for an agent that runs with `before` while the configuration is `now`.
-fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Fault> {
+fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let names = before
         .iter()
         .zip(now)
@@ -102,7 +110,19 @@ fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Fault> {
         .map(|(before, _)| before.key.as_str().to_owned());
     let fixed = |name: &String| FIXED.iter().any(|key| key.name() == *name);
     let (fixed, free): (Vec<_>, Vec<_>) = names.partition(fixed);
-    (!fixed.is_empty() || !free.is_empty()).then_some(Fault::SettingsChanged { fixed, free })
+    if fixed.is_empty() && free.is_empty() {
+        return None;
+    }
+
+    let detail = format!("changed since Muster started: {}", [&fixed[..], &free[..]].concat().join(", "));
+    let next = match fixed.join(", ") {
+        keys if keys.is_empty() => "run systemctl restart muster. k3s keeps running".to_owned(),
+        keys => format!(
+            "put {keys} back: a cluster keeps that for life. Only a new cluster can have another \
+             value"
+        ),
+    };
+    Some(Why::new(Rule::ConfigurationChanged, detail, next))
 }
 
 #[cfg(test)]
@@ -150,7 +170,8 @@ mod tests {
     #[test]
     fn an_error_that_ends_without_a_change_of_a_file_is_forgotten() {
         let (mut watch, _files) = watched();
-        watch.changed = Some(Fault::SettingsInvalid("Input/output error".into()));
+        watch.changed = Some(Why::new(Rule::ConfigurationChanged, "Input/output error", ""));
+        watch.is_invalid = true;
         assert_eq!(watch.why(CHECK_INTERVAL), []);
     }
 

@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use muster_core::config::{Settings, revisions};
-use muster_core::decide::Fault;
 use muster_core::identity::GroupToken;
 use muster_core::identity::token::{self, K3sUser, TokenError};
-use muster_core::types::{Known, Secret, Why};
+use muster_core::types::{Known, Rule, Secret, Why};
 use muster_sys::edge::fs;
 use muster_sys::edge::os::MetadataExt;
 
@@ -67,7 +66,7 @@ pub struct Loaded {
     pub overridden: Vec<Overridden>,
     /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
     /// values.
-    pub kept: Option<Fault>,
+    pub kept: Option<Why>,
     /// Files that other users can change, with the command that corrects them. Only a machine that has run
     /// before accepts them.
     pub unprotected: Vec<(String, String)>,
@@ -80,14 +79,21 @@ pub struct Loaded {
 impl Loaded {
     /// The warnings that an agent shows for as long as it runs with this configuration.
     pub fn why(&self) -> Vec<Why> {
-        self.faults().iter().map(Fault::why).collect()
-    }
-
-    pub(super) fn faults(&self) -> Vec<Fault> {
-        let doubtful = (!self.notes.is_empty()).then(|| Fault::SettingsDoubtful(self.notes.clone()));
-        let unprotected =
-            (!self.unprotected.is_empty()).then(|| Fault::SettingsUnprotected(self.unprotected.clone()));
-        self.kept.iter().cloned().chain(unprotected).chain(doubtful).collect()
+        let mut warnings = Vec::from_iter(self.kept.clone());
+        if !self.unprotected.is_empty() {
+            let (what, commands): (Vec<String>, Vec<String>) = self.unprotected.iter().cloned().unzip();
+            let next = format!(
+                "run: {}. This machine keeps running; a new one would not start with such files",
+                commands.join(" && ")
+            );
+            warnings.push(Why::new(Rule::ConfigurationUnprotected, what.join("; "), next));
+        }
+        if !self.notes.is_empty() {
+            let next =
+                "this machine keeps using it. Before you change it, compare it with the other machines";
+            warnings.push(Why::new(Rule::ConfigurationDoubtful, self.notes.join("; "), next));
+        }
+        warnings
     }
 }
 
@@ -254,7 +260,7 @@ fn hold_permanent(
     k3s_files: &dyn K3sFiles,
     places: &Places,
     settings: &mut Settings,
-) -> Result<Option<Fault>, DatabaseMissing> {
+) -> Result<Option<Why>, DatabaseMissing> {
     let state = places.beneath(&settings.state_dir);
     let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
     let Some(certificate) = record.and_then(|record| record.certificate) else { return Ok(None) };

@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_core::decide::Fault;
 use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
-use muster_core::types::Known;
+use muster_core::types::{Known, Why};
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::routes::RouteTable;
 
@@ -85,21 +84,28 @@ impl Upkeep {
     }
 
     /// Findings for a person: something on this machine works against k3s.
-    pub fn faults(&self) -> Vec<Fault> {
+    pub fn faults(&self) -> Vec<Why> {
         self.repaired.iter().filter_map(|(name, repaired)| fault(row(name)?, repaired)).collect()
     }
 }
 
-fn fault(of: &Row, repaired: &Repaired) -> Option<Fault> {
+fn fault(of: &Row, repaired: &Repaired) -> Option<Why> {
     let (row, subject) = (of.name, subject(of));
-    match repaired.failed.clone() {
+    let detail = match &repaired.failed {
         // Swap on a container's host is not this machine's fault.
-        Some(_) if of.level == Level::Wished => None,
-        Some(cause) => Some(Fault::HostSettingNotSet { row, subject, cause }),
+        Some(_) if of.level == Level::Wished => return None,
+        Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
-            Some(Fault::HostSettingReset { row, subject, times: repaired.times, what: repaired.what.clone() })
+            let Repaired { times, what, .. } = repaired;
+            let times = if *times == 1 { String::new() } else { format!(", {times} times now") };
+            format!("something changed {subject} while k3s runs here; Muster set it back{times}: {what}")
         }
-    }
+    };
+    let next = format!(
+        "find what changes it: a hardening run, a file in /etc/sysctl.d, a restart of the network. To leave it to others: \
+         host.skip = [\"{row}\"]"
+    );
+    Some(Why::named(format!("host.{row}"), detail, next))
 }
 
 /// The subject of a row, for use in a sentence.
@@ -192,12 +198,6 @@ mod tests {
         tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
     }
 
-    impl Upkeep {
-        fn why(&self) -> Vec<muster_core::types::Why> {
-            self.faults().iter().map(Fault::why).collect()
-        }
-    }
-
     fn serving() -> HostWanted {
         HostWanted { k3s_version: "v1.33.1+k3s1".into(), k3s_runs: true, ..HostWanted::default() }
     }
@@ -220,7 +220,7 @@ mod tests {
             upkeep.record(now, &found)
         };
         let changes = machine.changes;
-        assert!(!look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
+        assert!(!look(&mut machine, &mut upkeep, now) && upkeep.faults().is_empty());
         assert_eq!(machine.changes, changes, "all is well: nothing is written");
         let journal = fs::read(&machine.journal_path()).unwrap();
         for times in 1..=3 {
@@ -232,7 +232,7 @@ mod tests {
             now += Duration::from_secs(60);
             assert!(look(&mut machine, &mut upkeep, now));
             assert_eq!(value(tree.path(), "proc/sys/net/ipv4/ip_forward"), "1");
-            let why = upkeep.why();
+            let why = upkeep.faults();
             assert_eq!(why.len(), 2, "{why:?}");
             assert_eq!(why[0].rule, "host.sysctl.net.bridge.bridge-nf-call-iptables");
             assert_eq!(why[1].detail.contains("3 times"), times == 3, "{why:?}");
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(value(tree.path(), "proc/sys/net/ipv4/conf/eth0/forwarding"), "1");
         // The setting is no longer being changed.
         now += REPORT_DURATION;
-        assert!(look(&mut machine, &mut upkeep, now) && upkeep.why().is_empty());
+        assert!(look(&mut machine, &mut upkeep, now) && upkeep.faults().is_empty());
         let reports = run(revert(&mut machine)).unwrap();
         assert!(reports.iter().all(StepReport::succeeded), "{reports:#?}");
     }
@@ -265,16 +265,16 @@ mod tests {
         let now = Duration::from_secs(100);
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(now))).unwrap();
         assert!(upkeep.record(now, &found));
-        let why = upkeep.why();
+        let why = upkeep.faults();
         assert!(why[0].detail.starts_with("net.ipv4.ip_forward is not as k3s needs it"), "{why:?}");
         let soon = now + UPKEEP_INTERVAL;
         assert_eq!(upkeep.resting(soon), ["sysctl.net.ipv4.ip_forward"].into());
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
-        assert!(!upkeep.record(soon, &found) && upkeep.why() == why);
+        assert!(!upkeep.record(soon, &found) && upkeep.faults() == why);
         assert!(upkeep.resting(now + RETRY_DELAY).is_empty());
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "1\n");
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(soon))).unwrap();
-        assert!(upkeep.record(soon, &found) && upkeep.why().is_empty(), "a person has set it");
+        assert!(upkeep.record(soon, &found) && upkeep.faults().is_empty(), "a person has set it");
     }
 
     #[test]

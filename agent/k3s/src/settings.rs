@@ -8,9 +8,8 @@ use muster_config::{
     explicit_settings_with, load_making_token_with, load_with, load_without_token_with,
 };
 use muster_core::config::{K3sSettings, Settings};
-use muster_core::decide::Fault;
 use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known};
+use muster_core::types::{CaHash, Known, Why};
 
 use crate::config::own;
 use crate::config::permanent::{self, Permanent};
@@ -38,7 +37,7 @@ impl K3sFiles for K3sOnDisk {
         state: &Path,
         ca: &CaHash,
         settings: &mut K3sSettings,
-    ) -> Result<Option<Fault>, DatabaseMissing> {
+    ) -> Result<Option<Why>, DatabaseMissing> {
         let mut kept = Permanent::read(state, ca);
         if permanent::FILE.read(state).is_unknown() {
             // k3s's files still have the values.

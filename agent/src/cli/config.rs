@@ -65,9 +65,7 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
                 if settings.token.cluster().is_some() { "token" } else { settings.token.kind() },
                 loaded.token_source
             );
-            remarks.extend(
-                loaded.kept.map(|kept| kept.why()).map(|why| format!("{}; {}", why.detail, why.next)),
-            );
+            remarks.extend(loaded.kept.map(|why| format!("{}; {}", why.detail, why.next)));
             remarks.extend(loaded.notes);
             remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
             let open = loaded.unprotected.iter();
@@ -169,7 +167,6 @@ fn find_conflict(settings: &Settings) -> Option<Why> {
     let paths = Paths::of(settings);
     blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
         .filter(|_| founds)
-        .map(|obstacle| obstacle.why())
 }
 
 /// Keys that Muster overrides, and changes that it holds back.

@@ -58,7 +58,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
-    if let Some(why) = ctx.load()?.kept.map(|kept| kept.why()) {
+    if let Some(why) = ctx.load()?.kept {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
     if args.worker {

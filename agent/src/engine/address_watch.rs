@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::decide::Fault;
+use muster_core::types::{Rule, Why};
 use muster_sys::edge::net::netif::{self, Address, Choice};
 
 use super::Real;
@@ -38,9 +38,15 @@ impl AddressWatch {
         self.settled() == Some(Change::Replaced)
     }
 
-    pub(super) fn fault(&self) -> Option<Fault> {
+    pub(super) fn fault(&self) -> Option<Why> {
         let Change::Gone(address) = self.settled()? else { return None };
-        Some(Fault::NodeAddressGone { address, interface: self.first.as_ref()?.interface.clone() })
+        let interface = &self.first.as_ref()?.interface;
+        Some(Why::new(
+            Rule::NoNodeAddress,
+            format!("this machine has lost its address {address} on {interface}"),
+            "check the cable and the DHCP server, and give it that address back. To use another \
+             one, change or delete node-ip if it is set, and restart Muster",
+        ))
     }
 
     fn settled(&self) -> Option<Change> {

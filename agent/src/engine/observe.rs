@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::decide::heal::{LeaveRequest, Requests};
-use muster_core::decide::{AnnulRequest, Fault, HealReadings, HostSeen, NodeFacts, Obstacle, Readings};
+use muster_core::decide::standstill::other_networks;
+use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readings};
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{ClusterId, Why, lock};
+use muster_core::types::{ClusterId, Rule, Why, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::net::netif;
 
@@ -60,7 +61,7 @@ impl Real {
         let requests = self.read_requests(now, &record, discovery.ending.clone(), &mut faults);
         let request = or_report(current(&self.settings.state_dir, &record), &mut faults);
         self.reporter.warnings = self.warnings(&peers, &record);
-        self.reporter.warnings.extend(faults.iter().map(Fault::why));
+        self.reporter.warnings.extend(faults);
         let adoption = self.read_adoption(&record, request);
         let heal = HealReadings { adoption, ..self.read_healing(now, &record, &peers, &k3s, requests).await };
         let (drivers, context) = self.split_off_drivers();
@@ -149,7 +150,7 @@ impl Real {
     fn read_founding(
         &self,
         record: &Record,
-        faults: &mut Vec<Fault>,
+        faults: &mut Vec<Why>,
     ) -> (Option<AnnulRequest>, PermissionSeen) {
         let annul = or_report(current(&self.settings.state_dir, record), faults);
         let opened = or_report(current(&self.settings.run_dir, record), faults);
@@ -163,7 +164,7 @@ impl Real {
         now: Duration,
         record: &Record,
         notice: Option<String>,
-        faults: &mut Vec<Fault>,
+        faults: &mut Vec<Why>,
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
         faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
@@ -173,7 +174,7 @@ impl Real {
                 Ok(leave) => (leave, None),
                 // An unreadable request may be the one that keeps a departed machine out. A member keeps running.
                 Err(fault) if record.data == Data::None => {
-                    (Some(LeaveRequest::new(fault.why().detail.to_string())), None)
+                    (Some(LeaveRequest::new(fault.detail.to_string())), None)
                 }
                 Err(fault) => (None, Some(fault)),
             };
@@ -194,15 +195,21 @@ impl Real {
     }
 }
 
-fn or_report<R>(found: Result<Option<R>, Fault>, unread: &mut Vec<Fault>) -> Option<R> {
+fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
     found.map_err(|fault| unread.push(fault)).ok()?
 }
 
 /// Before a cluster is known: why k3s would refuse this address with the configured pod networks.
-fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Obstacle> {
+fn other_family(pods: &str, address: IpAddr, record: &Record) -> Option<Why> {
     let is_ipv4 = !pods.split(',').next().unwrap_or_default().contains(':');
-    (record.is_new() && address.is_ipv4() != is_ipv4)
-        .then(|| Obstacle::PodsOfOtherFamily { address, pods: pods.to_owned() })
+    if !record.is_new() || address.is_ipv4() == is_ipv4 {
+        return None;
+    }
+    let detail = format!(
+        "this machine has the address {address}, and the pods of k3s.cluster-cidr have \
+         {pods}: k3s would not start"
+    );
+    Some(Why::new(Rule::PodsOfOtherFamily, detail, other_networks(is_ipv4)))
 }
 
 #[cfg(test)]
@@ -212,7 +219,7 @@ mod tests {
     #[test]
     fn a_machine_with_ipv6_alone_is_told_both_networks_before_anything_is_founded() {
         let (new, v6) = (Record::new("lab"), "fd00::1".parse().unwrap());
-        let why = other_family("10.42.0.0/16", v6, &new).unwrap().why();
+        let why = other_family("10.42.0.0/16", v6, &new).unwrap();
         for key in ["cluster-cidr = \"fd42::/56\"", "service-cidr = \"fd43::/112\""] {
             assert!(why.next.contains(key), "{why:?}");
         }

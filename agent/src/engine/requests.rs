@@ -5,14 +5,14 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use muster_core::decide::AnnulRequest;
 use muster_core::decide::adoption::AdoptRequest;
 use muster_core::decide::heal::{Hold, LeaveRequest};
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::decide::requests::{Expires, ReadAt};
-use muster_core::decide::{AnnulRequest, Fault};
 use muster_core::founding::OpenRequest;
 use muster_core::ledger::Record;
-use muster_core::types::{Known, Pause, chain};
+use muster_core::types::{Known, Pause, Rule, Why, chain};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
 use muster_sys::edge::fs::{self, FsError};
@@ -82,14 +82,18 @@ pub(crate) fn read<R: Request>(directory: &Path) -> Known<R> {
     R::FILE.read(directory)
 }
 
-pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Fault> {
-    read(directory)
-        .into_result()
-        .map_err(|unread| Fault::RequestUnreadable { unread, advice: R::FILE.advice })
+pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
+    read(directory).into_result().map_err(|unread| {
+        Why::new(
+            Rule::RequestUnreadable,
+            format!("the request in {} cannot be read: {}", unread.what, unread.cause),
+            R::FILE.advice,
+        )
+    })
 }
 
 /// Reads a request that still counts.
-pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Fault> {
+pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
     Ok(reported(directory)?.filter(|request| counts(request, directory, record)))
 }
 
@@ -126,7 +130,7 @@ fn delete_if_expired<R: Request + Expires>(directory: &Path, record: &Record) {
 /// A feature's request in the state directory, without its type.
 pub(crate) struct RequestFile {
     pub(super) name: &'static str,
-    pub(super) find_fault: fn(&Path) -> Option<Fault>,
+    pub(super) find_fault: fn(&Path) -> Option<Why>,
     pub(super) delete_expired: fn(&Path, &Record),
 }
 
@@ -148,7 +152,7 @@ mod tests {
         let state = tempfile::tempdir().unwrap();
         let (state, path) = (state.path(), path::<R>(state.path()));
         fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
-        assert!(reported::<R>(state).is_err_and(|fault| fault.why().detail.contains(R::FILE.name)));
+        assert!(reported::<R>(state).is_err_and(|fault| fault.detail.contains(R::FILE.name)));
         delete_expired(state, state, &Record::new("lab"));
         assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
     }
@@ -161,7 +165,7 @@ mod tests {
             let state = tempfile::tempdir().unwrap();
             let path = state.path().join(request.name);
             fs::write_atomic(&path, b"{\"half", 0o600).unwrap();
-            assert!((request.find_fault)(state.path()).unwrap().why().detail.contains(request.name));
+            assert!((request.find_fault)(state.path()).unwrap().detail.contains(request.name));
             (request.delete_expired)(state.path(), &Record::new("lab"));
             assert_eq!(fs::read(&path).unwrap().unwrap(), b"{\"half");
         }
@@ -200,7 +204,7 @@ mod tests {
         assert_eq!(ask(), Ok(None));
         assert!(path.exists() && !stays());
         put("{\"after\":0,");
-        let why = ask().unwrap_err().why();
+        let why = ask().unwrap_err();
         assert_eq!(why.rule, "request-unreadable");
         assert!(why.detail.contains("recover.json"), "{why:?}");
         assert!(stays());

@@ -48,8 +48,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_core::decide::Fault;
-use muster_core::types::{Why, lock};
+use muster_core::types::{Rule, Why, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::task::{Task, spawn};
 use tokio::sync::{Notify, oneshot, watch};
@@ -73,7 +72,12 @@ pub(crate) fn record_panics() {
 
 pub(super) fn last_panic(now: Duration) -> Option<Why> {
     let (_, place) = lock(&LAST_PANIC).clone().filter(|(at, _)| now.saturating_sub(*at) < REPORT_PERIOD)?;
-    Some(Fault::TaskFailed { place }.why())
+    Some(Why::new(
+        Rule::TaskFailed,
+        format!("a background task of Muster failed at {place}"),
+        "this is a bug: please report it, with journalctl -u muster. Then run systemctl \
+         restart muster",
+    ))
 }
 
 /// The work of a [`Probe`].

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use muster_core::decide::Fault;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
@@ -103,7 +102,7 @@ impl Driver for UpkeepDriver {
     }
 
     fn supply(&self, _: View<'_, HostUpkeep>, supplies: &mut Supplies) {
-        supplies.warnings.extend(self.upkeep.faults().iter().map(Fault::why));
+        supplies.warnings.extend(self.upkeep.faults());
     }
 }
 

@@ -17,13 +17,13 @@ use muster_core::config::compared::list_other_parts;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::{PRUNE, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
-use muster_core::decide::{Fault, shared_settings};
+use muster_core::decide::shared_settings;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::status::Status;
-use muster_core::types::{Known, Why, brief};
+use muster_core::types::{Known, Rule, Why, brief};
 use muster_features::revisions::receipt::{Machine, Overview};
 use muster_features::revisions::{
     Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
@@ -123,7 +123,7 @@ pub(super) struct RevisionDriver {
     /// The settings with which the agent has started, and the files of the revision in force.
     loaded: Arc<Loaded>,
     local_files: Vec<LocalFile>,
-    missing_file: Option<Fault>,
+    missing_file: Option<Why>,
     compared_at: Option<Duration>,
     /// The machines that have a newer copy. They are asked in turn.
     sources: Vec<IpAddr>,
@@ -134,7 +134,7 @@ pub(super) struct RevisionDriver {
     requested: Option<Stamp>,
     image: Probe<ImageRelease>,
     overview: Option<Overview>,
-    fault: Option<Fault>,
+    fault: Option<Why>,
     /// Whether a step has run since the last observation.
     has_stepped: bool,
 }
@@ -195,7 +195,13 @@ impl Driver for RevisionDriver {
             RevisionStep::RemoveFiles => cluster_files::put(&controls.k3s().paths, &Default::default()),
         };
         // A failure blocks nothing, so it is a note in the status.
-        self.fault = result.err().map(|cause| Fault::RevisionNotApplied(format!("{cause:#}")));
+        self.fault = result.err().map(|cause| {
+            Why::new(
+                Rule::SettingsRefused,
+                format!("the cluster's settings cannot be applied here: {cause:#}"),
+                "correct that. Muster tries again by itself",
+            )
+        });
         self.has_stepped = true;
         self.announce(seen, controls);
         Ok(Outcome::AlreadySo)
@@ -298,8 +304,8 @@ impl RevisionDriver {
     }
 
     fn why(&self, seen: View<'_>) -> Option<Why> {
-        let warning = self.fault.as_ref().map(Fault::why).or_else(|| self.keeper.find_warning(seen));
-        warning.or_else(|| Some(self.missing_file.as_ref()?.why())).or_else(|| self.report_lacking(seen))
+        let warning = self.fault.clone().or_else(|| self.keeper.find_warning(seen));
+        warning.or_else(|| self.missing_file.clone()).or_else(|| self.report_lacking(seen))
     }
 
     fn report_lacking(&self, seen: View<'_>) -> Option<Why> {
@@ -308,7 +314,11 @@ impl RevisionDriver {
         }
 
         let other = self.overview.as_ref()?.machines.iter().find(|machine| !machine.lacks.is_empty())?;
-        Some(Fault::FilesDiffer { machine: other.name.clone(), paths: other.lacks.clone() }.why())
+        Some(Why::new(
+            Rule::FilesDiffer,
+            format!("{} lacks files that this server uses: {}", other.name, other.lacks.join(", ")),
+            "to give a file to all machines, new ones included: muster config put FILE",
+        ))
     }
 
     fn list_lacking(&self, other: &Claim) -> Vec<String> {
@@ -346,7 +356,16 @@ impl RevisionDriver {
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
 
         let missing = list_missing(paths, loaded).into_iter().next();
-        self.missing_file = missing.map(|file| Fault::FileMissing { setting: file.setting, path: file.path });
+        self.missing_file = missing.map(|file| {
+            Why::new(
+                Rule::FileMissing,
+                format!("{} names {}, which this machine does not have", file.setting, file.path.display()),
+                format!(
+                    "copy it here, or run on a server that has it: muster config put {}",
+                    file.path.display()
+                ),
+            )
+        });
     }
 
     fn write_overview(&mut self, seen: View<'_>, run_dir: &Path) {

@@ -8,12 +8,12 @@ use muster_config::files::file_kinds::{FileKind, path_of};
 use muster_config::{Env, Flags, Loaded, texts};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revision;
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::types::Why;
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
+use muster_k3s::config::held::HeldChange;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::{cluster_files, held, own};
 use muster_k3s::settings::{explicit_settings, load};
@@ -68,13 +68,15 @@ impl Checker<'_> {
         }
 
         if let Some(kept) = after.kept.as_ref().filter(|kept| before.kept.as_ref() != Some(kept)) {
-            bail!(describe(&kept.why()));
+            bail!(describe(kept));
         }
 
         let held_before = self.list_held(&before, record);
-        let is_new = |held: &&K3sFileFault| !held_before.iter().any(|earlier| is_same_change(earlier, held));
+        let is_new = |held: &&HeldChange| {
+            !held_before.iter().any(|earlier| earlier.name == held.name && earlier.wanted == held.wanted)
+        };
         if let Some(held) = self.list_held(&after, record).iter().find(is_new) {
-            bail!(describe(&held.why()));
+            bail!(describe(&held.why));
         }
 
         let missing_before = list_missing(self.paths, &before);
@@ -127,7 +129,7 @@ impl Checker<'_> {
     }
 
     /// The flags of k3s that would not change, because they need more than a restart.
-    fn list_held(&self, loaded: &Loaded, record: &Record) -> Vec<K3sFileFault> {
+    fn list_held(&self, loaded: &Loaded, record: &Record) -> Vec<HeldChange> {
         let Some(certificate) = &record.certificate else { return Vec::new() };
         let Some(role) = record.role().and_then(K3sRole::of) else { return Vec::new() };
 
@@ -135,11 +137,6 @@ impl Checker<'_> {
         let mut wanted = own::with_users_keys(&loaded.settings.k3s, self.paths).0;
         held::hold_changes(running.flags(), &mut wanted, role, self.paths)
     }
-}
-
-fn is_same_change(one: &K3sFileFault, other: &K3sFileFault) -> bool {
-    let K3sFileFault::ChangeHeld { procedure: flag, wanted: value, .. } = one else { return false };
-    matches!(other, K3sFileFault::ChangeHeld { procedure, wanted, .. } if procedure.name() == flag.name() && wanted == value)
 }
 
 fn describe(why: &Why) -> String {

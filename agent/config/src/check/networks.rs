@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context, bail};
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::decide::obstacle::other_networks;
+use muster_core::decide::standstill::other_networks;
 
 use super::k3s_keys::strings;
 use super::{Checker, names};

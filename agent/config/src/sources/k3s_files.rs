@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::decide::Fault;
 use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known};
+use muster_core::types::{CaHash, Known, Why};
 use serde_json::Value;
 
 /// k3s's files beneath a root.
@@ -29,7 +28,7 @@ pub trait K3sFiles: Sync {
         state: &Path,
         ca: &CaHash,
         settings: &mut K3sSettings,
-    ) -> Result<Option<Fault>, DatabaseMissing>;
+    ) -> Result<Option<Why>, DatabaseMissing>;
 }
 
 /// An external database keeps the cluster, and the settings do not name it any more.
@@ -57,7 +56,7 @@ impl K3sFiles for NoK3sFiles {
         _: &Path,
         _: &CaHash,
         _: &mut K3sSettings,
-    ) -> Result<Option<Fault>, DatabaseMissing> {
+    ) -> Result<Option<Why>, DatabaseMissing> {
         Ok(None)
     }
 }

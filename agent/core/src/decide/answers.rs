@@ -78,7 +78,7 @@ impl Kernel for Observed {
     }
 
     fn describe_firewall(&self) -> Option<Why> {
-        self.host.firewall.as_ref().map(|firewall| firewall.why())
+        self.host.firewall.clone()
     }
 
     fn parameters(&self) -> &HashedParameters {

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Obstacle;
 use crate::gossip::Role;
 use crate::k3s::Trouble;
 use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
-use crate::types::{CaHash, Known, MemberSeen, NodeId, Pause};
+use crate::types::{CaHash, Known, MemberSeen, NodeId, Pause, Why};
 
 /// This machine's state in its cloud's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -189,11 +188,11 @@ pub struct HostSeen {
     /// Whether the host must be checked again, after a fault or before another k3s release.
     pub due: bool,
     /// Reasons why nothing may run here.
-    pub blocks_all: Vec<Obstacle>,
+    pub blocks_all: Vec<Why>,
     /// Reasons why no server may run here.
-    pub blocks_server: Vec<Obstacle>,
+    pub blocks_server: Vec<Why>,
     /// The active firewall, if it is not known to let k3s through and no warning names it.
-    pub firewall: Option<Obstacle>,
+    pub firewall: Option<Why>,
     /// The other live machines that claim this machine's address.
     pub address_shared_with: Vec<String>,
     /// A public address next to the node's own. It is read only while the machine has no data.

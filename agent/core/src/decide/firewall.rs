@@ -30,7 +30,7 @@ pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
 /// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall
 /// closes the founder's ports, the others have it, too.
 fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
-    let found = seen.host.firewall.as_ref()?.why();
+    let found = seen.host.firewall.clone()?;
     let shows_partition = |rule: &str| APART.iter().any(|apart| rule == apart.name());
     // A founder waits for votes, and the others report why they do not vote.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);

@@ -42,11 +42,7 @@ const SERVER: &[Step] = &[
 pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     let requests = &case.seen.heal.requests;
     if requests.leave.is_none() {
-        return requests
-            .stays
-            .clone()
-            .or_else(|| Some(requests.unread_leave.as_ref()?.why()))
-            .map(RuleResult::Note);
+        return requests.stays.clone().or_else(|| requests.unread_leave.clone()).map(RuleResult::Note);
     }
     let rules = if case.role == Role::Agent { AGENT } else { SERVER };
     rules.iter().find_map(|rule| rule(case))

@@ -13,7 +13,6 @@ pub(crate) mod damage;
 mod database;
 mod drill;
 pub(crate) mod facts;
-mod fault;
 mod features;
 mod firewall;
 pub mod founding;
@@ -24,14 +23,12 @@ pub mod guard;
 pub mod hand_over;
 pub mod heal;
 mod join;
-mod k3s_file_fault;
 mod late_disk;
 mod leaves;
 pub mod loss;
 mod member;
 pub mod new_settings;
 mod observed;
-pub mod obstacle;
 mod parked;
 pub mod pause;
 pub(crate) mod plan;
@@ -72,13 +69,10 @@ pub use facts::{
     AnnulRequest, Binary, ClosedPort, DiscoverySeen, HostSeen, K3sSeen, Learner, NodeFacts, SourceSeen,
     UnitSeen, Watch,
 };
-pub use fault::{Fault, not_stored};
 pub(crate) use founding::{permission_claim, requested_backup};
 pub use gossip_mode::{gossips_at_start, should_gossip};
 pub(crate) use join::old_image::warn_of_dead_seeds;
-pub use k3s_file_fault::K3sFileFault;
 pub use observed::Observed;
-pub use obstacle::Obstacle;
 pub use plan::{Act, K3sWanted, Plan, RepairCause};
 pub use progress::Waits;
 pub use readings::{Drains, HealReadings, Memory, OwnNode, Readings, SurveyReading, TrialReading};

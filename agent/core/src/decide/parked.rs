@@ -131,8 +131,8 @@ fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn host_is_unfit(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.why(), WAITING_TICK);
-    RuleResult::plan(Plan { why: seen.host.blocks_all.iter().map(super::Obstacle::why).collect(), ..plan })
+    let plan = waits(Phase::Parked, seen.host.blocks_all.first()?.clone(), WAITING_TICK);
+    RuleResult::plan(Plan { why: seen.host.blocks_all.clone(), ..plan })
 }
 
 fn has_unclaimed_data(seen: &Observed, _: &Settings) -> Option<RuleResult> {

@@ -10,6 +10,15 @@ pub const ADD_A_ROUTE: &str = "add one. Where there is no router, a route to a d
 pub const NAME_THE_NODE: &str =
     "set node-name in /etc/muster/muster.toml, or give the host another name; Muster looks again by itself";
 
+/// The line that gives pods and services networks of the other address family.
+pub fn other_networks(is_ipv4: bool) -> &'static str {
+    if is_ipv4 {
+        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"fd42::/56\", service-cidr = \"fd43::/112\" }"
+    } else {
+        "On every machine write this line into /etc/muster/conf.d/k3s.toml: k3s = { cluster-cidr = \"10.42.0.0/16\", service-cidr = \"10.43.0.0/16\" }"
+    }
+}
+
 /// Why a host name cannot be the node's.
 pub fn unfit_name(name: &str, reason: &str) -> String {
     format!("the host name {name:?} cannot be the node's name: {reason}")

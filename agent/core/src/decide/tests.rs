@@ -789,6 +789,6 @@ fn the_gate_lets_the_next_era_be_founded_and_the_annulled_one_rest() {
 mod operator;
 mod recovery;
 
-pub(crate) fn unmet(row: &str) -> super::Obstacle {
-    super::Obstacle::Requirement { row: row.to_owned(), found: String::new(), fix: String::new() }
+pub(crate) fn unmet(row: &str) -> crate::types::Why {
+    crate::types::Why::named(format!("host.{row}"), "", "")
 }

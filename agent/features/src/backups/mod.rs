@@ -15,6 +15,7 @@ use muster_core::status::Status;
 pub use facts::{BackupCauses, Backups, BackupsSeen, FailedAttempt, FinalBackupSeen};
 pub use roster::build_roster;
 pub use step::{BackupStep, FinalStep, RoutineStep};
+pub use warnings::not_stored;
 
 impl Feature for Backups {
     const NAME: &str = "backups";

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use muster_core::decide::not_stored;
 use muster_core::feature::View;
 use muster_core::k3s::trouble::logged;
 use muster_core::types::{Rule, Why};
@@ -11,6 +10,10 @@ use super::facts::{Backups, BackupsSeen};
 
 /// How late the retry of a backup may begin.
 const RETRY_MARGIN: Duration = Duration::from_secs(30);
+
+pub fn not_stored(cause: &str, next: &'static str) -> Why {
+    Why::new(Rule::BackupNotStored, format!("the store does not have the newest backup: {cause}"), next)
+}
 
 /// One warning for each kind of backup step that has failed and is still needed here.
 pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {

@@ -6,11 +6,10 @@ use std::path::{Path, PathBuf};
 use muster_config::{ConflictingKey, is_permanent, items, list_conflicting_keys, refused_k3s_keys};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::decide::Obstacle;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::facts::ForeignKind;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Known, url_host};
+use muster_core::types::{Known, Rule, Why, url_host};
 use serde_json::Value;
 
 use super::config_file::read_mapping;
@@ -29,14 +28,18 @@ pub fn blocks_founding(
     settings: &K3sSettings,
     paths: &Paths,
     is_ours: &dyn Fn(&str) -> bool,
-) -> Option<Obstacle> {
+) -> Option<Why> {
     let begun = |record: &Record| record.certificate.is_some() || record.data != Data::None;
     if record.is_some_and(begun) {
         return None;
     }
     match find_conflicts(settings, paths, is_ours) {
         Ok(conflicts) => describe(conflicts, paths),
-        Err(cause) => Some(Obstacle::K3sFileUnreadable(cause)),
+        Err(cause) => {
+            let next = "correct that file, or remove it. Until then no cluster is created, because the file \
+                may set its networks";
+            Some(Why::new(Rule::K3sConfigUnsettled, cause, next))
+        }
     }
 }
 
@@ -136,7 +139,7 @@ fn list_refused_in_drop_in(file: &Path, text: &str) -> [Conflict; 2] {
     ]
 }
 
-fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Obstacle> {
+fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
     if conflicts.is_empty() {
         return None;
     }
@@ -172,7 +175,14 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Obstacle> {
     if lines.iter().any(|line| line.starts_with("datastore")) {
         fixes.push("put the database's password into the file that it names, with mode 0600".to_owned());
     }
-    Some(Obstacle::K3sKeys { by_file, fixes, are_permanent })
+
+    let sets = by_file.iter().map(|(path, keys)| {
+        format!("{} sets {}", path.display(), Vec::from_iter(keys.iter().cloned()).join(", "))
+    });
+    let detail = format!("{}, which Muster cannot take from there", Vec::from_iter(sets).join("; "));
+    let reason = if are_permanent { ", because a cluster keeps this for life" } else { "" };
+    let next = format!("{}. Until then no cluster is created{reason}", fixes.join("; "));
+    Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.
@@ -240,7 +250,7 @@ mod tests {
         paths: &Paths,
         is_ours: &dyn Fn(&str) -> bool,
     ) -> Option<muster_core::types::Why> {
-        blocks_founding(record, settings, paths, is_ours).map(|obstacle| obstacle.why())
+        blocks_founding(record, settings, paths, is_ours)
     }
 
     #[test]

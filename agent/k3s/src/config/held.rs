@@ -2,14 +2,14 @@
 //! until the operator names the flag in `k3s.allow-change`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use muster_config::{OperatorsFile, argument_name, items};
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_changes::Procedure;
 use muster_core::config::k3s_flags::{is_for_agents, plain_key, procedures};
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::K3sRole;
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use serde_json::Value;
 
 use super::config_file::{is_false, musters_keys};
@@ -112,16 +112,52 @@ pub fn of_server(config: &Value) -> FlagValues {
 /// Puts the `running` values into the settings, and reports the values that were requested instead.
 /// `settings` include the operator's `config.yaml`.
 pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, paths: &Paths) -> Vec<Why> {
-    hold_changes(running, settings, role, paths).iter().map(K3sFileFault::why).collect()
+    hold_changes(running, settings, role, paths).into_iter().map(|held| held.why).collect()
 }
 
-/// [`hold`] with typed reports.
+/// Muster cannot hold a change back if it comes from a drop-in.
+fn describe_held(
+    procedure: &Procedure,
+    running: &[String],
+    wanted: &[String],
+    drop_in: Option<&Path>,
+) -> Why {
+    let Procedure { default, harm, steps, .. } = procedure;
+    let shown = |values: &[String]| match values {
+        [] if default.is_empty() => "unset".to_owned(),
+        [] => format!("{default:?}"),
+        values => format!("{:?}", values.join(",")),
+    };
+    let (name, running, wanted) = (procedure.name(), shown(running), shown(wanted));
+    let advice = format!("To change it: set k3s.allow-change = [{name:?}], restart Muster, and {steps}");
+    match drop_in {
+        Some(file) => Why::new(
+            Rule::K3sFileContradicts,
+            format!("{} changes {name} from {running} to {wanted}", file.display()),
+            format!("undo that before k3s restarts: {harm}. {advice}"),
+        ),
+        None => Why::new(
+            Rule::K3sChangeHeld,
+            format!("{name} is {wanted} in the settings, and k3s keeps running with {running}"),
+            format!("the setting must stay {running}: {harm}. {advice}"),
+        ),
+    }
+}
+
+pub struct HeldChange {
+    /// The flag or argument.
+    pub name: &'static str,
+    pub wanted: Vec<String>,
+    pub why: Why,
+}
+
+/// [`hold`], with the values that were requested.
 pub fn hold_changes(
     running: &FlagValues,
     settings: &mut K3sSettings,
     role: K3sRole,
     paths: &Paths,
-) -> Vec<K3sFileFault> {
+) -> Vec<HeldChange> {
     let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
     let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };
     keys.insert(BACKEND.to_owned(), settings.flannel_backend.as_str().into());
@@ -131,8 +167,8 @@ pub fn hold_changes(
         set(keys, &one, has);
         let overrides = effective(keys, &drop_ins, &one) != *has;
         let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag));
-        let (running, drop_in) = (has.clone(), drop_in.map(|file| file.path.clone()));
-        notes.push(K3sFileFault::ChangeHeld { procedure: one, running, wanted, drop_in });
+        let why = describe_held(&one, has, &wanted, drop_in.map(|file| &*file.path));
+        notes.push(HeldChange { name: one.name(), wanted, why });
     }
     let backend = keys.remove(BACKEND).as_ref().map(text);
     settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());

@@ -9,9 +9,8 @@ use muster_config::{
 };
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::{is_for_agents, plain_key};
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::facts::{ConfigFile, ForeignKind};
-use muster_core::types::{Known, Why, brief};
+use muster_core::types::{Known, Rule, Why, brief};
 use muster_sys::edge::fs::{self, FsError};
 use serde_json::Value;
 
@@ -24,6 +23,8 @@ use crate::Paths;
 const KEPT: &str = "config.user.yaml";
 /// The name of the copy of Muster's own file that somebody edited.
 const EDITED: &str = "config.edited.yaml";
+const TAKE_OUT: &str =
+    "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
 
 /// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
 /// wins for the same key or list argument. A key that ends in `+` appends.
@@ -32,13 +33,21 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
     notes.extend(overridden(&all, paths));
     let edited = paths.config_dir().join(EDITED);
     if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
-        notes.push(K3sFileFault::Edited { file: paths.config(), copy: edited });
+        notes.push(Why::new(
+            Rule::K3sConfigIgnored,
+            format!("somebody edited {}, and Muster has undone that", paths.config().display()),
+            format!(
+                "move your lines from {} into [k3s.server-config] or [k3s.agent-config] of \
+                 muster.toml, then delete that file",
+                edited.display()
+            ),
+        ));
     }
-    (all, notes.iter().map(K3sFileFault::why).collect())
+    (all, notes)
 }
 
 /// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
-fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
+fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let written = musters_keys(paths);
     let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
@@ -55,7 +64,12 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
             files[last..].iter().filter_map(|file| file.keys.get(key)).flat_map(texts).collect();
         let lost: Vec<String> = ours.into_iter().filter(|item| !kept.contains(item)).collect();
         if !lost.is_empty() {
-            notes.push(K3sFileFault::ListReplaced { file: files[last].path.clone(), key, lost });
+            let file = files[last].path.display();
+            notes.push(Why::new(
+                Rule::K3sFileOverrides,
+                format!("{file} replaces the list {key}, so k3s ignores {}", lost.join(", ")),
+                format!("write {key}+ there, which adds to the list"),
+            ));
         }
     }
     for (flag, ours) in settings.shared_flags() {
@@ -63,14 +77,41 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<K3sFileFault> {
         // Once k3s is set up, its flags are compared with the values that it runs with.
         if own.is_empty() && list_conflicting_keys(&file.keys, settings).iter().any(|one| one.key == flag) {
             let theirs = brief(&texts(&file.keys[flag]).join(","));
-            let (file, ours) = (file.path.clone(), ours.to_owned());
-            notes.push(K3sFileFault::SettingOverridden { file, flag, theirs, ours });
+            let file = file.path.display();
+            notes.push(Why::new(
+                Rule::K3sFileOverrides,
+                format!("{file} sets {flag} to {theirs:?}, so k3s ignores k3s.{flag} = {ours:?}"),
+                "remove the one that you do not mean",
+            ));
         }
     }
     notes
 }
 
-fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K3sFileFault>) {
+/// `values` are the file's and Muster's, if Muster has such a setting.
+fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, is_set_up: bool) -> Why {
+    let effect = match values {
+        Some((theirs, ours)) => {
+            format!(" to {theirs:?}, and k3s gets {ours:?} from Muster's settings")
+        }
+        None => ", which this cluster does not have".to_owned(),
+    };
+    let detail = format!("{} sets {key}{effect}", file.display());
+    let next = if !is_set_up {
+        "Muster's settings win. Remove the one that you do not mean".to_owned()
+    } else if is_permanent(key) {
+        "take the key out of that file, and leave Muster's settings as they are: the cluster depends on them"
+            .to_owned()
+    } else {
+        format!(
+            "that file counts only until the cluster exists. To change it now: muster config set k3s.{key} \
+             VALUE"
+        )
+    };
+    Why::new(Rule::K3sConfigIgnored, detail, next)
+}
+
+fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
     let mut all = settings.clone();
     // `unreadable.rs` reports a fault, and k3s then keeps the settings that it has.
     let Known::Yes((path, text)) = users_file(paths) else { return (all, Vec::new()) };
@@ -87,7 +128,8 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K
         ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != wanted.node_ip)),
     ] {
         if keys.remove(key).is_some() && differs {
-            notes.push(K3sFileFault::NodeKeyIgnored { file: path.clone(), key });
+            let detail = format!("{} sets {key}, and this node has another one: use {key}", path.display());
+            notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
         }
     }
     let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
@@ -104,19 +146,19 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<K
         // instead.
         let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), has.is_some());
         if values.is_some() || is_set_up {
-            let (file, is_permanent) = (path.clone(), is_permanent(&key));
-            notes.push(K3sFileFault::GroupKeyIgnored { file, key, values, is_set_up, is_permanent });
+            notes.push(describe_group_key(&path, &key, values, is_set_up));
         }
     }
     if for_group.contains_key("no-deploy") {
-        let (key, reason) = ("no-deploy".into(), "k3s has dropped it, so use k3s.disable".into());
-        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key, reason });
+        let detail = format!("{} sets no-deploy: k3s has dropped it, so use k3s.disable", path.display());
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
     }
     let refused: Vec<(String, String)> =
         refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
     for (key, reason) in refused {
         keys.remove(&key);
-        notes.push(K3sFileFault::KeyRefused { file: path.clone(), key: brief(&key), reason });
+        let detail = format!("{} sets {}: {reason}", path.display(), brief(&key));
+        notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
     }
     merge_into(&mut all, keys);
     (all, notes)

@@ -11,10 +11,9 @@ use muster_config::items;
 use muster_core::config::K3sSettings;
 use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::is_kept_for_life;
-use muster_core::decide::Fault;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::trouble::StartHazard;
-use muster_core::types::CaHash;
+use muster_core::types::{CaHash, Rule, Why};
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -138,7 +137,7 @@ impl Permanent {
     }
 
     /// Puts the values of this cluster into the settings, and reports the values that they had instead.
-    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Fault> {
+    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Why> {
         let keys = self.keys.as_ref()?;
         let mut found = Vec::new();
         let mut back = Vec::new();
@@ -166,7 +165,17 @@ impl Permanent {
             found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
             back.push("no section k3s.datastore".to_owned());
         }
-        (!found.is_empty()).then_some(Fault::SettingsOverruled { found, back })
+        (!found.is_empty()).then(|| {
+            Why::new(
+                Rule::ClusterKeeps,
+                format!("the settings differ from this cluster: {}", found.join("; ")),
+                format!(
+                    "a cluster keeps this for life, so this machine keeps using what the cluster has. \
+                     Put it back in Muster's settings: {}",
+                    back.join(", ")
+                ),
+            )
+        })
     }
 
     /// Whether an external database keeps the cluster, and the settings do not name it any more.
@@ -267,7 +276,7 @@ mod tests {
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!again.keep(&paths, &[]) && again == kept);
-        let why = again.hold(&mut configured).unwrap().why();
+        let why = again.hold(&mut configured).unwrap();
         let all = |k3s: &K3sSettings| {
             (
                 k3s.cluster_cidr.clone(),

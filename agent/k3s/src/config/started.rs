@@ -8,9 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use muster_config::files::file_kinds::{AUDIT, CREDENTIAL_PROVIDERS, FileKind, path_of};
 use muster_config::items;
 use muster_core::config::pools::ignore_startup_taint;
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::facts::ForeignKind;
-use muster_core::types::{KeyState, Known, Why, chain};
+use muster_core::types::{KeyState, Known, Rule, Why, chain};
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use ring::digest::{SHA256, digest};
@@ -108,7 +107,12 @@ impl Started {
     /// The warning for a k3s that runs without a record of its start.
     pub fn lost(paths: &Paths) -> Option<Why> {
         let Known::Absent = FILE.read(&paths.state_dir) else { return None };
-        Some(K3sFileFault::StartRecordMissing { file: FILE.path(&paths.state_dir), advice: RESTART }.why())
+        let file = FILE.path(&paths.state_dir);
+        Some(Why::new(
+            Rule::StateFileUnreadable,
+            format!("{} is missing, so the settings that k3s runs with are unknown", file.display()),
+            RESTART,
+        ))
     }
 
     /// Whether k3s was started with the files as they are. `None` if either is unknown.

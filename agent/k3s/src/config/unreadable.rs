@@ -3,10 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use muster_config::files::yaml;
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::facts::ForeignKind;
 use muster_core::k3s::trouble::Trouble;
-use muster_core::types::{Known, Unread, Why, try_known, try_yes};
+use muster_core::types::{Known, Rule, Unread, Why, try_known, try_yes};
 use muster_sys::edge::fs;
 
 use super::config_file;
@@ -42,7 +41,8 @@ pub fn of_users_file(paths: &Paths) -> Option<Unread> {
 pub fn reasons(paths: &Paths) -> Vec<Why> {
     let faults = for_k3s(paths);
     let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
-    let kept = kept.map(|fault| K3sFileFault::UsersFileUnreadable(fault).why());
+    let next = "correct that file. Until then k3s keeps the settings that it has";
+    let kept = kept.map(|unread| Why::new(Rule::K3sFileUnreadable, unread.to_string(), next));
     faults.into_iter().map(|fault| Trouble::Unreadable(fault).why()).chain(kept).collect()
 }
 

@@ -13,9 +13,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::step::Release;
-use muster_core::types::{KeyStep, Known, Secret, Why, server_url};
+use muster_core::types::{KeyStep, Known, Rule, Secret, Why, server_url};
 use muster_sys::edge::fs;
 use muster_sys::edge::http::{Credentials, Http, HttpRequest, Trust, WriteMode};
 use serde::Deserialize;
@@ -109,8 +108,14 @@ pub async fn of_server(
 
 /// Reports that the setting was removed from a cluster that has keys.
 pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
-    (has_keys(paths) == Some(true) && !is_wanted_when_new(settings, paths))
-        .then(|| K3sFileFault::EncryptionUnset.why())
+    (has_keys(paths) == Some(true) && !is_wanted_when_new(settings, paths)).then(|| {
+        Why::new(
+            Rule::ClusterKeeps,
+            "secrets-encryption is not set, and this cluster has keys for Secrets",
+            "k3s keeps running with it, because it could not read the Secrets otherwise. Put it \
+             back under [k3s.server-config]: secrets-encryption = true",
+        )
+    })
 }
 
 #[derive(Debug, Default, Deserialize)]

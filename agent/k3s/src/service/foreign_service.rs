@@ -3,9 +3,8 @@
 
 use std::path::PathBuf;
 
-use muster_core::decide::K3sFileFault;
 use muster_core::k3s::K3sRole;
-use muster_core::types::{Known, Why, brief};
+use muster_core::types::{Known, Rule, Why, brief};
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::systemd::UnitState;
 
@@ -44,7 +43,15 @@ pub fn keep_copy(paths: &Paths, ours: &WantedFile) -> Result<(), FsError> {
 pub fn why_replaced(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
     let bytes = fs::known_bytes(&copy).assume_absent("it only gives a warning")?;
-    Some(K3sFileFault::ServiceReplaced { flags: flags(&String::from_utf8_lossy(&bytes)), copy }.why())
+    let flags = flags(&String::from_utf8_lossy(&bytes));
+    Some(Why::new(
+        Rule::K3sServiceForeign,
+        format!(
+            "another tool replaced k3s's service, and Muster put its own back. k3s starts without {}",
+            flags.join(", ")
+        ),
+        format!("put what you need into muster.toml, then delete {}", copy.display()),
+    ))
 }
 
 /// The names of the flags on the command line of a unit or an OpenRC script, without their values.

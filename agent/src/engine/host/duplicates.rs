@@ -4,11 +4,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use muster_core::config::Settings;
-use muster_core::decide::Fault;
 use muster_core::gossip::{Peer, PeerView};
 use muster_core::identity::hashes::{UniqueFact, tells_nothing};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use muster_host::{Tree, container};
 use muster_sys::edge::fs;
 
@@ -57,14 +56,34 @@ fn hashes(settings: &Settings, interface: &str) -> IdentityHashes {
     )
 }
 
+fn describe_shared(fact: UniqueFact, with: &str) -> Why {
+    match fact {
+        UniqueFact::MachineId => Why::new(
+            Rule::MachineIdShared,
+            format!(
+                "this machine has the same machine-id as {with}: one was copied from the other, or both from one image"
+            ),
+            "empty it in the image: new machines then differ. Leave it on a machine that is in a cluster: with another one it loses its place there",
+        ),
+        UniqueFact::ProductUuid => Why::new(
+            Rule::ProductUuidShared,
+            format!("this machine has the same hardware UUID as {with}"),
+            "give the copied virtual machine a UUID of its own. While the machine-ids differ, nothing else is needed",
+        ),
+        UniqueFact::HardwareAddress => Why::new(
+            Rule::HardwareAddressShared,
+            format!("this machine has the same hardware address as {with}"),
+            "give each machine one of its own: otherwise they lose packets in a common network",
+        ),
+    }
+}
+
 /// One reason for each thing that is shared. A node at this node's own address may be this machine before it
 /// was reimaged: [`same_address`] judges it.
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
     let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
-    let reason = |(fact, names): (UniqueFact, Vec<&str>)| {
-        Fault::Shared { fact, with: names.into_iter().map(str::to_owned).collect() }.why()
-    };
+    let reason = |(fact, names): (UniqueFact, Vec<&str>)| describe_shared(fact, &names.join(", "));
     shared.into_iter().map(reason).collect()
 }
 

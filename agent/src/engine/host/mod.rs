@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{Limits, Settings};
-use muster_core::decide::{HostSeen, Obstacle};
+use muster_core::decide::HostSeen;
 use muster_core::gossip::PeerView;
 use muster_core::profile::{Blocks, row};
 use muster_core::types::{Known, Rule, Why, chain};
@@ -54,7 +54,7 @@ pub(super) struct Host {
 struct Pass {
     seen: HostSeen,
     /// The faults that block nothing here.
-    tolerated: Vec<Obstacle>,
+    tolerated: Vec<Why>,
     /// Whether the kubelet of that release would refuse this host's cgroups.
     has_old_cgroups: bool,
     wanted: HostWanted,
@@ -164,9 +164,9 @@ impl Host {
     pub(super) fn warnings(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
         let mut warnings =
-            Vec::from_iter(self.last.tolerated.iter().map(Obstacle::why).chain(own.into_iter().flatten()));
+            Vec::from_iter(self.last.tolerated.iter().cloned().chain(own.into_iter().flatten()));
         self.paths.output.peek(|narrow| warnings.extend(narrow.warnings()));
-        for hazard in self.hazards.output.peek(|hazards| Vec::from_iter(hazards.iter().map(Obstacle::why))) {
+        for hazard in self.hazards.output.peek(Clone::clone) {
             if warnings.iter().all(|known| known.rule != hazard.rule) {
                 warnings.push(hazard);
             }
@@ -209,23 +209,20 @@ impl Host {
     }
 }
 
-fn obstacle(finding: &muster_host::HostFinding) -> Obstacle {
-    let Why { detail, next, .. } = &finding.why;
-    Obstacle::Requirement { row: finding.row.clone(), found: detail.to_string(), fix: next.to_string() }
-}
-
 /// The plan's findings by what they block.
-fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
+fn judged(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
     let of = |blocks| {
         let findings = plan.findings.iter().filter(move |finding| finding.blocks == blocks);
-        findings.map(obstacle).collect()
+        findings.map(|finding| finding.why.clone()).collect()
     };
     let finding = |row: &str| plan.findings.iter().find(|one| one.row == row);
     let seen = HostSeen {
         prepared: true,
         blocks_all: of(Blocks::Everything),
         blocks_server: of(Blocks::Server),
-        firewall: finding("firewall").map(obstacle).filter(|one| !tolerated.contains(one)),
+        firewall: finding("firewall")
+            .map(|finding| finding.why.clone())
+            .filter(|one| !tolerated.contains(one)),
         ..HostSeen::default()
     };
     let has_old_cgroups =
@@ -236,7 +233,7 @@ fn judged(plan: &HostPlan, tolerated: Vec<Obstacle>) -> Pass {
 /// The findings that `muster why` shows although they block nothing: on a machine with data, faults that keep
 /// a new machine out; a firewall that the settings ask to open and that Muster cannot open; files without
 /// which an agent is no spare; a missing policy for SELinux; and reboots out of turn.
-fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
+fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Why> {
     let keeps_out = |name: &str| row(name).is_some_and(|row| row.blocks == Blocks::Everything);
     let is_reported = |finding: &&muster_host::HostFinding| {
         let shown = wanted.k3s_runs && keeps_out(&finding.row)
@@ -244,7 +241,7 @@ fn tolerated(plan: &HostPlan, wanted: &HostWanted) -> Vec<Obstacle> {
             || ["server-files", "selinux", "automatic-reboot"].contains(&&*finding.row);
         shown && finding.verdict == muster_host::HostVerdict::Missing
     };
-    plan.findings.iter().filter(is_reported).map(obstacle).collect()
+    plan.findings.iter().filter(is_reported).map(|finding| finding.why.clone()).collect()
 }
 
 async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
@@ -259,10 +256,12 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
         // A journal that cannot be read stops changes of the host, and nothing else on a member.
         Err(error) if wanted.k3s_runs => {
             let plan = muster_host::plan(&muster_host::probe_as(machine.tree(), machine.scope()), wanted);
-            judged(&plan, vec![Obstacle::HostUnchecked { cause: chain(&error), k3s_runs: true }])
+            let next = "nothing is changed on this host until it can be read; k3s keeps running";
+            judged(&plan, vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)])
         }
         Err(error) => {
-            let blocks_all = vec![Obstacle::HostUnchecked { cause: chain(&error), k3s_runs: false }];
+            let next = "nothing runs here until the host has been checked; tried again";
+            let blocks_all = vec![Why::new(Rule::HostPreparationFailed, chain(&error), next)];
             Pass { seen: HostSeen { prepared: true, blocks_all, ..HostSeen::default() }, ..Pass::default() }
         }
     }
@@ -359,7 +358,7 @@ mod tests {
             let wanted = HostWanted { k3s_runs, ..HostWanted::default() };
             let plan = muster_host::plan(&facts, &wanted);
             let Pass { seen, tolerated, .. } = judged(&plan, tolerated(&plan, &wanted));
-            let is = |one: &Obstacle| one.why().rule == "host.cgroup.controllers";
+            let is = |one: &Why| one.rule == "host.cgroup.controllers";
             assert_eq!((seen.blocks_all.iter().any(is), tolerated.iter().any(is)), (blocked, told));
         }
     }
@@ -376,7 +375,7 @@ mod tests {
         for open_firewall in [false, true] {
             let wanted = HostWanted { open_firewall, ..HostWanted::default() };
             let shown = tolerated(&muster_host::plan(&facts, &wanted), &wanted);
-            assert_eq!(shown.iter().any(|one| one.why().rule == "host.firewall"), open_firewall);
+            assert_eq!(shown.iter().any(|one| one.rule == "host.firewall"), open_firewall);
         }
     }
 
@@ -393,7 +392,7 @@ mod tests {
                 HostWanted { k3s_runs: true, data_dir: Some(data_dir.into()), ..HostWanted::default() };
             let hazards = probes::list_hazards(&muster_host::Tree::new(tree.path()), &wanted);
 
-            let found = hazards.iter().map(Obstacle::why).find(|why| why.rule == "host.selinux");
+            let found = hazards.iter().find(|why| why.rule == "host.selinux");
             assert_eq!(found.is_some(), cause.is_some(), "{system} with {data_dir}");
             assert!(found.zip(cause).is_none_or(|(why, cause)| why.detail.contains(cause)));
         }

@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use muster_core::config::K3sSettings;
-use muster_core::decide::Fault;
 use muster_core::gossip::{Claim, Role};
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use muster_kube::FLANNEL_ADDRESSES;
 
 /// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
@@ -43,7 +42,18 @@ pub(crate) fn elsewhere(
         FLANNEL_ADDRESSES.iter().filter_map(|key| annotations.get(*key)?.parse::<IpAddr>().ok());
     let used = annotated.find(|used| used.is_ipv4() == address.is_ipv4() && *used != address)?;
     let (by, wanted) = (interface(used)?, interface(address)?);
-    (by != wanted).then(|| Fault::PodsByOtherInterface { used: (by, used), own: (wanted, address) }.why())
+    if by == wanted {
+        return None;
+    }
+    let detail = format!(
+        "pods' packets to other machines leave by {by} ({used}), and this node's address is \
+         on {wanted} ({address}). The cluster was created that way by version 0.1.0 or \
+         another installer, and its new machines do the same"
+    );
+    let next = "to change it, name the interface as flannel-iface in k3s.server-config and \
+        k3s.agent-config on every machine and restart k3s on all: pods on changed and \
+        unchanged machines do not reach each other";
+    Some(Why::new(Rule::PodsByOtherInterface, detail, next))
 }
 
 #[cfg(test)]

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{Limits, Settings};
+use muster_core::decide::ClosedPort;
 use muster_core::decide::shortcoming::{latency, offset};
-use muster_core::decide::{ClosedPort, Obstacle};
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::Data;
-use muster_core::types::Known;
+use muster_core::types::{Known, Why};
 use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
 use muster_sys::edge::clock::{self, Discipline};
 use muster_sys::ledger;
@@ -43,12 +43,12 @@ impl HazardSensor {
     }
 }
 
-pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostWanted) -> Vec<Obstacle> {
+pub(super) fn list_hazards(tree: &muster_host::Tree, wanted: &HostWanted) -> Vec<Why> {
     tolerated(&muster_host::plan(&muster_host::probe_as(tree, muster_host::Scope::Live), wanted), wanted)
 }
 
 impl Sensor for HazardSensor {
-    type Reading = Vec<Obstacle>;
+    type Reading = Vec<Why>;
     const DELAY: Duration = HAZARD_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {

@@ -21,14 +21,13 @@ use muster_core::decide::change::RENEW_BEFORE;
 use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{OwnRelease, choose, requested};
 use muster_core::decide::suppliers::Suppliers;
-use muster_core::decide::{Fault, K3sFileFault, Obstacle};
 use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::balancer::listed;
 use muster_core::k3s::facts::MissingMount;
 use muster_core::k3s::step::Release;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Known, Why};
+use muster_core::types::{Known, Rule, Why};
 use muster_host::CertificateSeen;
 use muster_k3s::Paths;
 use muster_k3s::config::last_good::LastGood;
@@ -357,11 +356,7 @@ impl K3s {
     }
 
     /// Before a cluster is known: a value in k3s's own files that Muster's settings lack.
-    pub(super) fn blocks_founding(
-        &self,
-        record: &Record,
-        is_ours: &dyn Fn(&str) -> bool,
-    ) -> Option<Obstacle> {
+    pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
         conflicts::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
@@ -390,7 +385,19 @@ impl K3s {
     /// Warnings about changes that other tools made to k3s's services.
     pub(super) fn foreign_services(&self) -> impl Iterator<Item = Why> + use<> {
         let beside = self.facts().and_then(|facts| facts.intruder);
-        let beside = beside.map(|role| K3sFileFault::ServiceOfOtherRole(role).why());
+        let beside = beside.map(|role| {
+            Why::new(
+                Rule::K3sServiceForeign,
+                format!(
+                    "another tool has installed {}.service, and this machine is not a k3s {role}",
+                    role.service()
+                ),
+                format!(
+                    "take it out of service: systemctl disable --now {}. To upgrade k3s: muster upgrade k3s",
+                    role.service()
+                ),
+            )
+        });
         beside.into_iter().chain(foreign_service::why_replaced(&self.paths))
     }
 
@@ -400,7 +407,11 @@ impl K3s {
         let has = self
             .release()
             .filter(|has| Release::parse(has) < Release::parse(named) && self.fetch.kept().is_none())?;
-        Some(Fault::VersionOverruled { named: named.to_owned(), cluster_has: has.to_owned() }.why())
+        Some(Why::new(
+            Rule::K3sVersionOverruled,
+            format!("k3s.version is {named} on this machine, and its cluster has {has}"),
+            "nothing to do. To change the cluster: muster upgrade k3s",
+        ))
     }
 
     /// Reads the certificates now and then: they change only when k3s restarts.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_core::decide::gate::{last_refusal, may_start};
-use muster_core::decide::{Binary, Fault, HostSeen, K3sSeen, Obstacle, UnitSeen};
+use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use muster_core::k3s::facts::{ForeignKind, UNREADABLE};
 use muster_core::k3s::gate::GateLedger;
 use muster_core::k3s::trouble::Trouble;
@@ -54,7 +54,10 @@ impl K3s {
     pub(crate) fn report_foreign_k3s(&self, record: &Record, host: &mut HostSeen) {
         let unknown = record.data == Data::None && host.blocks_all.is_empty();
         let found = self.facts().filter(|_| unknown).and_then(K3sFacts::stranger);
-        host.blocks_all.extend(found.map(Obstacle::ForeignK3s));
+        let next = "do not stop it and do not move its data: a cluster may depend on it. To adopt that \
+            cluster: muster adopt. Or do not run Muster on this machine (systemctl disable --now \
+            muster), or move its workloads away first and then remove it with k3s-uninstall.sh";
+        host.blocks_all.extend(found.map(|signs| Why::new(Rule::ForeignK3s, signs, next)));
     }
 }
 
@@ -151,9 +154,13 @@ pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option
 /// Variables for k3s that Muster decides, in files that its service reads.
 pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
     let files = facts.foreign.yes().into_iter().flatten();
-    files
-        .filter(|file| file.kind == ForeignKind::Environment)
-        .map(|file| Fault::VariablesIgnored(file.clone()).why())
+    files.filter(|file| file.kind == ForeignKind::Environment).map(|file| {
+        Why::new(
+            Rule::K3sVariableIgnored,
+            format!("{} sets {}, which has no effect", file.path.display(), file.keys.join(", ")),
+            "Muster decides it; remove the line, or set the key of that name in muster.toml",
+        )
+    })
 }
 
 /// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.

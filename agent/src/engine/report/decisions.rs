@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use muster_core::decide::Act;
 use muster_core::decide::heal::{Judged, Verdict};
-use muster_core::decide::{Act, Fault};
 use muster_core::engine::Report;
 use muster_core::status::{Status, StatusDecisions, StatusEvent};
-use muster_core::types::{Why, chain};
+use muster_core::types::{Rule, Why, chain};
 use muster_report::decisions::chain::Entry;
 use muster_report::decisions::derive::DecisionFilter;
 use muster_report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
@@ -171,8 +171,12 @@ impl Decisions {
 
     /// Why the log cannot be written, if it cannot.
     pub(crate) fn why(&self) -> Option<Why> {
-        let (cause, path) = (self.failing.clone()?, self.directory.join(files::NEWER));
-        Some(Fault::DecisionsLost { count: self.lost, path, cause }.why())
+        let (cause, path) = (self.failing.as_ref()?, self.directory.join(files::NEWER));
+        Some(Why::new(
+            Rule::DecisionLogUnwritable,
+            format!("{} decisions may not have been written: {cause}", self.lost),
+            format!("make {} writable; tried again every minute", path.display()),
+        ))
     }
 }
 

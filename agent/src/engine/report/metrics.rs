@@ -6,10 +6,9 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use muster_core::decide::Fault;
 use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, findings};
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use muster_report::decisions::chain::Entry;
 use muster_report::metrics;
 use muster_sys::edge::clock;
@@ -74,7 +73,8 @@ impl Metrics {
     /// Why the metrics are not served, if they should be.
     pub(crate) fn why(&self) -> Option<Why> {
         let (_, served) = self.served.as_ref()?;
-        Some(Fault::MetricsNotServed(served.failure()?).why())
+        let next = "free the port, or set metrics-listen; tried again by itself";
+        Some(Why::new(Rule::MetricsNotServed, served.failure()?, next))
     }
 }
 

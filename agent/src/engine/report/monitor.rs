@@ -7,11 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_config::{TokenText, read_token};
 use muster_core::config::Settings;
-use muster_core::decide::Fault;
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::monitor::{FindingAges, MonitorReport, is_sender};
-use muster_core::types::url_encoded;
+use muster_core::types::{Rule, Why, url_encoded};
 use muster_sys::edge::http::HttpError;
 use muster_sys::edge::http::web::{Web, WebRequest};
 use reqwest::{Method, Url};
@@ -34,7 +33,7 @@ pub(super) struct Monitor {
     report_at: Duration,
     job: Job<anyhow::Result<()>>,
     failures_left: u32,
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<Why>,
 }
 
 impl Monitor {
@@ -66,7 +65,14 @@ impl Monitor {
     fn note_result(&mut self, result: anyhow::Result<()>) {
         self.failures_left = if result.is_ok() { MAX_FAILURES } else { self.failures_left.saturating_sub(1) };
         let lasting = result.err().filter(|_| self.failures_left == 0);
-        self.fault = lasting.map(|cause| Fault::MonitorNotReached(format!("{cause:#}")));
+        self.fault = lasting.map(|cause| {
+            Why::new(
+                Rule::MonitorNotReached,
+                format!("the monitor gets no reports: {cause:#}"),
+                "check the URL in monitor-url-file, and that this server reaches it. Muster tries \
+                 again every minute",
+            )
+        });
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_client::access::offer::Offer;
 use muster_config::ConfigWatcher;
 use muster_config::compare::PublishedSettings;
-use muster_core::decide::{Fault, Observed, Waits, issue_receipts};
+use muster_core::decide::{Observed, Waits, issue_receipts};
 use muster_core::engine::{Outcome, Report};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
@@ -42,7 +42,7 @@ pub(crate) struct Reporter {
     last: Option<(Duration, Phase, Vec<Why>, u64)>,
     ready: bool,
     /// It lasts as long as this process, which runs in the sandbox of that unit.
-    unit: Option<Fault>,
+    unit: Option<Why>,
     settings: Option<ConfigWatcher>,
     aside: DiscardedSize,
     metrics: Metrics,
@@ -72,7 +72,7 @@ impl Reporter {
         let packaged = fs::known_there(Path::new(PACKAGED_UNIT)).assume_absent("it only chooses the advice");
         let found = fs::known_text(Path::new(UNIT.0)).assume_absent("it only gives a warning");
         let unit = unit_warning(found.as_deref(), packaged.is_some());
-        if let Some(why) = unit.as_ref().map(Fault::why) {
+        if let Some(why) = &unit {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
         Self {
@@ -148,10 +148,17 @@ impl Reporter {
 const PACKAGED_UNIT: &str = "/usr/lib/systemd/system/muster.service";
 
 /// Warns of a unit from another version. Its sandbox blocks system calls that were added since.
-fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Fault> {
+fn unit_warning(found: Option<&str>, packaged: bool) -> Option<Why> {
     let (path, own) = UNIT;
     found.filter(|found| list_needed_lines(found) != list_needed_lines(own))?;
-    Some(Fault::UnitOfAnotherVersion { path, is_packaged: packaged })
+    let detail = format!("{path} is not the unit of version {}", env!("CARGO_PKG_VERSION"));
+    let next = if packaged {
+        "it hides the one that came with Muster: delete it, then systemctl daemon-reload and \
+         systemctl restart muster; k3s keeps running"
+    } else {
+        "run muster up: it installs the unit; k3s keeps running"
+    };
+    Some(Why::new(Rule::UnitOfAnotherVersion, detail, next))
 }
 
 fn list_needed_lines(unit: &str) -> Vec<&str> {
@@ -190,7 +197,12 @@ impl DiscardedSize {
 }
 
 fn discarded_warning(seen: &Discarded) -> Option<Why> {
-    seen.is_large().then(|| Fault::MuchDiscarded { amount: discarded::words(seen.count, seen.bytes) }.why())
+    let amount = seen.is_large().then(|| discarded::words(seen.count, seen.bytes))?;
+    Some(Why::new(
+        Rule::DiscardedData,
+        format!("{amount} of data that was moved aside, more than is in use"),
+        "look with muster discarded; muster discarded --remove --yes deletes all but the newest",
+    ))
 }
 
 impl Real {
@@ -259,9 +271,9 @@ impl Real {
         let notes = [
             reporter.decisions.why(),
             reporter.metrics.why(),
-            reporter.unit.as_ref().map(Fault::why),
+            reporter.unit.clone(),
             discarded_warning(&discarded),
-            reporter.monitor.fault.as_ref().map(Fault::why),
+            reporter.monitor.fault.clone(),
             crate::engine::tasks::last_panic(now),
         ];
         let settings = reporter.settings.as_mut().map_or_else(Vec::new, |watch| watch.why(now));
@@ -389,7 +401,7 @@ mod tests {
         assert_eq!(unit_warning(None, true), None, "an image or a package has its own elsewhere");
         assert_eq!(unit_warning(Some(UNIT.1), false), None);
         let next = |packaged| {
-            let why = unit_warning(Some("[Unit]\n"), packaged).unwrap().why();
+            let why = unit_warning(Some("[Unit]\n"), packaged).unwrap();
             assert_eq!(why.rule, "unit-of-another-version");
             why.next.into_owned()
         };

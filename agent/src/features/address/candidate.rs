@@ -8,8 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::config::Engine;
-use muster_core::decide::Fault;
-use muster_core::types::lock;
+use muster_core::types::{Rule, Why, lock};
 use muster_features::address::election::{
     ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
 };
@@ -58,7 +57,7 @@ pub(super) struct Reading {
     pub(super) card: Option<MacAddress>,
     /// The holder, and since when it is known.
     pub(super) holder: Option<(Holder, Duration)>,
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<Why>,
 }
 
 pub(super) struct Candidate {
@@ -68,7 +67,7 @@ pub(super) struct Candidate {
     pub(super) checker: HealthChecker,
     pub(super) engine: Engine,
     /// Why HAProxy or Keepalived fails, if it does.
-    pub(super) programs: Option<Arc<Mutex<Option<Fault>>>>,
+    pub(super) programs: Option<Arc<Mutex<Option<Why>>>>,
     pub(super) run_dir: PathBuf,
     pub(super) reading: watch::Sender<Reading>,
     /// Consecutive failures to reach an API through a balancer's own port.
@@ -118,10 +117,15 @@ impl Candidate {
         let (address, mut assigned) = (self.address, None);
         loop {
             let fault = match NetworkCard::of(address, self.checker.who.own) {
-                Err(error) => Fault::AddressNotAssigned { address, cause: error.to_string() },
+                Err(error) => describe_unassigned(address, &error),
                 Ok(card) => match self.elect(card, mandate, &mut assigned).await {
                     Ok(()) => return,
-                    Err(error) => Fault::AddressNotAnnounced { address, cause: error.to_string() },
+                    Err(error) => Why::new(
+                        Rule::FloatingAddressFailed,
+                        format!("cannot ask the network who has {address}: {error}"),
+                        "check that the network card is up. If the operation is not permitted, run muster \
+                         up: it installs this version's unit",
+                    ),
                 },
             };
             self.report(Some(fault));
@@ -179,10 +183,7 @@ impl Candidate {
                 && let Err(error) = self.add(&card, assigned, mandate)
             {
                 paused_until = now + FAILURE_PAUSE;
-                self.report(Some(Fault::AddressNotAssigned {
-                    address: self.address,
-                    cause: error.to_string(),
-                }));
+                self.report(Some(describe_unassigned(self.address, &error)));
             }
 
             let now = clock::since_boot();
@@ -229,11 +230,26 @@ impl Candidate {
         Some(Fitness { balances: has_api, has_api, ..fitness })
     }
 
-    fn find_fault(&self, election: &Election, card: &NetworkCard) -> Option<Fault> {
+    fn find_fault(&self, election: &Election, card: &NetworkCard) -> Option<Why> {
+        let address = self.address;
         if election.is_isolated() {
-            return Some(Fault::AddressIsolated { address: self.address, card: card.name.clone() });
+            return Some(Why::new(
+                Rule::FloatingAddressFailed,
+                format!("this machine does not take {address}, because it receives nothing on {}", card.name),
+                "check the cable and the switch's port. Muster continues when any neighbour answers",
+            ));
         }
-        election.is_unreachable().then_some(Fault::AddressUnreachable(self.address))
+        election.is_unreachable().then(|| {
+            Why::new(
+                Rule::FloatingAddressUnreachable,
+                format!(
+                    "the floating address {address} has a holder, but other machines cannot connect to it"
+                ),
+                "allow the address on the port of every server. Proxmox: the IP filter \
+                 (ipfilter-net0). OpenStack: allowed address pairs. vSphere with NSX: SpoofGuard. A \
+                 switch: Dynamic ARP Inspection and IP Source Guard",
+            )
+        })
     }
 
     /// Adds the address, or renews its lifetime.
@@ -289,9 +305,9 @@ impl Candidate {
         });
     }
 
-    fn report(&self, fault: Option<Fault>) {
+    fn report(&self, fault: Option<Why>) {
         self.update(|reading| {
-            if let Some(why) = fault.as_ref().filter(|_| reading.fault != fault).map(Fault::why) {
+            if let Some(why) = fault.as_ref().filter(|_| reading.fault != fault) {
                 tracing::warn!(rule = %why.rule, "{}", why.detail);
             }
             reading.fault = fault;
@@ -308,4 +324,12 @@ impl Candidate {
             self.checker.who.wake.notify_one();
         }
     }
+}
+
+fn describe_unassigned(address: IpAddr, cause: &impl std::fmt::Display) -> Why {
+    Why::new(
+        Rule::FloatingAddressFailed,
+        format!("this machine cannot take {address}: {cause}"),
+        "set an address in the network of the nodes",
+    )
 }

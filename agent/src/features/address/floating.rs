@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{Engine, Settings};
-use muster_core::decide::Fault;
-use muster_core::types::{Why, lock};
+use muster_core::types::{Rule, Why, lock};
 use muster_features::address::AddressSeen;
 use muster_features::address::election::Holder;
 use muster_gossip::Mailbox;
@@ -231,10 +230,13 @@ impl Floating {
     /// Why the address does not work, if it does not.
     pub(crate) fn why(&self) -> Option<Why> {
         let own = match &self.own {
-            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(Fault::BalancerPortTaken),
+            Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|cause| {
+                let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
+                Why::new(Rule::BalancerPortTaken, cause, next)
+            }),
             Some(LocalProxy::Others(programs)) => lock(&programs.fault()).clone(),
             None => None,
         };
-        Some(own.or_else(|| self.read().fault)?.why())
+        own.or_else(|| self.read().fault)
     }
 }

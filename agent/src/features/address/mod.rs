@@ -18,7 +18,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::Settings;
-use muster_core::decide::Fault;
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::precedence::is_outranked;
 use muster_core::engine::Outcome;
@@ -27,6 +26,7 @@ use muster_core::gossip::{Ask, Claim, Role, WantedRole};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use muster_core::ledger::Data;
 use muster_core::status::{Status, StatusFloating};
+use muster_core::types::{Rule, Why};
 use muster_features::address::election::{Holder, MacAddress};
 use muster_features::address::traffic::judge_web_traffic;
 use muster_features::address::{
@@ -149,9 +149,9 @@ impl Driver for AddressDriver {
         }
 
         status.notes.extend(self.floating.why());
-        status.notes.extend(self.find_stranger(now, seen, settings).as_ref().map(Fault::why));
+        status.notes.extend(self.find_stranger(now, seen, settings));
         if settings.balances || role != Role::Agent && settings.role != WantedRole::Agent {
-            status.notes.extend(self.network.find_fault(now, settings, seen.node.address).map(Fault::why));
+            status.notes.extend(self.network.find_fault(now, settings, seen.node.address).cloned());
         }
     }
 
@@ -226,14 +226,14 @@ impl AddressDriver {
     }
 
     /// Reports a holder that does not belong to this cluster.
-    fn find_stranger(&self, now: Duration, seen: View<'_, Address>, settings: &Settings) -> Option<Fault> {
+    fn find_stranger(&self, now: Duration, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
         let (holder @ Holder::Mute(hardware), since) = self.floating.holder()? else { return None };
         if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
             return None;
         }
 
         let (by, advice) = address_in_use(settings.floating_address?, hardware);
-        Some(Fault::AddressTaken { by, advice })
+        Some(Why::new(Rule::FloatingAddressTaken, by, advice))
     }
 }
 

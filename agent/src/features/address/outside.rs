@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::config::discovery::Cidr;
-use muster_core::decide::Fault;
-use muster_core::types::server_url;
+use muster_core::types::{Rule, Why, server_url};
 use muster_sys::edge::net::netif::{self, Address};
 
 /// Interfaces may come up after Muster has started.
@@ -15,11 +14,11 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 #[derive(Default)]
 pub(crate) struct NetworkCheck {
     check_at: Duration,
-    fault: Option<Fault>,
+    fault: Option<Why>,
 }
 
 impl NetworkCheck {
-    pub(crate) fn find_fault(&mut self, now: Duration, settings: &Settings, node: IpAddr) -> Option<&Fault> {
+    pub(crate) fn find_fault(&mut self, now: Duration, settings: &Settings, node: IpAddr) -> Option<&Why> {
         let floating = settings.floating_address?;
         // The first entry is the floating address itself.
         if settings.api_addresses.iter().skip(1).any(|url| *url == server_url(floating)) {
@@ -29,7 +28,20 @@ impl NetworkCheck {
         if now >= self.check_at {
             self.check_at = now + CHECK_INTERVAL;
             let network = netif::addresses().ok().and_then(|all| find_better_network(floating, node, &all));
-            self.fault = network.map(|network| Fault::AddressOutside { address: floating, network });
+            self.fault = network.map(|network| {
+                Why::new(
+                    Rule::FloatingAddressOutside,
+                    format!(
+                        "the floating address {floating} is outside this machine's networks, so clients do \
+                         not reach it"
+                    ),
+                    format!(
+                        "choose a free address in {network}: muster config set api.floating-address ADDRESS. \
+                         If your router does deliver it here, add {} to api.addresses",
+                        server_url(floating)
+                    ),
+                )
+            });
         }
         self.fault.as_ref()
     }

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_core::decide::Fault;
-use muster_core::types::{chain, lock};
+use muster_core::types::{Rule, Why, chain, lock};
 use muster_features::address::Program;
 use muster_sys::edge::net::netif;
 use muster_sys::edge::systemd::Init;
@@ -104,7 +103,7 @@ pub(crate) fn is_elsewhere(run_dir: &Path) -> bool {
 
 /// Maintains the programs' files until it is dropped. The programs keep running.
 pub(crate) struct Programs {
-    fault: Arc<Mutex<Option<Fault>>>,
+    fault: Arc<Mutex<Option<Why>>>,
     _task: Task,
 }
 
@@ -132,14 +131,14 @@ impl Programs {
         Self { fault, _task: task }
     }
 
-    pub(crate) fn fault(&self) -> Arc<Mutex<Option<Fault>>> {
+    pub(crate) fn fault(&self) -> Arc<Mutex<Option<Why>>> {
         Arc::clone(&self.fault)
     }
 }
 
 struct ProgramWorker {
     init: Arc<dyn Init>,
-    fault: Arc<Mutex<Option<Fault>>>,
+    fault: Arc<Mutex<Option<Why>>>,
     /// The configuration that each program runs with.
     runs: BTreeMap<&'static str, String>,
     muster: PathBuf,
@@ -164,7 +163,7 @@ impl ProgramWorker {
                     }
                 }
                 if *lock(&self.fault) != fault {
-                    if let Some(why) = fault.as_ref().map(Fault::why) {
+                    if let Some(why) = &fault {
                         tracing::warn!(rule = %why.rule, "{}", why.detail);
                     }
                     *lock(&self.fault) = fault;
@@ -176,13 +175,19 @@ impl ProgramWorker {
     }
 
     /// Makes a program run with this file.
-    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Fault> {
+    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Why> {
         let Service { name, file, .. } = describe(program);
         let same = self.runs.get(name).is_some_and(|runs| runs == text);
         if same && !looks {
             return Ok(());
         }
-        let failed = |cause| Fault::ProgramFailed { name, cause };
+        let failed = |cause: String| {
+            Why::new(
+                Rule::BalancerProgramFailed,
+                cause,
+                format!("fix what is named; Muster tries again by itself. To see more: journalctl -u {name}"),
+            )
+        };
         self.write(program, text).await?;
         let state = self.init.state(name).await;
         let state = state.yes();
@@ -206,16 +211,26 @@ impl ProgramWorker {
     }
 
     /// Replaces the file after the program has validated the new one.
-    async fn write(&self, program: Program, text: &str) -> Result<(), Fault> {
+    async fn write(&self, program: Program, text: &str) -> Result<(), Why> {
         let Service { name, file, checks } = describe(program);
-        let failed = Fault::ProgramFileNotWritten;
+        let failed = |cause: String| {
+            let next = "fix what is named; Muster tries again by itself";
+            Why::new(Rule::BalancerProgramFailed, cause, next)
+        };
         let path = Path::new(file);
         let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
         if there == text {
             return Ok(());
         }
         if !may_replace(&there) {
-            return Err(Fault::ProgramFileForeign { name, file });
+            return Err(Why::new(
+                Rule::BalancerFileKept,
+                format!("{file} has frontends or addresses that Muster did not write: it is left alone"),
+                format!(
+                    "move what it serves to another machine and remove the file, or set balancer.engine \
+                     = \"muster\" and stop {name}"
+                ),
+            ));
         }
         let new = format!("{file}.muster");
         fs::write_atomic(Path::new(&new), text.as_bytes(), 0o644).map_err(|error| {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::{HEARTBEAT_SILENCE, Roster, Standing};
-use muster_core::decide::Fault;
 use muster_core::founding::Certificate;
+use muster_core::types::{ClusterId, Rule, Why};
 use muster_k3s::backup::store::{DescriptionCache, Store};
 use muster_sys::edge::clock;
 use muster_sys::edge::store::{StoreError, failed};
@@ -43,8 +43,16 @@ pub(super) struct HeartbeatWriter {
     pub(super) copied_by: Option<String>,
 }
 
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(super) struct HeartbeatSeen {
+    pub(super) warnings: Vec<Why>,
+    pub(super) is_copy: bool,
+}
+
 enum Attempt {
-    Ended(Option<Fault>),
+    Ended(Option<Why>),
+    /// This cluster is a copy of the one that owns the folder.
+    Copy(Why),
     /// Another cluster has just written the heartbeat, and may have ended since.
     Undecided,
 }
@@ -60,7 +68,7 @@ impl HeartbeatWriter {
                 if let Some(restorer) = folder.find_presumed_copy(own) {
                     self.copied_by = Some(restorer.name.clone());
                 }
-                return Ok(Attempt::Ended(self.copied_by.clone().map(|by| Fault::RestoredMeanwhile { by })));
+                return Ok(Attempt::Ended(self.copied_by.as_deref().map(describe_copy)));
             }
             Standing::Guest { owner } => (owner, false),
             Standing::Copy { owner } => (owner, true),
@@ -70,11 +78,12 @@ impl HeartbeatWriter {
         if !is_copy && folder.heartbeat.is_some_and(|last| (watched..HEARTBEAT_SILENCE).contains(&last.age)) {
             return Ok(Attempt::Undecided);
         }
-        Ok(Attempt::Ended(Some(Fault::StoreShared { owner, is_copy, heartbeat: store.heartbeat_key() })))
+        let why = describe_owner(&owner, is_copy, &store.heartbeat_key());
+        Ok(if is_copy { Attempt::Copy(why) } else { Attempt::Ended(Some(why)) })
     }
 
     /// Tells the former stores where the backups are now.
-    async fn record_move(&mut self, own: &Certificate, recovery: u64) -> Option<Fault> {
+    async fn record_move(&mut self, own: &Certificate, recovery: u64) -> Option<Why> {
         let to = self.store.as_ref().map_or("its own machines", |store| store.name()).to_owned();
         let mut fault = None;
 
@@ -90,34 +99,82 @@ impl HeartbeatWriter {
             let failure = result.unwrap_or_else(|_| Err(failed("it does not answer"))).err();
 
             if *is_in_files {
-                let failure = failure.as_ref().map(ToString::to_string);
-                fault = Some(Fault::StoreMoved { from: store.name().to_owned(), to: to.clone(), failure });
+                fault = Some(describe_move(store.name(), &to, failure.as_ref()));
             }
         }
         fault
     }
 }
 
-impl Sensor for HeartbeatWriter {
-    type Reading = Vec<Fault>;
+fn describe_copy(by: &str) -> Why {
+    Why::new(
+        Rule::TwoClusters,
+        format!(
+            "{by} restored a copy while this cluster was silent. This cluster has taken the \
+             store back"
+        ),
+        "keep one of the two: docs/backups.md#if-the-original-returns. Then end this \
+         warning: systemctl restart muster",
+    )
+}
 
-    async fn read(&mut self, output: &Output<Vec<Fault>>) -> Duration {
+fn describe_owner(owner: &ClusterId, is_copy: bool, heartbeat: &str) -> Why {
+    let result = if is_copy {
+        "this cluster is a copy of it, and stores no backups"
+    } else {
+        "this cluster is not restored without a person"
+    };
+    let detail = format!("the folder in the store belongs to cluster {}, so {result}", owner.short());
+    let next = format!(
+        "set another folder in backup.bucket. Only if the other cluster is destroyed, give \
+         this one the folder: delete {heartbeat} in the bucket"
+    );
+    Why::new(Rule::StoreShared, detail, next)
+}
+
+fn describe_move(from: &str, to: &str, failure: Option<&StoreError>) -> Why {
+    let detail = format!("backups go to {to}, but this server's files name {from}");
+    let result = match failure {
+        None => "restore nothing".to_owned(),
+        Some(cause) => {
+            format!("may restore an old backup, because the move is not recorded there: {cause}")
+        }
+    };
+    let next = format!("change the configuration of new machines. With the old one, they {result}");
+    Why::new(Rule::StoreMoved, detail, next)
+}
+
+impl Sensor for HeartbeatWriter {
+    type Reading = HeartbeatSeen;
+
+    async fn read(&mut self, output: &Output<HeartbeatSeen>) -> Duration {
         let Some((roster, own)) = self.serving.borrow_and_update().clone() else { return RETRY_DELAY };
         // This comes first, because two endpoints may lead to the same folder.
         let moved = self.record_move(&own, roster.recovery).await;
 
-        let (fault, is_retried) = match self.write(&roster, &own).await {
+        let attempt = self.write(&roster, &own).await;
+        let is_copy = matches!(attempt, Ok(Attempt::Copy(_)));
+        let (fault, is_retried) = match attempt {
+            Ok(Attempt::Copy(why)) => (Some(why), false),
             Ok(Attempt::Ended(fault)) => (fault, false),
             Ok(Attempt::Undecided) => (None, true),
-            Err(cause) if self.restores => (Some(Fault::HeartbeatFailed(cause.to_string())), true),
+            Err(cause) if self.restores => {
+                let why = Why::new(
+                    Rule::BackupNotStored,
+                    format!("this server could not write to the store that the cluster runs: {cause}"),
+                    "fix the cause soon: new machines that reach no server restore the cluster next to \
+                     this one after 5 minutes without such a mark; tried again every 5 seconds",
+                );
+                (Some(why), true)
+            }
             // The check of the store and the uploads report the cause.
             Err(cause) => (None, !matches!(cause, StoreError::Denied(_))),
         };
-        let faults: Vec<Fault> = fault.into_iter().chain(moved).collect();
-        for why in faults.iter().filter(|fault| !output.peek(|last| last.contains(fault))).map(Fault::why) {
+        let warnings: Vec<Why> = fault.into_iter().chain(moved).collect();
+        for why in warnings.iter().filter(|why| !output.peek(|last| last.warnings.contains(why))) {
             tracing::warn!(rule = %why.rule, "{}", why.detail);
         }
-        output.publish(faults);
+        output.publish(HeartbeatSeen { warnings, is_copy });
 
         if is_retried {
             return RETRY_DELAY;

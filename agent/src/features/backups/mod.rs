@@ -12,16 +12,15 @@ use muster_config::HELD_BY_K3S;
 use muster_config::sources::revision;
 use muster_core::config::Settings;
 use muster_core::config::revisions::Stage;
-use muster_core::decide::Fault;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{BackupClaim, BackupData, Claim, WantedRole};
 use muster_core::ledger::Record;
 use muster_core::status::{Status, StatusBackup};
-use muster_core::types::{ClusterId, Known, Why, recovery};
+use muster_core::types::{ClusterId, Known, Rule, Why, recovery};
 use muster_features::backups::{
-    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, writes_heartbeat,
+    BackupStep, Backups, BackupsSeen, RoutineStep, build_roster, not_stored, writes_heartbeat,
 };
 use muster_k3s::backup::store::Store;
 use muster_k3s::backup::{BackupDir, BackupMaker, drill, exchange};
@@ -93,8 +92,7 @@ impl Driver for BackupDriver {
 
         if let Some(wanted) = &worker.settings.backups.store {
             let may_serve = worker.settings.backups.on && worker.settings.role != WantedRole::Agent;
-            let is_copy = |fault: &Fault| matches!(fault, Fault::StoreShared { is_copy: true, .. });
-            let may_write = !self.heartbeat.output.peek(|faults| faults.iter().any(is_copy));
+            let may_write = !self.heartbeat.output.peek(|seen| seen.is_copy);
             self.store_check.run_if(may_serve && may_write, || StoreChecker::new(store, wanted));
         }
 
@@ -323,15 +321,28 @@ impl BackupDriver {
         let unshared = context.listener().failure();
         let faults = [
             self.sources.output.peek(Clone::clone),
-            self.unfit.clone().map(Fault::StoreUnusable),
-            unshared.map(|cause| Fault::BackupsNotShared { cause, is_port_of_k3s }),
+            self.unfit
+                .as_ref()
+                .map(|cause| not_stored(cause, "correct that, then: systemctl restart muster")),
+            unshared.map(|cause| {
+                // Nobody may stop k3s for this.
+                let next = if is_port_of_k3s {
+                    "everything else works. To copy backups, set another gossip-port on all machines \
+                     within a few minutes"
+                } else {
+                    "free the port, or set another gossip-port on all machines within a few minutes; \
+                     tried again by itself"
+                };
+                let detail = format!("other machines cannot fetch backups here: {cause}");
+                Why::new(Rule::BackupNotShared, detail, next)
+            }),
         ];
         let checked = self.seen.store_check.as_ref().zip(worker.settings.backups.store.as_ref());
         let lack =
             checked.and_then(|((_, check), store)| check.warning(store).or_else(|| check.remark(store)));
         lack.into_iter()
-            .chain(self.heartbeat.output.peek(|faults| Vec::from_iter(faults.iter().map(Fault::why))))
-            .chain(faults.iter().flatten().map(Fault::why))
+            .chain(self.heartbeat.output.peek(|seen| seen.warnings.clone()))
+            .chain(faults.into_iter().flatten())
             .collect()
     }
 }

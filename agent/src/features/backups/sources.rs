@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::decide::Fault;
+use muster_core::types::{Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::source_check::check_sources;
 
@@ -22,10 +22,10 @@ pub(super) struct SourceCheck {
 }
 
 impl Sensor for SourceCheck {
-    type Reading = Option<Fault>;
+    type Reading = Option<Why>;
     const DELAY: Duration = Duration::from_secs(30);
 
-    async fn read(&mut self, output: &Output<Option<Fault>>) -> Duration {
+    async fn read(&mut self, output: &Output<Option<Why>>) -> Duration {
         let settings = &self.worker.settings;
         let result = check_sources(&settings.k3s, &self.release, &Paths::of(settings).binary).await;
         let had_failed = std::mem::replace(&mut self.has_failed, result.is_err());
@@ -37,10 +37,16 @@ impl Sensor for SourceCheck {
             }
             Err(_) if !had_failed => FIRST_RETRY_DELAY,
             Err(cause) => {
-                output.publish(Some(Fault::SourcesStale {
-                    release: self.release.clone(),
-                    cause: format!("{cause:#}"),
-                }));
+                let release = &self.release;
+                output.publish(Some(Why::new(
+                    Rule::K3sSourcesStale,
+                    format!(
+                        "no source has k3s {release}, which a restore needs after the loss of all machines: \
+                         {cause:#}"
+                    ),
+                    "put that release into one of k3s.sources, here and in your image. Muster checks \
+                     again within 10 minutes",
+                )));
                 RETRY_DELAY
             }
         }

@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use muster_core::config::K3sSettings;
-use muster_core::decide::Fault;
-use muster_core::types::Why;
+use muster_core::types::{Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::release::fetch::{self, Progress, RunBinary, WantedBinary};
 use muster_k3s::release::peers::Peers;
@@ -54,13 +53,26 @@ impl Images {
     }
 
     pub(super) fn why(&self) -> Option<Why> {
-        let release = self.lacks.clone()?;
-        let cause = self.failure.clone()?;
-        let fault = match self.catches_up {
-            true => Fault::ImagesMayBeOld { release, cause },
-            false => Fault::ImagesMissing { release, cause },
-        };
-        Some(fault.why())
+        let release = self.lacks.as_ref()?;
+        let cause = self.failure.as_ref()?;
+        if self.catches_up {
+            return Some(Why::new(
+                Rule::K3sImagesOld,
+                format!(
+                    "this machine's archive of images may be older than {release}, and no source has \
+                     that one: {cause}"
+                ),
+                "put the release's archive next to its binary. If the one in agent/images is right, \
+                 add the release to its name",
+            ));
+        }
+        let detail = format!("this machine has k3s's images in an archive, and none for {release}: {cause}");
+        let next = format!(
+            "put the release's archive next to its binary, and list it in the checksum file \
+             there. Or put it into agent/images in k3s's data directory, with {release} in its \
+             name. If this machine can pull images, delete the old archive there"
+        );
+        Some(Why::new(Rule::K3sImagesMissing, detail, next))
     }
 }
 

@@ -10,10 +10,9 @@ use muster_config::{
 };
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::config::{FoundingMode, K3sSettings, Settings};
-use muster_core::decide::Fault;
 use muster_core::gossip::WantedRole;
 use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known, brief};
+use muster_core::types::{CaHash, Known, Why, brief};
 
 use super::first_boot::MachineFile;
 use super::k3s_files::{CONFIG, DROP_INS};
@@ -111,7 +110,7 @@ impl K3sFiles for GivenFiles<'_> {
         _: &Path,
         _: &CaHash,
         _: &mut K3sSettings,
-    ) -> Result<Option<Fault>, DatabaseMissing> {
+    ) -> Result<Option<Why>, DatabaseMissing> {
         Ok(None)
     }
 }

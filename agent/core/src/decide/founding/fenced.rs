@@ -295,7 +295,7 @@ fn host_is_not_ready(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn no_server_may_run_here(seen: &Observed, _: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Parked, seen.host.blocks_server.first()?.why())
+    stays_out(Phase::Parked, seen.host.blocks_server.first()?.clone())
 }
 
 fn k3s_is_not_there(seen: &Observed, _: &Settings) -> Option<RuleResult> {

@@ -6,7 +6,7 @@ use crate::decide::new_settings::CheckResult;
 use crate::decide::tests::{
     address, alone, certified, claim, heal_of, hears, record, rule, server, settings, view,
 };
-use crate::decide::{Act, Binary, Obstacle, SourceSeen, UnitSeen, decide};
+use crate::decide::{Act, Binary, SourceSeen, UnitSeen, decide};
 use crate::feature::PodResult;
 use crate::founding::testing::id;
 use crate::types::Known;
@@ -53,7 +53,7 @@ fn a_spare_has_not_arrived_while_its_vote_is_needed() {
 fn only_a_worker_arrives_on_a_host_that_cannot_run_a_server() {
     let ours = settings(&[]);
     let mut seen = serving_agent(&ours);
-    seen.host.blocks_server.push(Obstacle::PodsOfOtherFamily { address: address(1), pods: String::new() });
+    seen.host.blocks_server.push(crate::types::Why::new(crate::types::Rule::PodsOfOtherFamily, "", ""));
 
     assert_eq!(ask(&seen, &ours), Answers::default());
     assert!(ask(&seen, &Settings { role: WantedRole::Agent, ..ours }).has_arrived);

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::decide::Fault;
 use crate::decide::adoption::AdoptionSeen;
 use crate::decide::pause::PauseSeen;
 use crate::decide::recover::{FoldRequest, RecoverRequest, ResetSeen};
@@ -256,8 +255,8 @@ pub struct Requests {
     pub fold: Option<FoldRequest>,
     pub drill: Option<super::Hold>,
     /// A request to recover or fold that cannot be read, and is not carried out.
-    pub unread: Option<Fault>,
-    pub unread_leave: Option<Fault>,
+    pub unread: Option<Why>,
+    pub unread_leave: Option<Why>,
 }
 
 /// The progress of a recovery or a restore on this machine.

@@ -77,8 +77,10 @@ pub(in crate::decide) fn gave_up(seen: &Observed) -> Option<Why> {
 
 /// Why no server may run here, if there is a reason.
 pub(in crate::decide) fn unfit(seen: &Observed) -> Option<Why> {
-    let obstacle = seen.host.blocks_server.first().map(|obstacle| obstacle.why());
-    obstacle
+    seen.host
+        .blocks_server
+        .first()
+        .cloned()
         .or_else(|| gave_up(seen))
         .or_else(|| failing_disk(seen))
         .or_else(|| report_failed_rehearsal(seen))

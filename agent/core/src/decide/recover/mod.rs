@@ -60,7 +60,7 @@ const RECOVERING: &[RecoveryRule] = &[
     // Only notes are left.
     heard::judge,
     heard::disputed,
-    |seen, _| seen.heal.requests.unread.as_ref().map(|fault| RuleResult::Note(fault.why())),
+    |seen, _| seen.heal.requests.unread.clone().map(RuleResult::Note),
 ];
 
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult> {

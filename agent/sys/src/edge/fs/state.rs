@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use muster_core::decide::Fault;
-use muster_core::types::{Known, Why, chain};
+use muster_core::types::{Known, Rule, Why, chain};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
@@ -95,7 +94,11 @@ impl<T> AnyStateFile for StateFile<T> {
 
     fn damage(&self, directory: &Path) -> Option<Why> {
         let unread = self.read(directory).into_result().err()?;
-        Some(Fault::StateFileUnreadable { unread, advice: self.advice }.why())
+        Some(Why::new(
+            Rule::StateFileUnreadable,
+            unread.to_string(),
+            format!("put a good copy back, or delete the file: {}", self.advice),
+        ))
     }
 }
 
