@@ -169,6 +169,18 @@ mod tests {
     use super::*;
     use crate::status_table;
 
+    #[test]
+    fn both_tables_show_the_pools_if_there_are_any() {
+        let mut status = muster_core::status::testing::cluster();
+        assert!(!summary(&status, 100).contains("POOL") && !status_table(&status).contains("POOL"));
+
+        status.peers[2].pool = "gpu".to_owned();
+        for text in [summary(&status, 100), status_table(&status)] {
+            let row = text.lines().find(|line| line.starts_with("node4")).unwrap();
+            assert!(text.contains("POOL") && row.contains(" gpu"), "{text}");
+        }
+    }
+
     /// The healer counts from its verdict, which comes later than the silence.
     fn server_down() -> Status {
         let mut status = cluster();

@@ -45,14 +45,22 @@ pub fn status_table(status: &Status) -> String {
             // The last report of a silent node may be outdated.
             yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
             yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
+            if peer.pool.is_empty() { "-".to_owned() } else { brief(&peer.pool) },
             if peer.live { peer.why.clone() } else { String::new() },
         ]
     };
-    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "WHY"].map(str::to_owned);
+    let head = ["NODE", "ADDRESS", "ROLE", "PHASE", "VOTER", "READY", "POOL", "WHY"].map(str::to_owned);
     let mut rows = vec![head, row(format!("{} (this)", own.name), &own)];
     rows.extend(shown.into_iter().map(|peer| row(peer.name.clone(), peer)));
     text.push('\n');
-    text.push_str(&columns(&rows));
+    if status.machines().iter().any(|machine| !machine.pool.is_empty()) {
+        text.push_str(&columns(&rows));
+    } else {
+        let without_pool = |[name, address, role, phase, voter, ready, _, why]: [String; 8]| {
+            [name, address, role, phase, voter, ready, why]
+        };
+        text.push_str(&columns(&Vec::from_iter(rows.into_iter().map(without_pool))));
+    }
     if !counted.is_empty() {
         let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
     }

@@ -70,7 +70,7 @@ fn follow_guide(ctx: &mut Context) -> Result<()> {
         server.shell(page.lines().find(|line| line.starts_with("kubectl get")).context("no selector")?)?;
     ensure!(selected.contains(&worker.name) && !selected.contains(&server.name), "{selected}");
 
-    wait_for(ctx, &server, &format!("muster status | grep '^{} .* gpu '", worker.name), 30)?;
+    wait_for(ctx, &server, &format!("muster status | grep '^{} .* gpu'", worker.name), 30)?;
 
     let worker_pid = pid(&worker, "k3s-agent.service")?;
     server.shell(&format!("kubectl label node {} own=yes", worker.name))?;
