@@ -119,6 +119,18 @@ impl Sources {
         Self { overrides: BTreeMap::new(), ..self.clone() }.resolve(revision).values
     }
 
+    /// The cluster-wide values that this machine has from its image, and that a revision does not set.
+    pub(crate) fn list_image_defaults(&self, revision: &Revision) -> BTreeMap<String, Json> {
+        let mut values = BTreeMap::new();
+        for (name, setting) in self.resolve_for_cluster(revision) {
+            let is_from_image = setting.origin.is_default() && setting.origin != SetBy::Default;
+            if is_from_image && setting.scope == Scope::Cluster && !is_needed_to_join(&name) {
+                values.insert(name, setting.value);
+            }
+        }
+        values
+    }
+
     /// The keys that this machine overrides on purpose.
     pub fn list_overrides(&self) -> Vec<String> {
         self.overrides.keys().cloned().collect()
@@ -173,7 +185,11 @@ impl Overridden {
 }
 
 fn is_decided_by_cluster(key: Key) -> bool {
-    key.scope() == Scope::Cluster && !NEEDED_TO_JOIN.iter().any(|start| key.name().starts_with(start))
+    key.scope() == Scope::Cluster && !is_needed_to_join(key.name())
+}
+
+fn is_needed_to_join(name: &str) -> bool {
+    NEEDED_TO_JOIN.iter().any(|start| name.starts_with(start))
 }
 
 /// What is left of a cluster-wide key under a complete revision: the default of the image or of Muster, and the

@@ -96,6 +96,9 @@ impl Cluster<'_> {
         self.apply_files(&mut applied, description, current)?;
         if mode == Mode::Prune {
             self.prune_files(&mut applied.revision, description, current);
+            // An invited machine has these in its own file, which no longer counts.
+            let of_image = self.sources.list_image_defaults(&applied.revision);
+            applied.revision.values.extend(of_image);
             refuse_lost_options(
                 description,
                 &in_force,

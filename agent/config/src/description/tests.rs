@@ -138,6 +138,22 @@ fn only_pruning_removes_a_key_and_a_file_that_the_user_data_brought() {
 }
 
 #[test]
+fn an_invited_machine_keeps_the_defaults_of_the_servers_image() {
+    let flag = "k3s.agent-config.kubelet-arg = ['max-pods=9']";
+    let mut server = Server::created_from(&read("healing.grace-s = 900", &[]));
+    let image = Path::new("/usr/lib/muster/conf.d/image.toml");
+    server.sources.own.lay_file(image, fragment::parse(image, flag).unwrap());
+    let (pruned, changed) = server.apply(&Revision::default(), &read("servers = 3", &[]), Mode::Prune);
+    assert_eq!(changed, ["healing.grace-s"]);
+
+    let invited = Server::created_from(&read(flag, &[]));
+    assert_eq!(
+        invited.cluster().state(&pruned).values["k3s.agent-config.kubelet-arg"],
+        json!(["max-pods=9"])
+    );
+}
+
+#[test]
 fn a_policy_is_carried_once_it_changes_and_stays_while_a_flag_names_it() {
     let server = Server::created_from(&read(AUDIT_FLAG, &[("policy.yaml", POLICY)]));
     let other_key = read(&format!("{AUDIT_FLAG}healing.grace-s = 900"), &[("policy.yaml", POLICY)]);
