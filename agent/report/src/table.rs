@@ -37,11 +37,16 @@ pub fn status_table(status: &Status) -> String {
         .partition(|peer| many && is_well(peer));
     shown.sort_by_cached_key(|peer| peer.sort_key());
     let row = |name: String, peer: &StatusPeer| {
+        let phase = match (peer.live, peer.in_other_cluster) {
+            (false, _) => silence(peer.silent_seconds),
+            (true, true) => peer.state().to_owned(),
+            (true, false) => peer.phase.word().to_owned(),
+        };
         [
             name,
             if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
             peer.role_word().to_owned(),
-            if peer.live { peer.phase.word().to_owned() } else { silence(peer.silent_seconds) },
+            phase,
             // The last report of a silent node may be outdated.
             yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
             yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
