@@ -410,7 +410,8 @@ impl RevisionDriver {
 /// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
 fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
     let mut keys = Vec::new();
-    for line in loaded.overridden.iter().filter(|line| line.is_by_revision) {
+    // Invitations and restores write seeds, and those lead a machine to the cluster before it has the revision.
+    for line in loaded.overridden.iter().filter(|line| line.is_by_revision && line.key != "seeds") {
         let concerns_it = |name: &String| plain_key(name) == line.key || name == PRUNE;
         let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
         let change = changes.find(|change| change.names.iter().any(concerns_it)).or(stored.history.first());
