@@ -49,7 +49,8 @@ impl ConfigWatcher {
         Self {
             k3s,
             root: root.to_owned(),
-            env,
+            // It reports edits of this machine's files, not a later revision.
+            env: env.with_revision(loaded.revision.clone()),
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
             standing: loaded.why(),

@@ -20,7 +20,7 @@ use super::{Loaded, SetBy, ShownSetting, argument_name, items};
 const NEWER_KEYS: [&str; 4] =
     ["healing.fast-failover", "healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
 /// Rows that describe one machine, or that are compared in another way.
-const UNCOMPARED: [&str; 5] = ["token", "token-file", "node-name", "node-ip", "k3s.version"];
+const UNCOMPARED: [&str; 4] = ["token-file", "node-name", "node-ip", "k3s.version"];
 
 /// The digests of all compared parts. They are too short to reveal a secret, and settings are masked first.
 pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
@@ -138,17 +138,10 @@ impl PublishedSettings {
         let previous =
             settings.previous_token.clone().map(|token| GroupToken::Cluster(token).id(&settings.cluster));
 
-        let is_default =
-            |row: &ShownSetting| row.origin.starts_with("default") || row.origin.starts_with("/usr/");
         let mut values = BTreeMap::new();
-        for row in loaded.shown.iter().filter(|row| !is_default(row) && !UNCOMPARED.contains(&&*row.key)) {
-            match row.value.as_object() {
-                Some(flags) => values.extend(
-                    flags
-                        .iter()
-                        .map(|(flag, value)| (format!("{}.{}", row.key, plain_key(flag)), value.clone())),
-                ),
-                None => _ = values.insert(row.key.clone(), row.value.clone()),
+        for (name, setting) in &loaded.values {
+            if !setting.origin.is_default() && !UNCOMPARED.contains(&&**name) {
+                values.insert(plain_key(name).to_owned(), masked(name, &setting.value));
             }
         }
 

@@ -21,12 +21,18 @@ use super::sources::revision::lay_one;
 const NEEDED_TO_JOIN: [&str; 7] =
     ["seeds", "founding-until", "discovery.", "k3s.sources", "k3s.checksums", "k3s.sha256", "k3s.datastore."];
 
-/// The value of one key, or of one flag in a table. It has no `Debug`, because the value is not masked.
+/// The value of one key, or of one flag in a table. The value is not masked.
 #[derive(Clone)]
 pub struct Setting {
     pub value: Json,
     pub origin: SetBy,
     pub(crate) scope: Scope,
+}
+
+impl fmt::Debug for Setting {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "a value from {}", self.origin)
+    }
 }
 
 /// Settings by their full names, such as `servers` or `k3s.server-config.kubelet-arg`.
@@ -67,12 +73,10 @@ pub struct Effective {
     pub(crate) merged: Merged,
 }
 
-impl Effective {
-    /// A flag is found with or without its `+`.
-    pub fn find(&self, name: &str) -> Option<&Setting> {
-        let name = plain_key(name);
-        self.values.get(name).or_else(|| self.values.get(&format!("{name}+")))
-    }
+/// A flag is found with or without its `+`.
+pub fn find_setting<'a>(values: &'a SettingsByName, name: &str) -> Option<&'a Setting> {
+    let name = plain_key(name);
+    values.get(name).or_else(|| values.get(&format!("{name}+")))
 }
 
 impl Sources {
@@ -148,7 +152,7 @@ impl Sources {
                 }
 
                 for (name, own) in flatten(*key, layer) {
-                    let winner = match effective.find(&name) {
+                    let winner = match find_setting(&effective.values, &name) {
                         Some(counts) if counts.value == own.value => continue,
                         Some(counts) if !is_hidden || counts.origin == SetBy::Override => {
                             counts.origin.clone()
@@ -256,7 +260,7 @@ mod tests {
             ("b", 2, "revision 4"),
             ("c", 3, "/etc/muster/override.toml"),
         ] {
-            let setting = effective.find(&format!("k3s.server-config.{flag}")).unwrap();
+            let setting = find_setting(&effective.values, &format!("k3s.server-config.{flag}")).unwrap();
             assert_eq!((&setting.value, &*setting.origin.to_string()), (&json!(value), origin));
         }
     }
@@ -283,7 +287,11 @@ mod tests {
             ("backup.bucket", None),
             ("k3s.agent-config.debug", None),
         ] {
-            assert_eq!(effective.find(name).map(|setting| setting.value.clone()), value, "{name}");
+            assert_eq!(
+                find_setting(&effective.values, name).map(|setting| setting.value.clone()),
+                value,
+                "{name}"
+            );
         }
 
         assert!(effective.overridden.iter().all(|line| line.is_by_revision));

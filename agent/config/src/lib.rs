@@ -54,7 +54,7 @@ pub use check::k3s_keys::{
 pub use check::names::is_flag;
 pub use check::names::{k3s_version, node_name, node_name_of_host};
 pub use check::words::nearest_row;
-pub use effective::{Effective, Overridden, Setting, Sources};
+pub use effective::{Effective, Overridden, Setting, Sources, find_setting};
 pub use explicit::{ExplicitSetting, explicit_settings_with};
 pub use keys::describe::{all_keys, key_of_flag, with_texts};
 pub use keys::group_keys::{

@@ -11,7 +11,7 @@ use muster_sys::edge::fs;
 use muster_sys::edge::os::MetadataExt;
 
 use super::check::{self, Secrets};
-use super::effective::{Effective, Overridden, Sources};
+use super::effective::{Effective, Overridden, SettingsByName, Sources};
 use super::keys::{Key, Value};
 use super::merge::{Merged, SetBy};
 use super::problem::{ConfigError, ConfigErrors, Remark, shortened};
@@ -24,6 +24,16 @@ use super::sources::trust::InsecurePermissions;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
 use super::token::token_file::{self, TokenUnread, around};
+
+/// The agent's loop reads these keys anew in every tick, and no background task keeps a copy of them.
+const READ_IN_EVERY_TICK: [&str; 6] = [
+    "healing.grace-s",
+    "healing.patience-s",
+    "healing.drain-s",
+    "healing.forget-agents-s",
+    "labels.",
+    "pools.",
+];
 
 /// The source of the cluster token, never its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,6 +63,8 @@ impl fmt::Display for TokenSource {
 #[derive(Debug, Clone)]
 pub struct Loaded {
     pub settings: Settings,
+    /// Every value that is set, with its origin.
+    pub values: SettingsByName,
     /// Every key with value and origin, secrets masked.
     pub shown: Vec<ShownSetting>,
     pub token_source: TokenSource,
@@ -77,6 +89,27 @@ pub struct Loaded {
 }
 
 impl Loaded {
+    /// Whether an agent that runs with this configuration can use the next one without a restart.
+    pub fn can_switch_to(&self, next: &Self) -> bool {
+        let (k3s, next_k3s) = (&self.settings.k3s, &next.settings.k3s);
+        // This machine's pool is part of its flags.
+        let keeps_flags =
+            k3s.server_config == next_k3s.server_config && k3s.agent_config == next_k3s.agent_config;
+        keeps_flags && self.notes == next.notes && self.list_read_at_start() == next.list_read_at_start()
+    }
+
+    /// A key that is set to its default counts, because some keys mean something else while they are unset.
+    fn list_read_at_start(&self) -> Vec<(&String, &serde_json::Value)> {
+        let mut list = Vec::new();
+        for (name, setting) in &self.values {
+            if setting.origin != SetBy::Default && !READ_IN_EVERY_TICK.iter().any(|key| name.starts_with(key))
+            {
+                list.push((name, &setting.value));
+            }
+        }
+        list
+    }
+
     /// The warnings that an agent shows for as long as it runs with this configuration.
     pub fn why(&self) -> Vec<Why> {
         let mut warnings = Vec::from_iter(self.kept.clone());
@@ -131,7 +164,7 @@ pub fn load_with(
         notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
     }
     let sources = Sources { own, inherited, overrides };
-    let Effective { merged, overridden, .. } = sources.resolve(&revision);
+    let Effective { values, merged, overridden } = sources.resolve(&revision);
 
     // If the directory is missing, so is everything else, and those errors add nothing.
     let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
@@ -202,6 +235,7 @@ pub fn load_with(
             };
             Ok(Loaded {
                 settings,
+                values,
                 shown: rows,
                 token_source,
                 fingerprint,

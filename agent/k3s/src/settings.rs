@@ -1,7 +1,7 @@
 //! The configuration of a machine that may have k3s: the loader, with k3s's own files as one of its inputs.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use muster_config::{
     ConfigErrors, DatabaseMissing, Env, ExplicitSetting, Flags, K3sFiles, Loaded, OperatorsFile,
@@ -19,10 +19,6 @@ use crate::{Paths, probe};
 pub struct K3sOnDisk;
 
 impl K3sFiles for K3sOnDisk {
-    fn config_path(&self, root: &Path) -> PathBuf {
-        Paths::under(root).config()
-    }
-
     fn config(&self, root: &Path) -> Known<ConfigFile> {
         probe::config(&Paths::under(root))
     }

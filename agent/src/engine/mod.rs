@@ -241,6 +241,17 @@ impl World for Real {
         }
     }
 
+    fn take_new_settings(&mut self) -> Option<Settings> {
+        let new = &self.drivers.supplies.settings.as_ref()?.settings;
+        if new.healing == self.settings.healing && new.pools == self.settings.pools {
+            return None;
+        }
+
+        self.settings.healing = new.healing;
+        self.settings.pools.clone_from(&new.pools);
+        Some(self.settings.clone())
+    }
+
     fn is_outdated(&self) -> bool {
         // Only a power-off puts the request there. A restart would interrupt the hand-over, whose time is short.
         if requests::read::<LeaveRequest>(&self.settings.run_dir).yes().is_some() {

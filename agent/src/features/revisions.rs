@@ -30,6 +30,7 @@ use muster_features::revisions::{
 };
 use muster_k3s::Paths;
 use muster_k3s::config::cluster_files;
+use muster_k3s::settings::load;
 use muster_k3s::source_check::find_image_release;
 use muster_sys::edge::fs::state::{AnyStateFile, LEARNED_AGAIN, StateFile};
 use muster_sys::edge::{clock, fs};
@@ -54,6 +55,7 @@ struct Disk<'a> {
     paths: &'a Paths,
     env: &'a Env,
     flags: &'a Flags,
+    loaded: &'a mut Arc<Loaded>,
     seen: View<'a>,
 }
 
@@ -101,6 +103,15 @@ impl RevisionStore for Disk<'_> {
         };
         checked.err().map(|cause| brief(&format!("{cause:#}")))
     }
+
+    fn switch_to(&mut self, revision: &Revision) -> bool {
+        let next = load(&self.paths.root, &self.env.clone().with_revision(revision.clone()), self.flags);
+        let Some(next) = next.ok().filter(|next| self.loaded.can_switch_to(next)) else { return false };
+
+        tracing::info!(revision = revision.number, "the new settings need no restart");
+        *self.loaded = Arc::new(next);
+        true
+    }
 }
 
 /// Reads the release of k3s in this machine's image, once.
@@ -120,7 +131,7 @@ pub(super) struct RevisionDriver {
     keeper: RevisionKeeper,
     env: Env,
     flags: Flags,
-    /// The settings with which the agent has started, and the files of the revision in force.
+    /// The settings with which the agent runs, and the files of the revision in force.
     loaded: Arc<Loaded>,
     local_files: Vec<LocalFile>,
     missing_file: Option<Why>,
@@ -258,7 +269,9 @@ impl RevisionDriver {
 
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
         let state = &context.settings.state_dir;
-        let disk = &mut Disk { paths: &context.k3s().paths, env: &self.env, flags: &self.flags, seen };
+        let read_for = self.loaded.revision.number;
+        let paths = &context.k3s().paths;
+        let disk = &mut Disk { paths, env: &self.env, flags: &self.flags, loaded: &mut self.loaded, seen };
         if let Known::Yes(copy) = REQUEST.read(state) {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;
@@ -274,10 +287,9 @@ impl RevisionDriver {
         self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
 
-        let read_for = self.loaded.revision.number;
         let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != read_for);
         if has_changed || self.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
-            self.read_files(&context.k3s().paths, seen.record.is_member_server());
+            self.read_files(paths, seen.record.is_member_server());
             self.compared_at = Some(seen.now);
         }
         Ok(())

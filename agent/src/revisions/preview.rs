@@ -33,7 +33,7 @@ pub(crate) struct Effects {
     pub(crate) restarts_agents: bool,
     /// The pools whose flags change.
     pub(crate) restarts_pools: BTreeSet<String>,
-    /// Muster restarts for any new value, and it carries the connections to the API at the floating address.
+    /// Muster restarts for most values, and it carries the connections to the API at the floating address.
     pub(crate) closes_api_connections: bool,
     /// The new number of servers, if it changes.
     pub(crate) servers: Option<usize>,
@@ -65,7 +65,7 @@ impl Effects {
             restarts_servers: differs(K3sRole::Server)?,
             restarts_agents: differs(K3sRole::Agent)?,
             closes_api_connections: before.settings.floating_address.is_some()
-                && before.revision.values != after.revision.values,
+                && !before.can_switch_to(after),
             servers: Some(after.settings.servers).filter(|servers| *servers != before.settings.servers),
             ..Self::default()
         };
@@ -215,14 +215,19 @@ mod tests {
     }
 
     #[test]
-    fn any_new_value_closes_the_connections_at_a_floating_address() {
+    fn only_a_restart_of_muster_closes_the_connections_at_a_floating_address() {
         let closes = |settings: &str, after: &Revision| {
             effects(&Server::with_settings(settings), &Revision::default(), after).closes_api_connections
         };
         let floating = "api.floating-address = '10.77.0.100'";
-        let value = revision("healing.grace-s = 600", &[]);
+        let value = revision("backup.every-min = 600", &[]);
 
         assert!(closes(floating, &value));
+        assert!(closes(floating, &revision("k3s.flannel-backend = 'vxlan'", &[])));
+        let live =
+            revision("healing.grace-s = 600\npools.gpu = { labels = ['a=b'], kubelet-arg = ['v=2'] }", &[]);
+        assert!(!closes(floating, &live));
+        assert!(closes(&format!("pool = 'gpu'\n{floating}"), &live));
         assert!(!closes(floating, &revision("", &[("manifests/a.yaml", "")])));
         assert!(!closes("", &value));
     }

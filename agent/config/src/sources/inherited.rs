@@ -67,7 +67,7 @@ impl Inherited {
         }
         let root = places.beneath(Path::new("/"));
         let files = k3s.operators_files(&root);
-        watched.watch(&k3s.config_path(&root));
+        watched.watch(&root.join("etc/rancher/k3s/config.yaml"));
         files.iter().for_each(|file| watched.watch(&file.path));
         let unset = KEYS.into_iter().filter(|key| merged.origin(*key) == SetBy::Default);
         let taken = unset.filter_map(|key| Some((key.name().to_owned(), last_value(key, &files, &root)?)));

@@ -9,57 +9,37 @@ use muster_core::k3s::ConfigFile;
 use muster_core::types::{CaHash, Known, Why};
 use serde_json::Value;
 
-/// k3s's files beneath a root.
+/// k3s's files beneath a root. The defaults are those of a machine on which k3s has never been installed.
 pub trait K3sFiles: Sync {
-    /// The place of `config.yaml`.
-    fn config_path(&self, root: &Path) -> PathBuf;
-
     /// `config.yaml` as it is on disk.
-    fn config(&self, root: &Path) -> Known<ConfigFile>;
+    fn config(&self, _root: &Path) -> Known<ConfigFile> {
+        Known::Absent
+    }
 
     /// The operator's files. A later one wins.
-    fn operators_files(&self, root: &Path) -> Vec<OperatorsFile>;
+    fn operators_files(&self, _root: &Path) -> Vec<OperatorsFile> {
+        Vec::new()
+    }
 
     /// Puts the permanent values of the cluster with this CA into the settings, and reports the values that
     /// they had instead.
     fn hold_permanent(
         &self,
-        root: &Path,
-        state: &Path,
-        ca: &CaHash,
-        settings: &mut K3sSettings,
-    ) -> Result<Option<Why>, DatabaseMissing>;
+        _root: &Path,
+        _state: &Path,
+        _ca: &CaHash,
+        _settings: &mut K3sSettings,
+    ) -> Result<Option<Why>, DatabaseMissing> {
+        Ok(None)
+    }
 }
 
 /// An external database keeps the cluster, and the settings do not name it any more.
 pub struct DatabaseMissing;
 
-/// A machine on which k3s has never been installed.
 pub struct NoK3sFiles;
 
-impl K3sFiles for NoK3sFiles {
-    fn config_path(&self, root: &Path) -> PathBuf {
-        root.join("etc/rancher/k3s/config.yaml")
-    }
-
-    fn config(&self, _: &Path) -> Known<ConfigFile> {
-        Known::Absent
-    }
-
-    fn operators_files(&self, _: &Path) -> Vec<OperatorsFile> {
-        Vec::new()
-    }
-
-    fn hold_permanent(
-        &self,
-        _: &Path,
-        _: &Path,
-        _: &CaHash,
-        _: &mut K3sSettings,
-    ) -> Result<Option<Why>, DatabaseMissing> {
-        Ok(None)
-    }
-}
+impl K3sFiles for NoK3sFiles {}
 
 /// A readable file in which an operator sets k3s's flags.
 pub struct OperatorsFile {

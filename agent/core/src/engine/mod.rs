@@ -62,10 +62,14 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
 
 /// Runs until the future is dropped or the settings must be read again.
 pub async fn run<W: World>(world: &mut W, settings: &Settings) {
+    let mut settings = settings.clone();
     loop {
-        let report = tick(world, settings).await;
+        let report = tick(world, &settings).await;
         if world.is_outdated() {
             return;
+        }
+        if let Some(new) = world.take_new_settings() {
+            settings = new;
         }
         let wake = report.plan.wake;
         world.wait(wake).await;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::claim::OwnFacts;
+use crate::config::Settings;
 use crate::decide::admission::Admitted;
 use crate::decide::guard::{GuardFacts, Question};
 use crate::decide::{Act, Observed, Outcome, Report, Retries, Waits};
@@ -41,6 +42,10 @@ pub trait World {
     fn set_gossip(&mut self, _gossips: bool) {}
     /// Waits until something changed or the time is over.
     async fn wait(&mut self, at_most: Duration);
+    /// The settings for the next ticks, if a revision has changed some that need no restart.
+    fn take_new_settings(&mut self) -> Option<Settings> {
+        None
+    }
     /// Whether the agent must restart because its settings are out of date.
     fn is_outdated(&self) -> bool {
         false

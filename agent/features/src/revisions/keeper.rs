@@ -46,11 +46,15 @@ pub trait RevisionStore {
     fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
     /// Why this machine cannot use these settings. To a proposal it also objects if they add a warning.
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String>;
+    /// Gives the running agent these settings, if it needs no restart for them. Returns whether it has.
+    fn switch_to(&mut self, _revision: &Revision) -> bool {
+        false
+    }
 }
 
 #[derive(Default)]
 pub struct RevisionKeeper {
-    /// The values with which this agent has started.
+    /// The values with which this agent runs.
     pub running: BTreeMap<String, Value>,
     pub claim: RevisionClaim,
     /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
@@ -228,6 +232,9 @@ impl RevisionKeeper {
         if is_due || seen.record.data == Data::None && !in_force.files.is_empty() {
             store.place_files(in_force)?;
             self.placed_at = Some(seen.now);
+        }
+        if in_force.values != self.running && self.reloads_at.is_none() && store.switch_to(in_force) {
+            self.running.clone_from(&in_force.values);
         }
         if in_force.values != self.running {
             self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));

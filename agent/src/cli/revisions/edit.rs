@@ -7,7 +7,7 @@ use muster_config::description::{insert_value, read_file};
 use muster_config::files::content::{Flaw, check_content, detect_kind, list_objects};
 use muster_config::files::file_kinds::{CREDENTIAL_PROVIDERS, FileKind, path_of};
 use muster_config::sources::revision::typed;
-use muster_config::{Loaded, argument_name, items};
+use muster_config::{Loaded, argument_name, find_setting, items};
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
 use muster_k3s::config::cluster_files::read_with;
@@ -56,8 +56,7 @@ impl Draft<'_> {
             let name_of = |item: &Value| item.as_str().map(argument_name);
             let stays =
                 |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
-            let in_force = self.before.sources.resolve(&self.before.revision);
-            let old = in_force.find(key).map_or(&Value::Null, |setting| &setting.value);
+            let old = find_setting(&self.before.values, key).map_or(&Value::Null, |setting| &setting.value);
             value = items(old).filter(stays).chain(items(&value)).cloned().collect();
         }
         insert_value(&mut self.revision, key.to_owned(), value)

@@ -4,6 +4,7 @@ use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
 use muster_config::compare::{describe_differences, find_value};
+use muster_config::find_setting;
 use muster_config::sources::revision::check_name;
 use muster_core::config::revisions::{Change, Revision, Revisions};
 use muster_core::types::{brief, span};
@@ -19,7 +20,7 @@ pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
     check_name(key)?;
     let loaded = ctx.load()?;
     let value = find_value(&loaded, key);
-    let origin = match loaded.sources.resolve(&loaded.revision).find(key) {
+    let origin = match find_setting(&loaded.values, key) {
         Some(setting) => setting.origin.to_string(),
         // A whole table, or a value that follows from others.
         None => {

@@ -1,18 +1,16 @@
 //! Checks the `config.yaml` and the drop-ins of the user-data by the rules that a new machine applies.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::bail;
 use muster_config::files::yaml::read_flags;
 use muster_config::{
-    DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, deciding_argument, is_for_group,
-    list_conflicting_keys, refused_k3s_keys,
+    K3sFiles, OperatorsFile, deciding_argument, is_for_group, list_conflicting_keys, refused_k3s_keys,
 };
 use muster_core::config::k3s_flags::decides_cluster;
-use muster_core::config::{FoundingMode, K3sSettings, Settings};
+use muster_core::config::{FoundingMode, Settings};
 use muster_core::gossip::WantedRole;
-use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known, Why, brief};
+use muster_core::types::brief;
 
 use super::first_boot::MachineFile;
 use super::k3s_files::{CONFIG, DROP_INS};
@@ -91,26 +89,7 @@ fn place(file: &OperatorsFile, key: &str) -> String {
 }
 
 impl K3sFiles for GivenFiles<'_> {
-    fn config_path(&self, root: &Path) -> PathBuf {
-        NoK3sFiles.config_path(root)
-    }
-
-    fn config(&self, root: &Path) -> Known<ConfigFile> {
-        NoK3sFiles.config(root)
-    }
-
     fn operators_files(&self, _: &Path) -> Vec<OperatorsFile> {
         self.0.iter().filter_map(read).collect()
-    }
-
-    /// A new machine has no permanent values yet.
-    fn hold_permanent(
-        &self,
-        _: &Path,
-        _: &Path,
-        _: &CaHash,
-        _: &mut K3sSettings,
-    ) -> Result<Option<Why>, DatabaseMissing> {
-        Ok(None)
     }
 }

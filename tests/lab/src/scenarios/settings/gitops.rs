@@ -228,7 +228,17 @@ fn change_by_pull_request(ctx: &mut Context, guide: &Guide) -> Result<()> {
 }
 
 fn detect_change_by_hand(guide: &Guide) -> Result<()> {
+    let count_starts = || guide.server.shell("journalctl -u muster | grep -c 'configuration read'");
+    let starts = count_starts()?;
     run(&guide.server, "muster config set healing.grace-s 450 --yes")?;
+    let status: Value = serde_json::from_str(&guide.server.shell("muster status --output json")?)?;
+    ensure!(
+        status["wanted"]["grace_seconds"] == 450,
+        "the agent does not use the value: {}",
+        status["wanted"]
+    );
+    ensure!(count_starts()? == starts, "Muster has restarted for a timeout");
+
     let said = guide.run_job("Detect drift", "", 3)?;
     ensure!(said.contains("healing.grace-s: 450 -> 300"), "{said}");
 
