@@ -89,7 +89,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             format!("{}, and files that a setting names", quote(places)),
             [
                 "`muster config put` carries your files to every machine",
-                "Only that command writes them",
+                "Only that command, `config apply` and `up --settings` write them, and only `--prune` removes yours",
                 "`muster config undo`",
             ],
         ),
