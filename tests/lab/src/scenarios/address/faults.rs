@@ -35,6 +35,11 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         hand_over_direct_clients,
     ),
     Scenario::new(
+        "address-mute-rival",
+        "the holder gives way to a server whose Muster is stopped, and an idle client learns of the move",
+        give_way_to_mute_rival,
+    ),
+    Scenario::new(
         "address-database",
         "servers on a PostgreSQL have a floating address: its holder loses its power, and the database is away for a while",
         database,
@@ -73,6 +78,26 @@ pub(super) fn cut(ctx: &mut Context) -> Result<()> {
     holder(ctx, &lab, "only the side with the quorum has it", 3, Some(&first))?;
     ctx.fact_seconds("settled_seconds", began);
     ctx.formed(&lab, &lab.hosts, 3, 90).map(drop)
+}
+
+fn give_way_to_mute_rival(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().servers(3).file(SETTINGS.0, SETTINGS.1).up()?;
+    let first = holder(ctx, &lab, "a server has the address", 30, None)?;
+    let rival = &without(&lab, &first)[0];
+    let read_cache = || lab.net().on_switch("ip").args(["neighbour", "show", ADDRESS]).ok();
+
+    // The client sends nothing afterwards, so only an announcement changes its cache.
+    answers(ctx, &lab)?;
+    let card = first.shell("cat /sys/class/net/host0/address")?;
+    ensure!(read_cache()?.contains(card.trim()), "the client does not know the holder");
+
+    rival.shell(&format!("systemctl stop muster && ip address add {ADDRESS}/32 dev host0"))?;
+    holder(ctx, &lab, "only the rival has the address", 40, Some(&first))?;
+    let card = rival.shell("cat /sys/class/net/host0/address")?;
+    ctx.until("the client knows the rival", 3, || Ok(read_cache()?.contains(card.trim()).then_some(())))?;
+
+    rival.shell("systemctl start muster")?;
+    ctx.formed(&lab, &lab.hosts, 3, 60).map(drop)
 }
 
 fn hand_over_direct_clients(ctx: &mut Context) -> Result<()> {
