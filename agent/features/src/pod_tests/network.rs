@@ -250,7 +250,8 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
             };
             format!(
                 "allow {traffic} between this machine and {name}, in both firewalls and in the network between \
-                 them. To check firewall and forwarding, run on both: muster doctor"
+                 them. If ip route on either lacks the other's pods, restart k3s there. To check firewall and \
+                 forwarding, run on both: muster doctor"
             )
         }
         Target::HostDns => "some kernels and network drivers give these packets a wrong checksum in the tunnel. To \
