@@ -31,10 +31,13 @@ pub(super) fn check(ctx: &mut Context, site: &Site) -> Result<()> {
         ensure!(said.contains("Permission denied"), "{line} fails for another reason: {said}");
         server.shell(line)?;
     }
-    for line in ["muster token show", "muster kubeconfig", "muster config set backup.every-min 120 --yes"] {
+    for line in ["muster token show", "muster kubeconfig"] {
         server.refuses(&format!("{AS_NOBODY} {line}"))?;
         server.shell(line)?;
     }
+    // Root has added this file when the cluster was set up.
+    let said = server.refuses(&format!("{AS_NOBODY} muster config put /root/db.json --yes"))?;
+    ensure!(said.contains("as root") || said.contains("Permission denied"), "{said}");
     take_gossip_port(ctx, server)
 }
 

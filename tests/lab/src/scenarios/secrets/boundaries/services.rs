@@ -6,12 +6,13 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 
 use super::Site;
+use crate::host::Host;
 use crate::scenarios::Context;
 use crate::scenarios::backups::snapshots::{SHELF, taken};
 use crate::setup::download;
 use crate::setup::layer::{k3s_names, sha256};
 use crate::shelf::{Files, Shelf};
-use crate::{ends, probe, rules};
+use crate::{ends, probe};
 
 const SOURCES: &str = "/etc/muster/conf.d/70-sources.toml";
 const BINARY: &str = "/usr/local/bin/k3s";
@@ -37,20 +38,23 @@ pub(super) fn check_mirror(ctx: &mut Context, site: &Site) -> Result<()> {
 
     stranger.write(SOURCES, settings(&default_version))?;
     stranger.start()?;
-    ctx.complains(stranger, &rules::CHECKSUM, 60)?;
+    await_refusal(ctx, stranger, &format!("has SHA-256 {}", sha256(&binary)?))?;
 
     let true_sum = sha256(&ctx.binaries.k3s)?;
     stranger.write(SOURCES, format!("{}sha256 = \"{true_sum}\"\n", settings(&lab.version)))?;
     stranger.shell("systemctl restart muster")?;
-    ctx.until("the pinned checksum refuses the mirror's file", 60, || {
-        Ok(stranger
-            .status_text()
-            .filter(|text| text.contains("k3s-unavailable") && text.contains(&true_sum[..12])))
-    })?;
+    await_refusal(ctx, stranger, &format!("wanted {true_sum}"))?;
     ensure!(!stranger.path(BINARY).exists(), "the mirror's own program was installed");
 
     fs::copy(&ctx.binaries.k3s, &binary)?;
     ctx.until("the true k3s is installed", 90, || Ok(stranger.path(BINARY).exists().then_some(())))
+}
+
+fn await_refusal(ctx: &Context, host: &Host, cause: &str) -> Result<()> {
+    ctx.until(&format!("the mirror's file is refused: {cause}"), 30, || {
+        let log = host.journal(Some("muster.service"), &[]).unwrap_or_default();
+        Ok(log.contains(cause).then_some(()))
+    })
 }
 
 pub(super) fn check_bucket(ctx: &mut Context, site: &Site) -> Result<()> {
@@ -108,12 +112,16 @@ pub(super) fn check_notices(ctx: &mut Context, site: &Site) -> Result<()> {
     give_notice(server.address());
     give_notice(spare.address());
     ctx.says(spare, "notices-doubted", 60)?;
-    // A machine follows its notice after 12 seconds.
+    // A machine follows its notice after 12 seconds. The spare may be promoted before the server hears of its notice.
     ctx.throughout(30, || {
-        let nodes = probe::nodes(server)?;
         for host in [server, spare] {
-            ensure!(nodes.get(&host.name) == Some(&true), "{} has left", host.name);
+            let has_left = host.status().is_some_and(|status| status.says("left-cluster"));
+            ensure!(!has_left, "{} has left", host.name);
         }
         Ok(())
+    })?;
+    ctx.until("both Nodes are Ready", 60, || {
+        let nodes = probe::nodes(server).unwrap_or_default();
+        Ok([server, spare].iter().all(|host| nodes.get(&host.name) == Some(&true)).then_some(()))
     })
 }
