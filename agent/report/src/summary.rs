@@ -11,7 +11,7 @@ use muster_core::types::{Phase, Rule, Why, brief, columns, listed, server_url, s
 use muster_sys::wrap::wrap;
 
 use super::survival::survival_lines;
-use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well};
+use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well, queue_line};
 
 /// The most problems that are shown in full.
 const MOST_PROBLEMS: usize = 5;
@@ -107,11 +107,6 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
         .collect()
 }
 
-fn queue_line(status: &Status) -> Option<String> {
-    let entries = Vec::from_iter(status.queue.iter().map(ToString::to_string));
-    (!entries.is_empty()).then(|| format!("queue: {}", entries.join("; ")))
-}
-
 /// The findings, and the reasons of this machine that no finding covers.
 fn problems(status: &Status) -> Vec<Finding> {
     let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
@@ -203,6 +198,7 @@ mod tests {
         let line =
             "queue: k3s upgrade (running, 2 machines left); rotation of the key for Secrets (waiting)\n";
         assert!(summary(&status, 100).contains(line));
+        assert!(status_table(&status).contains(line));
     }
 
     #[test]

@@ -93,7 +93,8 @@ pub fn status_table(status: &Status) -> String {
     if let Some(floating) = &status.floating_address {
         let _ = writeln!(text, "address of the API: {}, {}", floating.address, holder(floating));
     }
-    for line in datastore_line(status).into_iter().chain(backup_line(status)).chain(survival_lines(status)) {
+    let lines = datastore_line(status).into_iter().chain(backup_line(status));
+    for line in lines.chain(survival_lines(status)).chain(queue_line(status)) {
         let _ = writeln!(text, "{line}");
     }
     if !status.discarded.is_empty() {
@@ -124,6 +125,11 @@ pub(super) fn holder(floating: &StatusFloating) -> String {
         (Some(holder), Some(seconds)) => format!("held by {holder} for {}", span(seconds)),
         _ => "nobody holds it".to_owned(),
     }
+}
+
+pub(super) fn queue_line(status: &Status) -> Option<String> {
+    let entries = Vec::from_iter(status.queue.iter().map(ToString::to_string));
+    (!entries.is_empty()).then(|| format!("queue: {}", entries.join("; ")))
 }
 
 pub(super) fn datastore_line(status: &Status) -> Option<String> {

@@ -319,6 +319,7 @@ fn shape(status: &Status) -> u64 {
     }
     status.receipts.hash(&mut digest.0);
     status.removed.hash(&mut digest.0);
+    let _ = write!(digest, "{:?}", status.queue);
     if let Some(pause) = &status.pause {
         let _ = write!(digest, "{:?}", (pause.number, pause.in_force, &pause.unaware));
     }
