@@ -1,12 +1,13 @@
 //! Renders files from values: config.yaml, token files, the systemd unit and the OpenRC script.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::config::discovery::{CloudKind, CloudSettings, GCP_KUBELET_GRACE};
 use muster_core::k3s::K3sRole;
 use muster_core::types::Secret;
+use muster_sys::edge::net::netif::Address;
 use muster_sys::edge::systemd::InitKind;
 use serde_json::Value;
 
@@ -40,9 +41,9 @@ pub fn with_secrets(spec: &K3sSpec, paths: &Paths, config: PathBuf, text: String
     secrets.chain([(config, text)]).map(file).collect()
 }
 
-/// The service of a role for an init system.
-pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths) -> WantedFile {
-    let (role, flags) = (spec.role, &fixed_flags(spec));
+/// The service of a role for an init system, on a machine with these addresses.
+pub fn service_file(kind: InitKind, spec: &K3sSpec, paths: &Paths, addresses: &[Address]) -> WantedFile {
+    let (role, flags) = (spec.role, &(fixed_flags(spec) + &other_addresses_flag(spec, addresses)));
     let (path, text, mode) = match kind {
         InitKind::Systemd => {
             let path = paths.root.join("etc/systemd/system").join(format!("{}.service", role.service()));
@@ -62,6 +63,19 @@ fn fixed_flags(spec: &K3sSpec) -> String {
         K3sRole::Server => format!(" --{}={}", key_file::FLAG, spec.encrypts()),
         K3sRole::Agent => String::new(),
     }
+}
+
+/// etcd refuses a peer whose certificate lacks the address from which it connects, and a machine with several addresses
+/// may use any of them. They are no setting, and so not in `config.yaml`, where a change would call for a restart.
+fn other_addresses_flag(spec: &K3sSpec, addresses: &[Address]) -> String {
+    let Some(Value::Array(named)) = spec.keys.get("tls-san") else { return String::new() };
+    let mut flags = BTreeSet::new();
+    for Address { ip, .. } in addresses.iter().filter(|address| address.may_reach_nodes()) {
+        if !named.contains(&ip.to_string().into()) {
+            flags.insert(format!(" --tls-san={ip}"));
+        }
+    }
+    flags.into_iter().collect()
 }
 
 /// The total time that pods have to end when the machine is shut down.

@@ -78,7 +78,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let paths = Paths::under(root.path());
         let spec = K3sSpec { role: K3sRole::Server, keys: Default::default(), secrets: Vec::new() };
-        let ours = service_file(InitKind::Systemd, &spec, &paths);
+        let ours = service_file(InitKind::Systemd, &spec, &paths, &[]);
         for directory in [ours.path.parent().unwrap(), &paths.state_dir] {
             fs::create_directory(directory, 0o700).unwrap();
         }

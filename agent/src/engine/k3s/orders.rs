@@ -12,6 +12,7 @@ use muster_k3s::release::fetch::{AskVersion, RunBinary};
 use muster_k3s::service::foreign_service;
 use muster_k3s::upgrade::kept;
 use muster_sys::edge::clock;
+use muster_sys::edge::net::netif;
 use muster_sys::edge::systemd::InitError;
 
 use super::K3s;
@@ -36,7 +37,9 @@ impl K3s {
             damage::restore_password(&self.paths, spec.role)?;
         }
         let mut files = render::files(spec, &self.paths);
-        let unit = render::service_file(self.init.kind(), spec, &self.paths);
+        // k3s must start even if they cannot be read.
+        let addresses = netif::addresses().unwrap_or_default();
+        let unit = render::service_file(self.init.kind(), spec, &self.paths, &addresses);
         let unit_path = unit.path.clone();
         foreign_service::keep_copy(&self.paths, &unit)?;
         // The unit comes last: while it is missing nothing can start on a half-written configuration.

@@ -233,10 +233,28 @@ fn no_file_can_switch_encryption_on_or_off() {
         let spec = server_with(&[("secrets-encryption", json!(set))]).unwrap().with_encryption(cluster);
         assert_eq!(config_text(&spec).contains("secrets-encryption: true\n"), cluster);
         for kind in [InitKind::Systemd, InitKind::OpenRc] {
-            let service = service_file(kind, &spec, &paths()).content;
+            let service = service_file(kind, &spec, &paths(), &[]).content;
             assert!(service.expose().contains(&format!("k3s server --secrets-encryption={cluster}")));
         }
     }
+}
+
+#[test]
+fn the_certificates_of_a_server_have_every_address_from_which_it_may_reach_the_others() {
+    let addresses = [
+        ("lo", "127.0.0.1", 8),
+        ("eth1", "10.77.0.1", 24),
+        ("eth1", "10.77.0.100", 32),
+        ("eth2", "192.168.1.5", 24),
+        ("cni0", "10.42.0.1", 24),
+    ];
+    let addresses = addresses.map(|(name, ip, prefix)| Address {
+        interface: name.into(),
+        ip: ip.parse().unwrap(),
+        prefix,
+    });
+    let service = service_file(InitKind::Systemd, &server_with(&[]).unwrap(), &paths(), &addresses).content;
+    assert!(service.expose().contains("k3s server --secrets-encryption=false --tls-san=192.168.1.5\n"));
 }
 
 #[test]

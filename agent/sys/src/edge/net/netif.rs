@@ -24,6 +24,17 @@ pub struct Address {
     pub prefix: u8,
 }
 
+impl Address {
+    /// Whether the kernel may send to other nodes from it. Virtual addresses, and the temporary public ones of IPv6,
+    /// come and go, and do not count.
+    pub fn may_reach_nodes(&self) -> bool {
+        let is_stable = !has_no_network(self) && (self.ip.is_ipv4() || is_private(self.ip));
+        is_stable
+            && is_usable(self.ip)
+            && matches!(kind_of(&self.interface), LinkKind::Machine | LinkKind::Vpn)
+    }
+}
+
 /// The settings that matter for the choice.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AddressSettings<'a> {

@@ -15,6 +15,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         invite_past_obstacles,
     )
     .long(),
+    Scenario::new("join-router", "one of three servers routes for the others, and has the address of its uplink", join_router).long(),
     Scenario::new("join-other-addresses", "the seed is a server's secondary address, or the floating address", seed_other_addresses).long(),
 ];
 
@@ -98,4 +99,38 @@ fn seed_other_addresses(ctx: &mut Context) -> Result<()> {
         host.shell("systemctl enable -q --now muster")?;
     }
     ctx.formed(&lab, &lab.hosts, 1, 120).map(drop)
+}
+
+fn join_router(ctx: &mut Context) -> Result<()> {
+    let listed = |conf: &mut Conf| {
+        start_alone(conf);
+        conf.listed = ["192.168.100.33", "10.77.0.2", "10.77.0.3"].map(str::to_owned).into();
+    };
+    // etcd also accepts a peer whose name resolves to the address from which it connects.
+    let hosts = "127.0.0.1 localhost\n";
+    let lab = ctx
+        .cluster()
+        .servers(3)
+        .default_waits()
+        .without_muster()
+        .configure(listed)
+        .file("/etc/hosts", hosts)
+        .start()?;
+    lab.booted(&lab.hosts, ctx.limit(60))?;
+    lab.hosts[0].shell(UPLINK)?;
+    for host in &lab.hosts[1..] {
+        host.shell(&format!("ip route replace default via {}", lab.hosts[0].address()))?;
+    }
+    for host in &lab.hosts {
+        host.shell("systemctl enable -q --now muster")?;
+    }
+    ctx.until("all three servers serve", 180, || {
+        let serves = |host: &Host| host.status().is_some_and(|status| status.phase == "serving");
+        Ok(lab.hosts.iter().all(serves).then_some(()))
+    })?;
+    for host in &lab.hosts {
+        let log = host.journal(Some("k3s.service"), &[])?;
+        ensure!(!log.contains("ip-addresses"), "the etcd of {} has refused a peer's certificate", host.name);
+    }
+    Ok(())
 }
