@@ -34,7 +34,10 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
 }
 
 fn read_section(shown: &[ShownSetting], section: &str) -> String {
-    let rows = shown.iter().filter(|row| row.key.starts_with(section));
+    // The pools have no digest of their own, so that a machine without any has the digests of 0.7.0.
+    let has_pools = |row: &ShownSetting| row.key == Key::Pools.name() && row.value != serde_json::json!({});
+    let rows =
+        shown.iter().filter(|row| row.key.starts_with(section) || (section == "labels" && has_pools(row)));
     let rows =
         rows.filter(|row| !NEWER_KEYS.contains(&&*row.key) || row.origin != SetBy::Default.to_string());
     rows.map(|row| row.value.to_string()).collect()
@@ -184,6 +187,15 @@ mod tests {
 
     use super::*;
     use crate::{Env, Flags, load};
+
+    #[test]
+    fn other_pools_count_as_other_labels() {
+        let of = |value| digests(&[ShownSetting { key: "pools".into(), value, origin: String::new() }], "");
+
+        assert_eq!(of(serde_json::json!({})), digests(&[], ""));
+        let with_pool = of(serde_json::json!({ "gpu.labels": ["a=b"] }));
+        assert_eq!(list_other_parts(&with_pool, &digests(&[], ""), true), ["labels"]);
+    }
 
     #[test]
     fn the_parts_that_differ_are_named_except_those_that_a_worker_lacks() {

@@ -1,7 +1,7 @@
 //! A worker of the pool `gpu` is new, or its pool has changed. An operator has labelled and tainted it, too.
 
 use muster_core::config::Settings;
-use muster_core::config::pools::{POOL_LABEL, Pool};
+use muster_core::config::pools::{POOL_LABEL, Pool, STARTUP_TAINT};
 use muster_core::ledger::Record;
 use muster_core::types::labels::APPLIED;
 use muster_kube::NODE_ARGUMENTS;
@@ -32,7 +32,7 @@ impl Story for World {
 
     fn prepare(&mut self, outside: &mut Outside, _: &mut Record) {
         let mut metadata = json!({ "labels": { POOL_LABEL: "gpu", "own": "1" }, "annotations": { NODE_ARGUMENTS: "[\"agent\"]" } });
-        let mut taint = "muster.internal/uninitialized";
+        let mut taint = STARTUP_TAINT.trim_end_matches(":NoSchedule");
         if let Self::Changed = self {
             let record = json!({ "labels": { "old": "1" }, "taints": ["old:NoSchedule"], "flags": {} });
             metadata["annotations"][APPLIED] = json!(record.to_string());
