@@ -26,7 +26,7 @@ data "azurerm_location" "this" {
 }
 
 locals {
-  names        = { for key in setunion(local.roles, keys(local.groups)) : key => key == "server" ? var.name : "${var.name}-${key}" }
+  names        = { for key in setunion(local.roles, formatlist("pool-%s", keys(var.pools))) : key => key == "server" ? var.name : "${var.name}-${key}" }
   ssh_keys     = toset(compact(concat([var.ssh_key], var.ssh_keys)))
   region_zones = sort(data.azurerm_location.this.zone_mappings[*].logical_zone)
   zones        = var.zones == null ? local.region_zones : var.zones
