@@ -13,7 +13,7 @@ use muster_core::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Ste
 use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::awaited_founders;
-use muster_core::types::{Phase, Rule, columns};
+use muster_core::types::{Phase, Rule, Why, columns};
 use muster_sys::edge::clock;
 
 use crate::engine::requests;
@@ -81,6 +81,19 @@ fn id(status: &Status) -> OrderId {
     OrderId::new(OrderKind::Join, &status.node.name)
 }
 
+/// This machine's pod test, until it has passed. A Ready Node may still start no pod, for example without a registry.
+pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
+    let is_own = |why: &Why| why.machine.as_deref() == Some(&*status.node.name);
+    status.why.iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
+}
+
+/// What ends the command: the machine is parked, or its pod test has failed.
+pub(super) fn find_final_blocker(status: &Status) -> Option<Blocker> {
+    let failure = find_pod_test(status).filter(|why| why.rule == Rule::PodsDoNotStart);
+    find_parked_blocker(status)
+        .or(failure.map(|why| Blocker::from_reason(Cause::Machine, why).needing_person()))
+}
+
 /// The step that was reached, and when. It never goes back, although the phases do.
 #[derive(Default)]
 struct Arrival {
@@ -90,11 +103,7 @@ struct Arrival {
 
 impl Arrival {
     fn progress(&mut self, status: &Status, now: Duration) -> Receipt {
-        // A Ready Node may still start no pod, for example without a registry.
-        let pod_test = status.why.iter().find(|why| {
-            why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart])
-                && why.machine.as_deref() == Some(&*status.node.name)
-        });
+        let pod_test = find_pod_test(status);
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
             Phase::Seeking => 2,
@@ -126,7 +135,7 @@ impl Arrival {
             .filter(|why| note.is_none() && (is_late || needs_person || why.rule == Rule::K3sUnavailable));
         let steps = Step::sequence(&STEPS, self.step, &note.unwrap_or_default());
         let blocker =
-            find_parked_blocker(status).or(shown.map(|why| Blocker::from_reason(Cause::Machine, why)));
+            find_final_blocker(status).or(shown.map(|why| Blocker::from_reason(Cause::Machine, why)));
         Receipt { id: id(status), state: blocker.map_or(State::Running, State::Waiting), steps }
     }
 }
@@ -155,7 +164,6 @@ fn next_steps(status: &Status) -> String {
 mod tests {
     use muster_core::order::Stage;
     use muster_core::status::testing::cluster;
-    use muster_core::types::Why;
 
     use super::*;
 
@@ -192,7 +200,7 @@ mod tests {
         let own = cluster().node.name;
 
         assert_eq!(state(Rule::PodTest, &own), State::Running);
-        assert!(state(Rule::PodsDoNotStart, &own).blocker().is_some());
+        assert!(state(Rule::PodsDoNotStart, &own).blocker().unwrap().needs_person);
         assert_eq!(state(Rule::PodsDoNotStart, "another"), State::Done);
     }
 

@@ -4,19 +4,21 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use muster_client::cli::PARKED;
-use muster_client::cli::order::{Display, Follow, Watcher};
+use muster_client::cli::order::{Display, Follow, Watcher, describe};
 use muster_client::cli::status::explain;
 use muster_client::cli::status::file::read_at;
-use muster_core::order::{OrderId, OrderKind, Receipt, Step, find_parked_blocker};
+use muster_client::cli::{FAILED, PARKED};
+use muster_core::order::{OrderId, OrderKind, Receipt, Step};
 use muster_core::status::Status;
 use muster_core::types::Phase;
 use muster_sys::edge::clock;
 
+use super::arrival::{find_final_blocker, find_pod_test};
+
 /// How long a reason must persist before its advice is printed.
 const ADVICE_DELAY: Duration = Duration::from_secs(10);
 
-/// Follows this machine until it serves or is parked.
+/// Follows this machine until it serves and runs pods, or needs an operator.
 pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
     let id = OrderId::new(OrderKind::Join, "");
     let began = clock::since_boot();
@@ -26,14 +28,17 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
         let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
         log.print_news(&status, clock::since_boot().saturating_sub(began));
 
-        let step = Step::new(status.phase == Phase::Serving, "Join the cluster", "");
-        Ok(Receipt::from_steps(id.clone(), vec![step], find_parked_blocker(&status)))
+        let has_arrived = status.phase == Phase::Serving && find_pod_test(&status).is_none();
+        let step = Step::new(has_arrived, "Join the cluster", "");
+        Ok(Receipt::from_steps(id.clone(), vec![step], find_final_blocker(&status)))
     })?;
 
     if answer.code == PARKED {
         eprintln!(
             "muster: this machine waits until you act. The service keeps looking; muster why says more"
         );
+    } else if let (FAILED, Some(blocker)) = (answer.code, answer.receipt.state.blocker()) {
+        eprintln!("muster: {}", describe(blocker));
     }
     Ok(answer.code)
 }
@@ -46,8 +51,9 @@ struct ReasonLog {
 
 impl ReasonLog {
     fn print_news(&mut self, status: &Status, elapsed: Duration) {
-        let [rule, detail, next] =
-            status.why.first().map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
+        let [rule, detail, next] = find_pod_test(status)
+            .or(status.why.first())
+            .map_or([""; 3], |why| [&*why.rule, &*why.detail, &*why.next]);
 
         let line = format!("{:10} {rule}: {detail}", status.phase);
         if line != self.last_line {
