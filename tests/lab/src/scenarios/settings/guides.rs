@@ -3,7 +3,8 @@
 use anyhow::{Result, ensure};
 use serde_json::json;
 
-use super::revisions::wait_for;
+use super::revisions::{config, wait_for};
+use crate::audit;
 use crate::host::Host;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
@@ -39,7 +40,12 @@ fn follow_guides(ctx: &mut Context) -> Result<()> {
         server.shell(&format!("k3s kubectl auth can-i {verb} pods --as=someone --as-group=oidc:developers"))
     };
     ensure!(may("list").is_ok() && may("delete").is_err(), "the group has other rights than the guide says");
-    wait_for(ctx, server, "muster health --ready", 120)
+    wait_for(ctx, server, "muster health --ready", 120)?;
+
+    // The guide has replaced the flags of the audit log by which the lab judges Muster's writes.
+    let own_flags =
+        format!("set k3s.server-config.kube-apiserver-arg {}", audit::list_apiserver_args().join(" "));
+    config(ctx, server, "back_seconds", &own_flags, true).map(drop)
 }
 
 /// Runs the page's shell blocks in a directory of their own, and answers each question with yes.
