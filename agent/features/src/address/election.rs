@@ -341,14 +341,16 @@ impl Election {
 
         match heard {
             Heard::Advert(advert) => {
-                let holds = advert.holds;
-                let held = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
+                let (holds, is_deaf) = (advert.holds, advert.is_deaf_holder());
+                let earlier = self.peers.insert(now, advert);
+                let held = earlier.as_ref().is_some_and(|earlier| earlier.holds);
+                let has_gone_deaf = is_deaf && !earlier.as_ref().is_some_and(Advert::is_deaf_holder);
                 if held && !holds {
                     self.monitor = HolderMonitor::new(now);
                 }
                 // The other holder may have drawn the clients away. A machine that was cut off is about to give way.
                 let is_challenged = holds && !held && !self.peers.was_alone(now);
-                if self.is_held && (is_challenged || held && !holds) {
+                if self.is_held && (is_challenged || has_gone_deaf || held && !holds) {
                     self.neighbours.announce_from(now);
                 }
             }

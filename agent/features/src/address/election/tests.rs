@@ -382,6 +382,21 @@ fn clients_follow_when_the_holder_dies_next_to_a_machine_without_muster() {
 }
 
 #[test]
+fn a_lone_holder_takes_its_clients_back_from_a_holder_that_hears_nobody() {
+    for arp in SWITCHES {
+        let switch = &mut Switch::new(arp, 3);
+        switch.cut_power(2);
+        switch.machines[1].port = Port::Deaf;
+        switch.run(20);
+
+        switch.machines[1].is_held = true;
+        switch.start(identity(1));
+        switch.announce(1, 1);
+        expect(switch, &[0, 1], 100);
+    }
+}
+
+#[test]
 fn keepalived_takes_the_address_only_from_a_lower_rank_and_breaks_a_tie_itself() {
     let switch = &mut Switch::new(Arp::Floods, 3);
     for index in [2, 1] {
