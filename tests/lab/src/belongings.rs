@@ -25,7 +25,7 @@ const FILES: [&str; 3] = [
     "/var/lib/rancher/k3s/server/persons-policy.yaml",
     "/var/lib/rancher/k3s/server/manifests/persons-notes.txt",
 ];
-const MARK: &str = "example.com/persons";
+pub(crate) const MARK: &str = "example.com/persons";
 const OBJECTS: &str = "/api/v1/namespaces/kube-public/configmaps";
 /// More would slow the largest scenarios down, and show nothing new.
 const MOST_HOSTS: usize = 10;

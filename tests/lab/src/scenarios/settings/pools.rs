@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use super::revisions::{config, invite_host, wait_for};
+use crate::belongings::MARK;
 use crate::host::Host;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
@@ -32,6 +33,8 @@ fn expect_node(ctx: &Context, server: &Host, host: &Host, gpu: Option<&str>, tai
         for taint in node["spec"]["taints"].as_array().into_iter().flatten() {
             present.push(format!("{}:{}", taint["key"], taint["effect"]).replace('"', ""));
         }
+        // The lab sets this one as an operator would, and checks by itself that it stays.
+        present.retain(|taint| !taint.starts_with(MARK));
         present.sort();
         Ok((present == taints && node["metadata"]["labels"]["example.com/gpu"].as_str() == gpu).then_some(()))
     })
