@@ -107,7 +107,7 @@ fn check_pod_network(ctx: &Context, site: &Site) -> Result<()> {
     // The pod counts the datagrams for which it has no socket.
     let count = || server.shell("kubectl exec site -- awk '/^Udp: [0-9]/ { print $3 }' /proc/net/snmp");
     let before = count()?;
-    let receiver = spare.shell("cat /sys/class/net/flannel.1/address")?;
+    let receiver = spare.shell("ip -brief link show flannel.1 | awk '{ print $3 }'")?;
     stranger.shell(&format!(
         "set -e; ip link add overlay type vxlan id 1 remote {} dstport {VXLAN} dev host0
          ip address add 10.42.0.250/16 dev overlay; ip link set overlay up
