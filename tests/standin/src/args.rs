@@ -17,6 +17,7 @@ pub const DEFAULT_CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 /// Merged options of one run.
 #[derive(Default)]
 pub struct Parsed {
+    command: String,
     values: BTreeMap<&'static str, Vec<String>>,
     /// The arguments that are not options, in order.
     pub rest: Vec<String>,
@@ -41,7 +42,7 @@ impl Parsed {
             let is_secret = matches!(name, "token" | "agent-token" | "datastore-endpoint");
             [format!("--{name}"), if is_secret { "********".to_owned() } else { value.clone() }]
         });
-        words.collect()
+        [self.command.clone()].into_iter().chain(words).collect()
     }
     /// Every value of a list option, commas split.
     pub fn list(&self, name: &str) -> Vec<String> {
@@ -67,7 +68,7 @@ pub fn parse(
     environment: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Parsed, String> {
     let table = flags::of(command).unwrap_or_default();
-    let mut parsed = Parsed::default();
+    let mut parsed = Parsed { command: command.to_owned(), ..Parsed::default() };
     let mut all = Vec::new();
     if let Some(file) = config_file(arguments, environment) {
         for (key, value) in read_files(&file)? {
