@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 
 use super::revisions::wait_for;
+use crate::belongings::MARK;
 use crate::conf::{CONFIG_FILE, TOKEN_FILE};
 use crate::host::Host;
 use crate::scenarios::Scenario;
@@ -59,7 +60,11 @@ impl Guide {
             let Ok(text) = self.server.shell(&format!("kubectl get {object} -o json")) else {
                 return Ok(None);
             };
-            let found: Value = serde_json::from_str(&text)?;
+            let mut found: Value = serde_json::from_str(&text)?;
+            // The lab sets this taint as an operator would, and checks by itself that it stays.
+            if let Some(Value::Array(taints)) = found.pointer_mut("/spec/taints") {
+                taints.retain(|taint| taint["key"] != MARK);
+            }
             Ok((found.pointer(pointer).unwrap_or(&Value::Null) == wanted).then_some(()))
         })
     }
