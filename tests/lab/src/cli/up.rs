@@ -64,7 +64,11 @@ impl Up {
             K3s::Unavailable(why) => tell(&format!("{STAND_IN_NOTICE} k3s could not be downloaded: {why}")),
         }
         let (binaries, rootfs) = self.source.prepare_with(k3s.program(), &tell)?;
-        let spec = Spec::new(name, self.hosts, self.servers, &binaries).with_add_ons(&binaries);
+        let mut spec = Spec::new(name, self.hosts, self.servers, &binaries).with_add_ons(&binaries);
+        if !binaries.real {
+            // The stand-in has no ingress, so a web server on a host may keep its port.
+            spec.conf.disable = crate::add_ons::INGRESS.map(str::to_owned).into();
+        }
         let (running, missing): (Vec<&str>, Vec<&str>) =
             add_ons::WITH_IMAGES.into_iter().partition(|add_on| binaries.add_ons.contains(add_on));
         let has_add_ons = !running.is_empty();
