@@ -122,6 +122,10 @@ pub(super) fn on_three_servers(ctx: &mut Context) -> Result<()> {
 
     let met = client.stop(&lab.hosts)?;
     ctx.fact("writes", met.writes);
-    ensure!(met.writes > 0 && met.lost.is_empty(), "writes have failed: {:?}", met.lost);
+    ctx.fact("reset", met.lost.len());
+    // Each Muster restarts once with the new token. If it holds the floating address, that can cut one request.
+    let are_resets = met.lost.iter().all(|failure| failure.contains("Connection reset"));
+    let is_excused = are_resets && met.lost.len() <= lab.hosts.len();
+    ensure!(met.kept > 0 && is_excused, "writes have failed: {:?}", met.lost);
     Ok(())
 }

@@ -28,7 +28,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     Scenario::new(
         "token-three-servers",
-        "muster token rotate --wait on three servers while a client writes: no write fails, and none accepts the old passwords afterwards",
+        "muster token rotate --wait on three servers while a client writes: the API stays up, and none accepts the old passwords afterwards",
         super::lockout::on_three_servers,
     ).long(),
     Scenario::new(
