@@ -37,6 +37,7 @@ struct Applied {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Flags {
+    is_server: bool,
     labels: Labels,
     taints: Vec<String>,
 }
@@ -56,7 +57,8 @@ fn read_arguments(node: &NodeInfo) -> Option<Vec<String>> {
 impl Flags {
     /// A worker can write anything there, so this skips the labels and taints that are not a machine's to choose.
     fn of(arguments: &[String]) -> Self {
-        let mut flags = Self::default();
+        let is_server = arguments.first().is_some_and(|command| command == "server");
+        let mut flags = Self { is_server, ..Self::default() };
         for text in list_values(arguments, "--node-label") {
             let whole = if text.contains('=') { text.to_owned() } else { format!("{text}=") };
             flags.labels.extend(labels::parse(&whole).ok().filter(|(key, _)| !labels::is_reserved(key)));
@@ -138,23 +140,57 @@ pub struct NodeUpdate<'a> {
 
 impl<'a> NodeUpdate<'a> {
     pub fn new(node: &'a NodeInfo, pools: &Pools, zone: Option<&'a str>) -> Self {
-        let pool = pools.for_node(node.is_server(), pool_of(node));
+        let mut pool = pools.for_node(node.is_server(), pool_of(node));
+        let record = Applied::read(node);
+        let is_first_look = record.is_none();
         // 0.7.0 set labels without a record.
-        let mut before = Applied::read(node)
-            .unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
+        let mut before =
+            record.unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
 
-        let arguments = read_arguments(node);
-        let flags = arguments.as_deref().map(Flags::of).or_else(|| before.flags.clone());
+        // A promotion removes no label, because the pods on the Node may select it.
+        for (key, value) in pools.for_node(false, pool_of(node)).labels {
+            if before.labels.get(&key) == Some(&value) {
+                pool.labels.entry(key).or_insert(value);
+            }
+        }
+
+        let published = read_arguments(node).as_deref().map(Flags::of);
+        let runs_server = published.as_ref().map(|flags| flags.is_server);
+        let flags = published.or_else(|| before.flags.clone());
         if let (None, Some(flags)) = (&before.flags, &flags) {
-            // The kubelet has registered these. One that is missing now was removed on purpose.
-            before.taints.extend(flags.taints.iter().cloned());
+            // The kubelet has registered these. One that is missing now was removed on purpose. Later, a worker could
+            // name an administrator's taint.
+            if is_first_look {
+                before.taints.extend(flags.taints.iter().cloned());
+            }
             before.flags = Some(flags.clone());
         }
 
-        let runs_server = arguments.map(|words| words.first().is_some_and(|command| command == "server"));
         let is_pool_unknown = pool_of(node).is_some_and(|name| pools.find_named(name).is_none());
         let is_incomplete = runs_server != Some(node.is_server()) || is_pool_unknown;
         Self { node, before, pool, flags, zone, is_incomplete }
+    }
+
+    /// Keeps everything that Muster has set, for a healer whose settings may not be the cluster's.
+    pub fn without_removals(mut self) -> Self {
+        for (key, value) in &self.before.labels {
+            if self.node.labels.get(key) == Some(value) {
+                self.pool.labels.insert(key.clone(), value.clone());
+            }
+        }
+
+        let weakened = parse_all(&self.before.weakened);
+        let mut kept = self.before.weakened.clone();
+        for taint in &self.node.taints {
+            if self.before.taints.contains(&taint.to_string())
+                && weakened.iter().all(|one| one.key != taint.key)
+            {
+                kept.push(taint.to_string());
+            }
+        }
+        kept.append(&mut self.pool.taints);
+        self.pool.taints = kept;
+        self
     }
 
     /// For a new server whose Node has no record, because a healer of 0.7.0 may have promoted it. Its taints may then
@@ -189,6 +225,18 @@ impl<'a> NodeUpdate<'a> {
         self.list_wanted_taints().iter().any(|wanted| !has_taint(&self.node.taints, wanted))
     }
 
+    /// A weakened taint stays as it is while the pods that it spares may only be away.
+    fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
+        if tenants.may_be_away && self.before.weakened.contains(&wanted.to_string()) {
+            let is_its_form =
+                |taint: &&Taint| taint.key == wanted.key && self.before.taints.contains(&taint.to_string());
+            if let Some(present) = self.node.taints.iter().find(is_its_form) {
+                return present.clone();
+            }
+        }
+        tenants.weaken(wanted)
+    }
+
     /// The Node's next taints. Those of other owners stay, even in the place of a wanted one.
     fn plan_taints(&self, tenants: &Tenants, record: &mut Applied) -> Vec<Taint> {
         let mut taints = self.node.taints.clone();
@@ -199,7 +247,7 @@ impl<'a> NodeUpdate<'a> {
                 continue;
             }
             let is_there = has_taint(&self.node.taints, &wanted);
-            let taint = if is_there { wanted.clone() } else { tenants.weaken(&wanted) };
+            let taint = if is_there { wanted.clone() } else { self.choose_effect(&wanted, tenants) };
             if taint != wanted {
                 record.weakened.push(wanted.to_string());
             }
@@ -216,7 +264,10 @@ impl<'a> NodeUpdate<'a> {
         let present = &self.node.labels;
         let mut changes = Map::new();
 
-        let of_flags = self.before.flags.iter().flat_map(|flags| &flags.labels);
+        // The other role has other flags, but pods may still select the labels of the earlier ones.
+        let has_same_role =
+            |earlier: &&Flags| self.flags.iter().all(|flags| flags.is_server == earlier.is_server);
+        let of_flags = self.before.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
         for (key, value) in self.before.labels.iter().chain(of_flags) {
             if present.get(key) == Some(value) && !self.pool.labels.contains_key(key) {
                 let next = self.flags.as_ref().and_then(|flags| flags.labels.get(key));

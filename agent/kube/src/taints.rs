@@ -18,7 +18,11 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 
 /// Everything on a Node that a new taint could harm.
 #[derive(Default)]
-pub(crate) struct Tenants(Vec<Tenant>);
+pub(crate) struct Tenants {
+    all: Vec<Tenant>,
+    /// Whether the Node is cordoned or not Ready, so that its pods may only be away.
+    pub(crate) may_be_away: bool,
+}
 
 /// An application's pod on the Node, or the future pod of a local volume that is not in use.
 struct Tenant {
@@ -33,7 +37,11 @@ impl KubeReader<'_> {
         let claims = self.local_volumes(node).await.into_result()?.unwrap_or_default();
         let mut others: List<Node> = self.read(FIRST_NODES, LIST_BYTES, "the list of nodes").await?;
         others.items.retain(|other| other.metadata.name != node.name);
-        Ok(Tenants::of(pods, &claims, &others.items))
+
+        let mut tenants = Tenants::of(pods, &claims, &others.items);
+        let own: Node = self.read_object(&format!("/api/v1/nodes/{}", node.name)).await?;
+        tenants.add_waiting(self.list_pods_on("").await?, &own, &others.items);
+        Ok(tenants)
     }
 }
 
@@ -56,18 +64,33 @@ impl Tenants {
         if !unused.is_empty() {
             tenants.push(Tenant { scheduling: Scheduling::default(), is_pinned: true });
         }
-        Self(tenants)
+        Self { all: tenants, may_be_away: false }
+    }
+
+    /// Adds the pods without a Node that only this one would accept, as after a drain or a reboot.
+    fn add_waiting(&mut self, pods: Vec<Pod>, node: &Node, other_nodes: &[Node]) {
+        self.may_be_away = !node.is_available();
+        for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
+            let scheduling = pod.spec.scheduling;
+            // The startup taint keeps such pods from counting for a new Node.
+            let is_passable =
+                |taint: &Taint| labels::is_system_taint(&taint.key) || scheduling.tolerates(taint);
+            let fits = scheduling.selects(node) && node.spec.taints.iter().all(is_passable);
+            if fits && !other_nodes.iter().any(|other| scheduling.allows(other)) {
+                self.all.push(Tenant { scheduling, is_pinned: true });
+            }
+        }
     }
 
     pub(crate) fn weaken(&self, taint: &Taint) -> Taint {
         let with_effect = |effect| Taint::new(&taint.key, taint.value.as_deref(), effect);
-        if self.0.iter().all(|tenant| tenant.scheduling.tolerates(taint)) {
+        if self.all.iter().all(|tenant| tenant.scheduling.tolerates(taint)) {
             return taint.clone();
         }
 
         let no_schedule = with_effect(NO_SCHEDULE);
         let is_stranded = |tenant: &Tenant| tenant.is_pinned && !tenant.scheduling.tolerates(&no_schedule);
-        if self.0.iter().any(is_stranded) { with_effect(PREFER_NO_SCHEDULE) } else { no_schedule }
+        if self.all.iter().any(is_stranded) { with_effect(PREFER_NO_SCHEDULE) } else { no_schedule }
     }
 }
 

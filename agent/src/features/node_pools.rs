@@ -7,7 +7,7 @@ use muster_core::config::pools::Pools;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::node_pools::{NodePools, UpdateNodes};
+use muster_features::node_pools::{NodePools, UpdateNodes, may_remove};
 use muster_kube::pools::{NodeUpdate, list_differences, list_weakened};
 use muster_kube::{KubeError, NodeInfo};
 use tokio::sync::watch;
@@ -28,11 +28,13 @@ struct Wanted {
     pools: Pools,
     /// The zones of the live machines, by their names.
     zones: BTreeMap<String, String>,
+    may_remove: bool,
 }
 
 impl Wanted {
     fn for_node<'a>(&'a self, node: &'a NodeInfo) -> NodeUpdate<'a> {
-        NodeUpdate::new(node, &self.pools, self.zones.get(&node.name).map(String::as_str))
+        let update = NodeUpdate::new(node, &self.pools, self.zones.get(&node.name).map(String::as_str));
+        if self.may_remove { update } else { update.without_removals() }
     }
 }
 
@@ -101,7 +103,11 @@ impl Driver for PoolDriver {
                 seen.live_in_own().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
             zones.insert(seen.node.name.to_string(), seen.kernel.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
-            self.wanted.send_replace(Wanted { pools: context.settings.pools.clone(), zones });
+            self.wanted.send_replace(Wanted {
+                pools: context.settings.pools.clone(),
+                zones,
+                may_remove: may_remove(seen),
+            });
         }
         self.search.run_if(seen.tends_objects(), || Search {
             reader: context.reader(),

@@ -6,6 +6,8 @@
 use std::time::Duration;
 
 use muster_core::config::Settings;
+use muster_core::config::compared::list_other_parts;
+use muster_core::decide::shared_settings;
 use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::footprint::{Field, Purpose, Write, patch};
 use muster_core::types::labels::APPLIED;
@@ -75,13 +77,22 @@ impl Feature for NodePools {
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<UpdateNodes> {
-        let is_due = seen.tends_objects() && !seen.own.outdated.is_empty();
+        let is_due = seen.tends_objects()
+            && !seen.own.outdated.is_empty()
+            && shared_settings::lacks(seen.shared()).is_none();
         let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated.clone())));
         if seen.record.adopting().is_some() {
             return work;
         }
         work.explained(report_difference(seen, settings)).explained(report_weakened(seen))
     }
+}
+
+/// Whether the live servers agree on the pools. Otherwise this one's file may be the wrong one.
+pub fn may_remove(seen: View<'_, NodePools>) -> bool {
+    let Some(own) = shared_settings::own(seen.shared()) else { return true };
+    let mut others = seen.other_servers().filter_map(shared_settings::of);
+    others.all(|other| !list_other_parts(&own.digests, &other.digests, false).contains(&"labels"))
 }
 
 fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
@@ -121,8 +132,11 @@ fn report_weakened(seen: View<'_, NodePools>) -> Option<Why> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::revisions::{Progress, RevisionClaim};
+    use muster_core::feature::Condition;
+
     use super::*;
-    use crate::testing::{facts_of, healer, serving_situation, settings, view_of};
+    use crate::testing::{facts_of, healer, serving_situation, settings, view, view_of};
 
     fn list_rules(ours: &Settings, seconds_differing: u64) -> Vec<String> {
         let (mut seen, _) = healer(ours);
@@ -142,6 +156,30 @@ mod tests {
     fn a_difference_is_reported_once_the_healer_has_had_its_time() {
         assert_eq!(list_rules(&settings(&[]), 74), [""; 0]);
         assert_eq!(list_rules(&settings(&[]), 75), [Rule::NodeNotUpdated.name()]);
+    }
+
+    #[test]
+    fn a_healer_changes_nothing_while_it_is_behind_and_removes_nothing_while_the_servers_differ() {
+        let ours = settings(&[]);
+        for (progress, their_digest, updates, removes) in [
+            (Progress::Applied, "aaa", true, true),
+            (Progress::Applied, "bbb", true, false),
+            (Progress::Receiving, "aaa", false, true),
+        ] {
+            let claim =
+                |digest: &str| RevisionClaim { digests: digest.repeat(8), progress, ..Default::default() };
+            let (mut seen, _) = healer(&ours);
+            facts_of::<NodePools>(&mut seen).outdated = vec!["node4".to_owned()];
+            for peer in view(&mut seen).peers.values_mut() {
+                peer.claim_mut().restart.revision = Some(Box::new(claim(their_digest)));
+            }
+            let mut condition = Condition::default();
+            condition.revision.claim = Some(claim("aaa"));
+            let seen = View { condition: &condition, ..view_of::<NodePools>(&seen) };
+
+            let work = NodePools::plan(seen, &ours, serving_situation());
+            assert_eq!((!work.steps.is_empty(), may_remove(seen)), (updates, removes), "{their_digest}");
+        }
     }
 
     #[test]

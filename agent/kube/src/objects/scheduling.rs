@@ -62,6 +62,13 @@ impl Scheduling {
 
     /// Whether the scheduler may use this Node. Resources and the affinity to other pods are not checked.
     pub fn allows(&self, node: &Node) -> bool {
+        node.is_available()
+            && self.selects(node)
+            && node.spec.taints.iter().all(|taint| self.tolerates(taint))
+    }
+
+    /// Whether its selector and affinity match the labels of this Node.
+    pub fn selects(&self, node: &Node) -> bool {
         let labels = &node.metadata.labels;
         // A term with fields names its Node.
         let is_met = |term: &NodeTerm| {
@@ -69,10 +76,14 @@ impl Scheduling {
         };
         let required = self.affinity.node_affinity.required.as_ref();
 
-        node.status.conditions.is_ready()
-            && !node.spec.unschedulable
-            && has_labels(labels, &self.node_selector)
+        has_labels(labels, &self.node_selector)
             && required.is_none_or(|selector| selector.node_selector_terms.iter().any(is_met))
-            && node.spec.taints.iter().all(|taint| self.tolerates(taint))
+    }
+}
+
+impl Node {
+    /// Whether it is Ready, and not cordoned.
+    pub fn is_available(&self) -> bool {
+        self.status.conditions.is_ready() && !self.spec.unschedulable
     }
 }

@@ -189,3 +189,61 @@ fn the_zone_stays_while_its_machine_is_off_and_a_configured_one_wins() {
         assert_eq!(node.labels[zones::LABEL], label);
     }
 }
+
+#[test]
+fn a_promotion_removes_no_label_and_a_deleted_setting_still_does() {
+    let mut node = register("agent --node-label disk=ssd", json!({ "disk": "ssd" }), &[]);
+    let pools = pool(AGENTS, "tier=work", "");
+    update(&mut node, &pools);
+
+    start_k3s(&mut node, "server");
+    update(&mut node, &pools);
+    node.roles.push("etcd".to_owned());
+    update(&mut node, &pools);
+    assert_eq!(json!(node.labels), json!({ "disk": "ssd", "tier": "work" }));
+
+    update(&mut node, &Pools::default());
+    assert_eq!(json!(node.labels), json!({ "disk": "ssd" }));
+}
+
+#[test]
+fn a_weakened_taint_is_not_completed_while_the_node_is_drained_or_down() {
+    let (mut node, pools) = (register("agent", json!({}), &[]), pool(AGENTS, "", DEDICATED));
+    update_under(&mut node, &pools, &Tenants::of(Vec::new(), &["n/db".to_owned()], &[]));
+
+    let mut drained = Tenants::default();
+    drained.may_be_away = true;
+    update_under(&mut node, &pools, &drained);
+
+    assert_eq!(list_taints(&node), ["dedicated=servers:PreferNoSchedule"]);
+}
+
+#[test]
+fn a_healer_in_doubt_adds_but_removes_nothing() {
+    let mut node = register("agent", json!({}), &[]);
+    update(&mut node, &pool(AGENTS, "a=1 b=1", "old:NoSchedule"));
+
+    let other = pool(AGENTS, "b=2 c=1", "new:NoSchedule");
+    let patch = NodeUpdate::new(&node, &other, None).without_removals().build_patch(&Tenants::default());
+    apply(&mut node, patch);
+    assert_eq!(json!(node.labels), json!({ "a": "1", "b": "1", "c": "1" }));
+    assert_eq!(list_taints(&node), ["old:NoSchedule", "new:NoSchedule"]);
+
+    update(&mut node, &other);
+    assert_eq!(json!(node.labels), json!({ "b": "2", "c": "1" }));
+    assert_eq!(list_taints(&node), ["new:NoSchedule"]);
+}
+
+#[test]
+fn a_worker_that_publishes_its_flags_late_cannot_drop_an_administrators_taint() {
+    let mut node = register("agent", json!({}), &[]);
+    node.annotations.remove(NODE_ARGUMENTS);
+    update(&mut node, &Pools::default());
+    node.taints.extend(parse("quarantine:NoSchedule"));
+
+    for command in ["agent --node-taint quarantine:NoSchedule", "agent"] {
+        start_k3s(&mut node, command);
+        update(&mut node, &Pools::default());
+    }
+    assert_eq!(list_taints(&node), ["quarantine:NoSchedule"]);
+}

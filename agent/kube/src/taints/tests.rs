@@ -44,3 +44,22 @@ fn a_taint_gets_the_strongest_effect_that_evicts_no_pod_and_strands_none() {
         assert_eq!(add_taint(spec, local_claims), format!("dedicated=servers:{effect}"), "a pod {what}");
     }
 }
+
+#[test]
+fn a_pod_that_waits_for_a_drained_node_keeps_its_place_there_but_has_none_on_a_new_node() {
+    for (pool, taint, effect) in [
+        ("gpu", "node.kubernetes.io/unschedulable", "PreferNoSchedule"),
+        ("web", "node.kubernetes.io/unschedulable", "NoExecute"),
+        ("gpu", "muster.internal/uninitialized", "NoExecute"),
+    ] {
+        let spec = json!({ "unschedulable": true, "taints": [{ "key": taint, "effect": "NoSchedule" }] });
+        let node: Node = stored(json!({ "metadata": { "labels": { "pool": "gpu" } }, "spec": spec }));
+        let pod = stored(json!({ "spec": { "nodeSelector": { "pool": pool } } }));
+
+        let mut tenants = Tenants::default();
+        tenants.add_waiting(vec![pod], &node, &[]);
+
+        assert!(tenants.may_be_away);
+        assert_eq!(tenants.weaken(&parse(DEDICATED).unwrap()).effect, effect, "{pool} {taint}");
+    }
+}

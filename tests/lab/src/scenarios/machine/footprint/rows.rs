@@ -55,8 +55,6 @@ pub(super) const ROWS: &[Row] = &[
     row("They tell a machine from a later one", IN_USE),
     row("The cluster autoscaler", End::PlayedBy("heal-surplus")),
     row("A machine keeps its Node", End::PlayedBy("heal-surplus")),
-    // The label is the user's, and pods may select it.
-    row("A kubelet may not set every label", End::Stays),
     removed(
         "A machine is drained",
         r#"patch $NODE '{"metadata":{"labels":{"muster.internal/cordoned":"muster"}},"spec":{"unschedulable":true}}'"#,
@@ -105,6 +103,8 @@ pub(super) const ROWS: &[Row] = &[
     row("Every five minutes", DELETION),
     row("[No agent may give orders]", IN_USE),
     row("Orders from a time without that policy", DELETION),
+    // The label is the user's, and pods may select it.
+    row("A kubelet may not set every label", End::Stays),
     Row {
         why: "[The host](host.md) is prepared",
         end: End::Uninstalled,
