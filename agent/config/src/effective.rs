@@ -21,6 +21,9 @@ use super::sources::revision::lay_one;
 const NEEDED_TO_JOIN: [&str; 7] =
     ["seeds", "founding-until", "discovery.", "k3s.sources", "k3s.checksums", "k3s.sha256", "k3s.datastore."];
 
+/// A worker's own taint keeps pods off its Node, and no server's preview could show that it is about to be removed.
+const MARKS_OF_NODE: [&str; 2] = ["node-label", "node-taint"];
+
 /// The value of one key, or of one flag in a table. The value is not masked.
 #[derive(Clone)]
 pub struct Setting {
@@ -206,7 +209,11 @@ fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
 
     // The flags of an image's table that a file has replaced do not come back.
     let mut table = table.clone();
-    table.retain(|flag, value| last.origin.is_default() || check_shared_flag(flag, value).is_err());
+    table.retain(|flag, value| {
+        last.origin.is_default()
+            || MARKS_OF_NODE.contains(&plain_key(flag))
+            || check_shared_flag(flag, value).is_err()
+    });
     let origin = if table.is_empty() { SetBy::Default } else { last.origin.clone() };
     Some(Set { value: Value::Table(table), origin })
 }
@@ -268,7 +275,7 @@ mod tests {
     #[test]
     fn a_complete_revision_hides_only_the_cluster_wide_settings_of_a_machine() {
         let own = "zone = 'a'\nseeds = ['10.0.0.1']\nhealing = { grace-s = 900, drain-s = 9 }\nbackup.bucket = 'old'\n\
-                   [k3s.agent-config]\ndebug = true\nnode-external-ip = '192.0.2.1'";
+                   [k3s.agent-config]\ndebug = true\nnode-taint = ['gpu:NoSchedule']\nnode-external-ip = '192.0.2.1'";
         let sources = read_sources(&[
             ("/usr/lib/muster/conf.d/image.toml", "healing.drain-s = 30"),
             ("/etc/muster/muster.toml", own),
@@ -282,6 +289,7 @@ mod tests {
             ("zone", Some(json!("a"))),
             ("seeds", Some(json!(["10.0.0.1"]))),
             ("k3s.agent-config.node-external-ip", Some(json!("192.0.2.1"))),
+            ("k3s.agent-config.node-taint", Some(json!(["gpu:NoSchedule"]))),
             ("healing.grace-s", Some(json!(300))),
             ("healing.drain-s", Some(json!(30))),
             ("backup.bucket", None),

@@ -40,6 +40,10 @@ impl Checker<'_> {
         let loaded = self.load_with(revision)?;
         check_floating_address(&loaded.settings, self.paths, self.address)?;
 
+        for name in revision.pruned_files() {
+            cluster_files::check(self.paths, &name, "")?;
+        }
+
         let own = explicit_settings(&self.paths.root, &self.env, self.flags);
         for (name, text) in &revision.files {
             cluster_files::check(self.paths, name, text)?;
@@ -162,7 +166,7 @@ pub(crate) fn check_floating_address(
 #[cfg(test)]
 mod tests {
     use muster_config::sources::revision::list_cluster_keys;
-    use muster_core::config::revisions::Revisions;
+    use muster_core::config::revisions::{Revision, Revisions};
 
     use super::super::testing::{Server, revision};
 
@@ -240,5 +244,17 @@ mod tests {
         assert!(server.propose(&revision("", &[registries])).unwrap_err().to_string().contains("a.pem"));
         server.write("etc/ssl/a.pem", "");
         assert!(server.propose(&revision("", &[registries])).is_ok());
+    }
+
+    #[test]
+    fn a_machine_objects_to_pruning_a_link() {
+        let server = Server::with_settings("");
+        let mut pruning = Revision::default();
+        pruning.complete(["registries.yaml".to_owned()].into());
+        server.write("etc/rancher/k3s/own.yaml", "mirrors: {}");
+        assert!(server.propose(&pruning).is_ok());
+
+        std::os::unix::fs::symlink("own.yaml", server.paths.config_dir().join("registries.yaml")).unwrap();
+        assert!(server.propose(&pruning).unwrap_err().to_string().contains("is a link"));
     }
 }
