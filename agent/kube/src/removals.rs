@@ -62,7 +62,20 @@ impl KubeApi<'_> {
                 data.insert(id.as_str(), entry.map(|entry| json!(entry).to_string()));
             }
         }
+        self.write_entries(listed, data).await
+    }
 
+    /// Deletes every entry, also those that cannot be parsed.
+    pub(crate) async fn clear_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
+        let ids = listed.removals.0.keys().chain(&listed.unreadable);
+        self.write_entries(listed, ids.map(|id| (id.as_str(), None)).collect()).await
+    }
+
+    async fn write_entries(
+        &self,
+        listed: &ListedRemovals,
+        data: BTreeMap<&str, Option<String>>,
+    ) -> Result<(), KubeError> {
         let what = "a change of the ConfigMap kube-system/muster-removed";
         if let Some(version) = &listed.version {
             let patch = json!({ "metadata": { "resourceVersion": version }, "data": data });

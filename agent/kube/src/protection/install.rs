@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use muster_core::identity::removals::Removals;
 use muster_sys::edge::http::WriteMode;
 use serde_json::{Value, json};
 
@@ -130,13 +129,13 @@ impl KubeApi<'_> {
 
     /// The servers then restore the entries that they have saved.
     async fn clear_unprotected_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
-        if listed.removals.0.is_empty() {
+        if listed.removals.0.is_empty() && listed.unreadable.is_empty() {
             return Ok(());
         }
         tracing::warn!(
             "the ConfigMap muster-removed is emptied, because the admission policy did not protect it"
         );
-        self.write_removals(listed, &Removals::default()).await
+        self.clear_removals(listed).await
     }
 
     async fn remove_unprotected_orders(&self, node: &NodeInfo) -> Result<(), KubeError> {

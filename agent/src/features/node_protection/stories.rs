@@ -45,7 +45,7 @@ fn find_refusal(outside: &Outside) -> Option<&str> {
 
 fn has_forged_orders(outside: &Outside) -> bool {
     let metadata = &outside.api.get(FORGED)["metadata"];
-    let is_revoked = outside.api.get(REMOVALS)["data"][id(2).as_str()].is_string();
+    let is_revoked = outside.api.get(REMOVALS)["data"].as_object().is_some_and(|data| !data.is_empty());
     is_revoked || metadata["labels"] != json!({ "tier": "gold" }) || metadata["annotations"] != json!({})
 }
 
@@ -68,7 +68,7 @@ impl Story for World {
             json!({ LEAVE: "a b 1", REBOOT: "boot", ETCD_REMOVAL: "true", ETCD_NAME: "node1-0123abcd" });
         api.put(FORGED, json!({ "metadata": { "labels": labels, "annotations": annotations } }));
         let entry = json!({ "unix": 1, "removed": true, "name": "node2" }).to_string();
-        api.put(REMOVALS, json!({ "data": { id(2).as_str(): entry } }));
+        api.put(REMOVALS, json!({ "data": { id(2).as_str(): entry, id(3).as_str(): "damaged" } }));
 
         let metadata =
             json!({ "labels": { DESTROYED: "true" }, "annotations": { ETCD_NAME: "node3-0123abcd" } });

@@ -74,6 +74,11 @@ impl Revocation {
             paragraph!(
                 "{name} is not revoked, because the servers are too old. Run this again after their upgrade."
             );
+        } else if matches!(cluster.runtime.block_on(cluster.api.is_policy_installed()), Ok(false)) {
+            paragraph!(
+                "{name} is not revoked, because Muster's admission policy is not in force. Run this again once it is. \
+                 See: muster health --all"
+            );
         } else if let Some(cause) = &cluster.status.awaited_upgrade {
             paragraph!("The removal is recorded, but not every server may honour it yet: {cause}.");
         } else if wait_for_status(ctx, cluster, is_refused) {
