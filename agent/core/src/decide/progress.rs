@@ -150,8 +150,8 @@ mod tests {
             by_itself.filter(|rule| !calls_after(**rule, DAY, false)).map(|rule| rule.name()).collect();
         endless.sort_unstable();
 
-        let states = "final-backup-stored k3s-version-overruled left-cluster machine-removed paused \
-                      pods-by-other-interface servers-full serving warm-pool";
+        let states = "final-backup-stored ingress-unchecked k3s-version-overruled left-cluster machine-removed \
+                      paused pods-by-other-interface servers-full serving warm-pool";
         assert_eq!(endless.join(" "), states);
     }
 
