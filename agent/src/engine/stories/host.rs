@@ -255,7 +255,8 @@ fn register_node(outside: &mut Outside) {
     let mut arguments = vec!["server".to_owned()];
     let mut files = vec![outside.paths.config()];
     let drop_ins = outside.paths.config().with_extension("yaml.d");
-    files.extend(fs::known_names(&drop_ins).yes().into_iter().flatten().map(|name| drop_ins.join(name)));
+    let names = fs::known_names(&drop_ins).into_result().unwrap().unwrap_or_default();
+    files.extend(names.iter().map(|name| drop_ins.join(name)));
     for text in files.iter().filter_map(|file| outside.read(file)) {
         let keys: serde_json::Map<String, Value> = serde_saphyr::from_str(&text).unwrap();
         for (key, value) in keys {
