@@ -39,6 +39,8 @@ node-name = "node1"
 servers = 1
 founders = ["10.0.0.1"]
 seeds = ["10.0.0.1"]
+# The machine that runs the test may have a public address, next to which the default creates no cluster.
+k3s.flannel-backend = "vxlan"
 "#;
 const BINARY: &str = "#!/bin/sh\n";
 const WAL: &str = "var/lib/rancher/k3s/server/db/etcd/member/wal";
