@@ -488,9 +488,11 @@ mod tests {
     #[test]
     fn one_cluster_counts_after_a_restore_from_a_file() {
         for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice] {
-            // Every fourth seed has a floating address.
-            let scripts = (3..).step_by(4).map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
-            for script in scripts.filter(|script| Loss::of(*script) == Loss::AtSite(loss)).take(4) {
+            let scripts = (0..1_000).map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
+            let chosen =
+                Vec::from_iter(scripts.filter(|script| Loss::of(*script) == Loss::AtSite(loss)).take(4));
+            assert_eq!(chosen.len(), 4, "too few seeds play {loss:?}");
+            for script in chosen {
                 let history = run(script);
                 assert!(history.violation.is_none() && !history.stuck, "{loss:?}: {}", history.verdict());
             }
