@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use muster_core::gossip::WantedRole;
-use muster_core::profile::{Blocks, Level, RowKind, row};
+use muster_core::profile::{Blocks, Level, METADATA_ROW, RowKind, row};
 use muster_core::types::{Why, columns};
 use muster_sys::wrap::wrap;
 use serde::Serialize;
@@ -222,11 +222,12 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
         push_wrapped(&mut text, &format!("{:>3}. ", index + 1), FINDING_INDENT, &finding_line(finding));
         push_advice(&mut text, &finding.why.next);
     }
-    // The results for peers are shown in any case, because `--peer` asks for them.
+    // The results for peers are shown in any case, because `--peer` asks for them. So is the metadata block,
+    // because it explains why a pod gets no credentials from the cloud.
     let has_peers = diagnosis.examined.as_ref().is_some_and(|examined| !examined.peers.is_empty());
     let passed = diagnosis.rows.iter().filter(|row| row.verdict == HostVerdict::Ok);
-    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) =
-        passed.partition(|row| verbose || has_peers && row.row.starts_with("peer."));
+    let (shown, hidden): (Vec<&RowState>, Vec<&RowState>) = passed
+        .partition(|row| verbose || row.row == METADATA_ROW || has_peers && row.row.starts_with("peer."));
     if !shown.is_empty() {
         let rows: Vec<[String; 2]> = shown.iter().map(|row| [row.row.clone(), row.detail.clone()]).collect();
         let _ = write!(text, "\nPassed:\n{}", columns(&rows));

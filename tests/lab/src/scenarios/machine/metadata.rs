@@ -83,6 +83,9 @@ fn block(ctx: &mut Context) -> Result<()> {
         host.shell("ip route get fd00:ec2::254 from fd42::2 iif host0 ipproto tcp dport 80 2>&1; true")?;
     ensure!(route.contains("Permission denied"), "IPv6 is not blocked: {route}");
 
+    let diagnosis = host.shell("muster doctor; true")?;
+    ensure!(diagnosis.contains("blocked for pods"), "the doctor does not show the block: {diagnosis}");
+
     host.shell(DELETE_RULES)?;
     ctx.until("the repair is reported", 60, || {
         Ok(host.shell("muster why; true")?.contains("host.metadata").then_some(()))
