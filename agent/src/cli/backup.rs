@@ -114,6 +114,7 @@ struct BackupRow<'a> {
     #[serde(flatten)]
     about: &'a About,
     bytes: u64,
+    /// The machines that have a copy.
     on: Vec<String>,
 }
 

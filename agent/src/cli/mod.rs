@@ -249,7 +249,7 @@ fn reboot_machines(ctx: &Invocation, args: &reboot::RebootArgs) -> anyhow::Resul
 }
 
 fn version(ctx: &Invocation) -> anyhow::Result<u8> {
-    /// The line begins with the version, as it does in every release.
+    /// The version of this binary.
     #[derive(serde::Serialize)]
     struct Build {
         version: &'static str,

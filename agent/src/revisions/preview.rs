@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use super::local_files::read_cluster;
 use super::named_files::read_drop_ins;
 
-/// This is also the JSON of `--dry-run` and of `muster config diff FILE`.
+/// What a change of the cluster's settings would do.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Effects {
     /// The values and files in force that change, wherever they come from.

@@ -1,6 +1,8 @@
 //! The program behind `tests/run`. [`stages::STAGES`] says what there is, and [`schedule`] plays it.
 
 mod job;
+#[cfg(test)]
+mod json_reference;
 mod machine;
 mod options;
 mod results;

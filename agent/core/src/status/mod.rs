@@ -52,8 +52,9 @@ pub struct Status {
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub commit: Option<String>,
     pub cluster: String,
-    /// Wall clock of the last change, seconds since 1970: for people.
+    /// When the status was written, by the wall clock, in seconds since 1970.
     pub written_unix: i64,
+    /// The machine that reports.
     pub node: StatusNode,
     pub phase: Phase,
     /// How long the node had been in its phase when the file was written, in seconds.
@@ -70,6 +71,7 @@ pub struct Status {
     #[serde(default, deserialize_with = "or_default")]
     pub decisions: StatusDecisions,
     pub certificate: Option<Arc<Certificate>>,
+    /// Every other machine that it knows, including those that have left.
     pub peers: Vec<StatusPeer>,
     /// The wanted size of the cluster, and the number of spares.
     #[serde(default, deserialize_with = "or_default")]
@@ -147,8 +149,10 @@ pub struct StatusBackup {
     pub id: String,
     /// When it was made, seconds since 1970.
     pub taken_unix: i64,
+    /// The machines that have a copy.
     #[serde(default)]
     pub on: Vec<String>,
+    /// Whether it is in the bucket.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stored: bool,
     /// When a machine last restored a backup in its sandbox, seconds since 1970.
@@ -280,7 +284,7 @@ pub struct StatusNode {
     pub address: Option<IpAddr>,
     #[serde(deserialize_with = "role_or_unknown")]
     pub role: Role,
-    /// Whether it runs no k3s, and carries connections to the API servers.
+    /// Whether it is a balancer, which runs no k3s and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
@@ -329,7 +333,7 @@ impl Status {
     }
 }
 
-/// Another node, by its own claim.
+/// A machine, as it reports itself.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct StatusPeer {
     pub id: String,
@@ -337,15 +341,15 @@ pub struct StatusPeer {
     pub address: IpAddr,
     #[serde(deserialize_with = "role_or_unknown")]
     pub role: Role,
-    /// Whether it runs no k3s, and carries connections to the API servers.
+    /// Whether it is a balancer, which runs no k3s and forwards connections to the API servers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentKind>,
     pub phase: Phase,
-    /// Whether its etcd member votes; none when unknown.
+    /// Whether it is a voting etcd member; null when unknown.
     pub voter: Option<bool>,
-    /// Whether it is Ready; none when unknown.
+    /// Whether its Node is Ready; null when unknown.
     pub ready: Option<bool>,
     /// How far etcd's log on its disk reaches, where it is a server that does not vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -353,7 +357,7 @@ pub struct StatusPeer {
     /// Whether it runs in a second cluster that a restore or a recovery has left.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub in_other_cluster: bool,
-    /// Whether the failure detector considers it live.
+    /// Whether it is reachable, according to the failure detector.
     pub live: bool,
     /// Whether it polls members from time to time instead of gossiping.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -440,10 +444,9 @@ pub struct StatusK3s {
     pub ready: Option<bool>,
     /// Whether the API is ready; none when unknown or not a server.
     pub api: Option<bool>,
-    /// The voters, names with addresses. A lost quorum is determined by them. Empty on an
-    /// agent.
+    /// The addresses of the voting etcd members, by name. Empty on an agent.
     pub voters: BTreeMap<String, IpAddr>,
-    /// The servers whose Muster is silent, and whose k3s answers this machine.
+    /// The servers whose Muster is unreachable, and whose k3s answers this machine.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub without_muster: Vec<String>,
     /// Former servers whose Nodes keep volumes.

@@ -4,27 +4,29 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The phase of a node, as `muster status` and the lab print it.
+/// The phase of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
     /// The host is being prepared: swap, modules, sysctls, the k3s binary.
     Preparing,
-    /// No certificate, and too few peers to vote.
+    /// It knows no cluster, and has found too few peers to create one.
     Seeking,
-    /// Enough peers: nominating or voting.
+    /// The machines are electing the founder.
     Electing,
     /// This node runs a provisional cluster, or is about to.
     Founding,
-    /// A certificate is known, and k3s on this node is joining that cluster.
+    /// It knows the cluster, and its k3s is joining.
     Joining,
     /// k3s runs here in its role and the node is ready.
     Serving,
-    /// It served, and something it needs is missing now.
+    /// It was serving, and something that it needs is missing now.
     Degraded,
     /// Nothing more happens until an operator acts or the named cause is gone.
     Parked,
-    /// A value from a newer version. Never this node's own phase, and never treated as any of the others.
+    /// A value from a newer version.
+    ///
+    /// Never this node's own phase, and never treated as any of the others.
     #[serde(other)]
     Unknown,
 }

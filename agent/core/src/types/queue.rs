@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Rule, Why, counted};
 
+/// The operations that run one at a time.
+///
 /// If several have begun, as after a race, the first of these continues. Passwords come first because they may
 /// answer a leak. The key comes last because it counts as begun from its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,6 +32,8 @@ pub enum QueueState {
     Blocked,
 }
 
+/// A planned operation that is running or waiting.
+///
 /// The order of the fields is the order of the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QueueEntry {

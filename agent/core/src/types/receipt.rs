@@ -35,8 +35,9 @@ pub enum OrderKind {
     Unknown,
 }
 
-/// Identifies an order. The key comes from the order's content, because older versions read the same files and
-/// annotations.
+/// Identifies an operation.
+///
+/// The key comes from the order's content, because older versions read the same files and annotations.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderId {
     pub kind: OrderKind,
@@ -61,11 +62,11 @@ pub struct Receipt {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "state", content = "blocker")]
 pub enum State {
-    /// The order stays in force, and continues when the blocker is gone.
+    /// The request stays in force, and continues when the blocker is gone.
     Waiting(Blocker),
     Running,
     Done,
-    /// The order will not be carried out.
+    /// The request will not be carried out.
     Refused(Blocker),
 }
 
@@ -107,22 +108,23 @@ impl Receipt {
     }
 }
 
-/// The kind of obstacle that an order has met.
+/// The kind of obstacle that an operation has met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
-    /// The admission table does not allow it.
+    /// The change is not safe now. `hazard` names the state, such as `paused` or `budget`.
     Hazard,
-    /// A machine has not received the order.
+    /// A machine has not received the request.
     Undelivered,
-    /// A machine does not answer.
+    /// A machine is unreachable.
     Silent,
     /// A machine waits for its turn, or cannot ask for it yet.
     Turn,
-    /// A machine must do something else first. The rule names it.
+    /// A machine must do something else first. `rule` says what.
     Machine,
+    /// A machine waits for an operator. `rule` says why.
     Parked,
-    /// The order was withdrawn, or replaced by another one.
+    /// The request was withdrawn or replaced, or has expired.
     Cancelled,
     Failed,
     /// A value from a newer version.
@@ -130,7 +132,7 @@ pub enum Cause {
     Unknown,
 }
 
-/// Why an order waits or was refused. Only people read `detail` and `next`.
+/// Why an operation waits or was refused. The wording of `detail` and `next` may change.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Blocker {
     pub cause: Cause,

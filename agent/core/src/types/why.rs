@@ -6,8 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use super::Rule;
 
-/// One reason: the rule that applied, the details, and what happens next. Most texts are constants, so they
-/// are not copied on every tick.
+/// One reason: the rule that applied, the details, and what happens next.
+///
+/// Most texts are constants, so they are not copied on every tick.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Why {
     /// The rule's stable name, such as `waiting-for-founders`.

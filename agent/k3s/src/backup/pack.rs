@@ -53,7 +53,7 @@ pub enum Reason {
     Other,
 }
 
-/// The description of a backup, which everybody can read.
+/// The description of a backup, which is not encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct About {
     /// Its name: the time when it was made, and some random digits.
@@ -70,7 +70,7 @@ pub struct About {
     /// Name of the server that made it.
     pub by: String,
     pub why: Reason,
-    /// The last revision in it.
+    /// etcd's revision at the time of the snapshot.
     pub revision: u64,
     /// The number of the cluster's latest recovery.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -79,19 +79,19 @@ pub struct About {
     pub k3s: String,
     /// Random, so that no two backups have the same key.
     pub salt: String,
-    /// The cluster token that decrypts it. `None` for the cluster's first token.
+    /// Identifies the token that decrypts it, without revealing it. Absent for the cluster's first token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The revision of the cluster's settings that it has. `None` without one, and before Muster 0.5.0.
+    /// The revision of the cluster's settings that it contains. Absent without one, and in old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
     /// Whether the cluster's kubelets reserve memory.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reserves_memory: bool,
-    /// See [`muster_core::backup::next_sequence`]. Before Muster 0.7.0, the time takes its place.
+    /// Its place in the order of the cluster's backups. Old backups are ordered by their time instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i64>,
-    /// [`BackupKey::mark`], which tells a wrong token from a damaged file. `None` before Muster 0.7.0.
+    /// Tells a wrong token from a damaged file. Absent in old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_mark: Option<String>,
 }
@@ -141,8 +141,8 @@ pub struct Manifest {
     /// Why each of these files or directories is not in the backup. Files with a secret are not listed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub omitted: BTreeMap<String, String>,
-    /// The node of each claim with a local volume, whose data no backup has. `None` if that is unknown: the API did
-    /// not answer, or the backup is from before Muster 0.8.0.
+    /// The node of each claim with a local volume, whose data no backup has. Absent if the API did not
+    /// answer, and in old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_claims: Option<BTreeMap<String, String>>,
 }

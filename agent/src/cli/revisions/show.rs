@@ -40,7 +40,7 @@ pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
 }
 
 #[derive(Serialize)]
-struct Difference {
+struct Drift {
     name: String,
     difference: String,
 }
@@ -67,13 +67,12 @@ pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
     let mut found = Vec::new();
     for machine in &overview.machines {
         let differences = list_differences(machine, known.as_ref()).into_iter();
-        found.extend(differences.map(|difference| Difference { name: machine.name.clone(), difference }));
+        found.extend(differences.map(|difference| Drift { name: machine.name.clone(), difference }));
     }
 
     let silent = ctx.status()?.machines().into_iter().filter(|one| !one.live).map(|one| one.name);
     let silent = std::collections::BTreeSet::from_iter(silent.chain(overview.awaited));
-    found
-        .extend(silent.into_iter().map(|name| Difference { name, difference: "does not answer".to_owned() }));
+    found.extend(silent.into_iter().map(|name| Drift { name, difference: "does not answer".to_owned() }));
 
     ctx.print(&json!({ "revision": in_force.number, "settings": settings, "machines": found }), || {
         let mut text = if settings.is_empty() {

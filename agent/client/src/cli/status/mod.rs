@@ -43,9 +43,9 @@ pub struct StatusArgs {
 struct StatusJson<'a> {
     #[serde(flatten)]
     status: &'a Status,
-    /// The rows of the table, this machine included.
+    /// The current machines of the cluster, this one included.
     machines: Vec<StatusPeer>,
-    /// Only for a status from another machine.
+    /// Whether the status is too old to trust. Only for a status from another machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     stale: Option<bool>,
 }
