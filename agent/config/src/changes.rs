@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use muster_core::types::{Rule, Why};
+use muster_core::types::{Instant, Rule, Why};
 
 use super::keys::Key;
 use super::load::{Loaded, load_with};
@@ -35,7 +35,7 @@ pub struct ConfigWatcher {
     started_with: Vec<ShownSetting>,
     standing: Vec<Why>,
     fingerprint: SourceStamps,
-    looked: Option<Duration>,
+    looked: Option<Instant>,
     changed: Option<Why>,
     /// Whether the settings could not be loaded at the last check.
     is_invalid: bool,
@@ -63,8 +63,8 @@ impl ConfigWatcher {
     }
 
     /// The current warnings about the settings. The files are checked every few seconds.
-    pub fn why(&mut self, now: Duration) -> Vec<Why> {
-        if self.looked.is_none_or(|looked| now.saturating_sub(looked) >= CHECK_INTERVAL) {
+    pub fn why(&mut self, now: Instant) -> Vec<Why> {
+        if self.looked.is_none_or(|looked| now - looked >= CHECK_INTERVAL) {
             self.looked = Some(now);
             self.check();
         }
@@ -147,9 +147,9 @@ mod tests {
         let env = Env::of(&[("MUSTER_TOKEN", "a-token-for-tests-only-0123456789")]);
         let loaded = load(root.path(), &env, &Flags::default()).unwrap_or_else(|errors| panic!("{errors}"));
         let mut watch = ConfigWatcher::of(&NoK3sFiles, root.path(), env, &Flags::default(), &loaded);
-        assert_eq!(watch.why(CHECK_INTERVAL)[0].rule, "configuration-unprotected");
+        assert_eq!(watch.why(Instant::ZERO + CHECK_INTERVAL)[0].rule, "configuration-unprotected");
         mode(0o644);
-        assert_eq!(watch.why(2 * CHECK_INTERVAL), Vec::new());
+        assert_eq!(watch.why(Instant::ZERO + 2 * CHECK_INTERVAL), Vec::new());
     }
 
     /// A watcher of valid settings, and a function that replaces them.
@@ -173,14 +173,14 @@ mod tests {
         let (mut watch, _files) = watched();
         watch.changed = Some(Why::new(Rule::ConfigurationChanged, "Input/output error", ""));
         watch.is_invalid = true;
-        assert_eq!(watch.why(CHECK_INTERVAL), []);
+        assert_eq!(watch.why(Instant::ZERO + CHECK_INTERVAL), []);
     }
 
     /// A machine that is parked by wrong settings, and is in no cluster, restarts when they are corrected.
     #[test]
     fn only_a_parked_agent_starts_anew_for_changed_settings() {
         let (mut watch, write) = watched();
-        let mut now = Duration::ZERO;
+        let mut now = Instant::ZERO;
         for (text, anew) in [
             ("founding = \"never\"\nseeds = [\"10.0.0.1\"]\n", false),
             ("founding = \"never\"\nseeds = [\"10.0.0.2\"]\n", true),
@@ -197,7 +197,7 @@ mod tests {
     #[test]
     fn a_change_is_named_with_what_it_needs_and_one_that_is_taken_back_is_forgotten() {
         let (mut watch, write) = watched();
-        let mut now = Duration::ZERO;
+        let mut now = Instant::ZERO;
         let mut warnings_for = |text: Option<&str>| {
             text.into_iter().for_each(&write);
             now += CHECK_INTERVAL;

@@ -130,7 +130,7 @@ pub async fn real_messages() -> Vec<Vec<u8>> {
         while let Ok(received) = tokio::time::timeout_at(until, rogue.wire.recv_from(&mut buffer)).await {
             let (length, from) = received.expect("three nodes gossip in memory");
             let mut out = Vec::new();
-            let opened = rogue.sealer.open(rogue.started.elapsed(), from, &buffer[..length], &mut out);
+            let opened = rogue.sealer.open(rogue.now(), from, &buffer[..length], &mut out);
             rogue.put(out).await;
             if let Opened::Message(message) = opened {
                 messages.push(message);
@@ -153,6 +153,10 @@ impl Rogue {
         Self { wire, sealer, started: Instant::now() }
     }
 
+    fn now(&self) -> muster_core::types::Instant {
+        muster_core::types::Instant::from_origin(self.started.elapsed())
+    }
+
     /// A SYN with an empty digest.
     fn greeting(&self) -> Vec<u8> {
         let mut bytes = 45_139_u16.to_le_bytes().to_vec();
@@ -163,7 +167,7 @@ impl Rogue {
 
     async fn say(&mut self, to: SocketAddr, message: &[u8]) {
         let mut out = Vec::new();
-        self.sealer.seal(self.started.elapsed(), to, message, &mut out).expect("within the bound");
+        self.sealer.seal(self.now(), to, message, &mut out).expect("within the bound");
         self.put(out).await;
     }
 
@@ -185,7 +189,7 @@ impl Rogue {
             let Ok(received) = timeout(left, self.wire.recv_from(&mut buffer)).await else { return answered };
             let (length, from) = received.expect("a network in memory");
             let mut out = Vec::new();
-            let opened = self.sealer.open(self.started.elapsed(), from, &buffer[..length], &mut out);
+            let opened = self.sealer.open(self.now(), from, &buffer[..length], &mut out);
             self.put(out).await;
             if let Opened::Message(message) = opened {
                 answered |= matches!(transport::decode(&message), Some(ChitchatMessage::SynAck { .. }));

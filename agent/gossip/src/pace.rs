@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use muster_core::types;
 use tokio::time::Instant;
 
 /// Peers contacted in one round.
@@ -75,29 +76,29 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 /// counters, which its peers drop as replays.
 pub(super) struct Renewal {
     apart: i64,
-    since: Duration,
+    since: types::Instant,
 }
 
 impl Renewal {
-    pub(super) fn new(boot: Duration, wall: i64) -> Self {
-        Self { apart: apart(boot, wall), since: boot }
+    pub(super) fn new(now: types::Instant, wall: i64) -> Self {
+        Self { apart: apart(now, wall), since: now }
     }
 
     /// Whether a new session is due. `wall` is the wall clock in milliseconds.
-    pub(super) fn is_due(&mut self, boot: Duration, wall: i64) -> bool {
-        let apart = apart(boot, wall);
+    pub(super) fn is_due(&mut self, now: types::Instant, wall: i64) -> bool {
+        let apart = apart(now, wall);
         let leapt =
             apart.abs_diff(std::mem::replace(&mut self.apart, apart)) > MAX_CLOCK_JUMP_MS.unsigned_abs();
-        let due = leapt || boot.saturating_sub(self.since) >= SESSION_LIFETIME;
+        let due = leapt || now - self.since >= SESSION_LIFETIME;
         if due {
-            self.since = boot;
+            self.since = now;
         }
         due
     }
 }
 
-fn apart(boot: Duration, wall: i64) -> i64 {
-    wall.saturating_sub(i64::try_from(boot.as_millis()).unwrap_or(i64::MAX))
+fn apart(now: types::Instant, wall: i64) -> i64 {
+    wall.saturating_sub(i64::try_from(now.since_origin().as_millis()).unwrap_or(i64::MAX))
 }
 
 /// How many of the most recently silent peers are greeted more often than the others.
@@ -173,7 +174,7 @@ mod tests {
 
     #[test]
     fn a_session_ends_when_the_clock_leaps_and_after_some_hours() {
-        let at = |seconds| Duration::from_secs(seconds);
+        let at = types::Instant::from_secs;
         let wall = 1_790_000_000_000;
         let mut renewal = Renewal::new(at(100), wall);
         assert!(

@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 /// How long to wait for an answer.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often one message is resent.
@@ -17,7 +19,7 @@ const MAX_BYTES: usize = 2 * 1024 * 1024;
 struct Last {
     counters: RangeInclusive<u64>,
     message: Vec<u8>,
-    at: Duration,
+    at: Instant,
     repeats: u8,
 }
 
@@ -32,7 +34,7 @@ impl Pending {
     /// since the first unanswered message, and requests the latest message.
     pub(super) fn sent(
         &mut self,
-        now: Duration,
+        now: Instant,
         to: SocketAddr,
         counters: RangeInclusive<u64>,
         message: &[u8],
@@ -44,7 +46,7 @@ impl Pending {
     }
 
     /// The message to resend for a challenged counter; `None` if no such message went there recently.
-    pub(super) fn resend(&mut self, now: Duration, from: SocketAddr, counter: u64) -> Option<Repeat> {
+    pub(super) fn resend(&mut self, now: Instant, from: SocketAddr, counter: u64) -> Option<Repeat> {
         let last = self.by_address.get(&from)?;
         if !is_waiting(last, now) || !last.counters.contains(&counter) || last.repeats >= MAX_RESENDS {
             return None;
@@ -53,14 +55,14 @@ impl Pending {
     }
 
     /// Whether anything was sent to an address recently.
-    pub(super) fn has_written_to(&self, now: Duration, address: &SocketAddr) -> bool {
+    pub(super) fn has_written_to(&self, now: Instant, address: &SocketAddr) -> bool {
         self.by_address.get(address).is_some_and(|last| is_waiting(last, now))
     }
 
     /// Remembers a resent message under its new counters. Older challenges no longer count.
     pub(super) fn resent(
         &mut self,
-        now: Duration,
+        now: Instant,
         to: SocketAddr,
         counters: RangeInclusive<u64>,
         repeat: Repeat,
@@ -69,7 +71,7 @@ impl Pending {
         self.insert(now, to, Last { counters, message, at: now, repeats });
     }
 
-    fn insert(&mut self, now: Duration, to: SocketAddr, last: Last) {
+    fn insert(&mut self, now: Instant, to: SocketAddr, last: Last) {
         self.bytes += last.message.len();
         self.by_address.insert(to, last);
         if self.by_address.len() > MAX_ADDRESSES || self.bytes > MAX_BYTES {
@@ -104,15 +106,15 @@ impl std::ops::Deref for Repeat {
     }
 }
 
-fn is_waiting(last: &Last, now: Duration) -> bool {
-    now.saturating_sub(last.at) <= CHALLENGE_TIMEOUT
+fn is_waiting(last: &Last, now: Instant) -> bool {
+    now - last.at <= CHALLENGE_TIMEOUT
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const NOW: Duration = Duration::from_secs(50);
+    const NOW: Instant = Instant::from_secs(50);
 
     fn address(port: u16) -> SocketAddr {
         ([127, 0, 0, 1], port).into()

@@ -3,7 +3,8 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::time::Duration;
+
+use muster_core::types::Instant;
 
 /// Challenges in a burst, and per second, to addresses that this node has not written to recently.
 const STRANGERS: f64 = 192.0;
@@ -16,17 +17,17 @@ const MAX_ADDRESSES: usize = 1_024;
 
 struct TokenBucket {
     left: f64,
-    at: Duration,
+    at: Instant,
 }
 
 impl TokenBucket {
     fn full(rate: f64) -> Self {
-        Self { left: rate, at: Duration::ZERO }
+        Self { left: rate, at: Instant::ZERO }
     }
 
     /// Refills the bucket, and returns whether a token is left.
-    fn has_one(&mut self, now: Duration, rate: f64) -> bool {
-        let waited = now.saturating_sub(self.at).as_secs_f64();
+    fn has_one(&mut self, now: Instant, rate: f64) -> bool {
+        let waited = (now - self.at).as_secs_f64();
         self.at = now;
         self.left = (self.left + waited * rate).min(rate);
         self.left >= 1.0
@@ -51,7 +52,7 @@ impl Default for RateLimit {
 
 impl RateLimit {
     /// Takes one for an address, if it may have one; `expected` says that this node has written to it a moment ago.
-    pub(super) fn allow(&mut self, now: Duration, address: IpAddr, expected: bool) -> bool {
+    pub(super) fn allow(&mut self, now: Instant, address: IpAddr, expected: bool) -> bool {
         let (all, rate) =
             if expected { (&mut self.expected, EXPECTED) } else { (&mut self.strangers, STRANGERS) };
         if !all.has_one(now, rate) {
@@ -72,9 +73,11 @@ impl RateLimit {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
-    const NOW: Duration = Duration::from_secs(100);
+    const NOW: Instant = Instant::from_secs(100);
 
     fn from(n: u16) -> IpAddr {
         let [high, low] = n.to_be_bytes();

@@ -4,6 +4,8 @@
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 /// How long to wait for the rest of a message. Its sender resends it one gossip interval later.
 const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Unfinished messages per session.
@@ -36,11 +38,11 @@ struct Partial {
     count: u8,
     got: u64,
     bytes: usize,
-    since: Duration,
+    since: Instant,
     parts: Vec<Vec<u8>>,
     asked: u8,
     wait: Duration,
-    ask_at: Duration,
+    ask_at: Instant,
 }
 
 /// The missing fragments of a message, one bit each, starting at the lowest.
@@ -69,7 +71,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
     /// drop their message. At a limit, the oldest unfinished messages are dropped.
     pub(super) fn add(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: K,
         place: FragmentPosition,
         part: &[u8],
@@ -132,12 +134,12 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
     }
 
     /// When the next request is due; `None` if nothing is missing or all retries are used up.
-    pub(super) fn due(&self) -> Option<Duration> {
+    pub(super) fn due(&self) -> Option<Instant> {
         self.partials.values().filter(|partial| partial.asked < QUESTIONS).map(|partial| partial.ask_at).min()
     }
 
     /// The requests that are due, with their sessions. Each counts as sent.
-    pub(super) fn missing(&mut self, now: Duration) -> Vec<(K, Missing)> {
+    pub(super) fn missing(&mut self, now: Instant) -> Vec<(K, Missing)> {
         self.expire(now);
         let mut missing = Vec::new();
         for ((from, message), partial) in &mut self.partials {
@@ -158,8 +160,8 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         self.drop_all(|(owner, _), _| *owner == from);
     }
 
-    fn expire(&mut self, now: Duration) {
-        self.drop_all(|_, partial| now.saturating_sub(partial.since) > REASSEMBLY_TIMEOUT);
+    fn expire(&mut self, now: Instant) {
+        self.drop_all(|_, partial| now - partial.since > REASSEMBLY_TIMEOUT);
     }
 
     fn drop_all(&mut self, which: impl Fn(&(K, u32), &Partial) -> bool) {
@@ -195,7 +197,7 @@ mod tests {
 
     use super::*;
 
-    const NOW: Duration = Duration::from_secs(100);
+    const NOW: Instant = Instant::from_secs(100);
 
     fn place(message: u32, index: u8, count: u8) -> FragmentPosition {
         FragmentPosition { message, index, count }

@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use nix::time::{ClockId, clock_gettime};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::task::JoinHandle;
@@ -11,6 +12,11 @@ use tokio::task::JoinHandle;
 pub fn since_boot() -> Duration {
     // The call fails only for an unknown clock id or a bad pointer: neither can happen with this constant.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
+}
+
+/// The present instant, by the clock of [`since_boot`].
+pub(crate) fn now() -> Instant {
+    Instant::from_origin(since_boot())
 }
 
 /// Milliseconds since 1970.

@@ -67,8 +67,7 @@ const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
     let mut reports = Vec::new();
     let data_dir = wanted.data_dir.as_deref();
-    let (mut looked, mut facts) =
-        (clock::since_boot(), probe_with(machine.tree(), machine.scope(), data_dir));
+    let (mut looked, mut facts) = (clock::now(), probe_with(machine.tree(), machine.scope(), data_dir));
     for _ in 0..ROUND_LIMIT {
         let judged = plan(&facts, wanted);
         let round = apply(machine, &judged).await?;
@@ -78,8 +77,8 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
             return Ok(Prepared { plan: judged, reports });
         }
         // Most changes take milliseconds; turning swap off may take minutes.
-        let now = clock::since_boot();
-        facts = if now.saturating_sub(looked) < LISTENERS_MAX_AGE {
+        let now = clock::now();
+        facts = if now - looked < LISTENERS_MAX_AGE {
             probe_again(machine.tree(), machine.scope(), &facts)
         } else {
             looked = now;

@@ -65,16 +65,16 @@ fn write_probe(place: &Path) -> std::io::Result<Vec<u64>> {
     // The first write includes the cost of creating the file, which etcd pays only when it creates its log.
     file.write_all(&block)?;
     file.sync_all()?;
-    let begin = clock::since_boot();
+    let begin = clock::now();
     let mut micros = Vec::with_capacity(WRITE_COUNT);
     while micros.len() < WRITE_COUNT {
-        let before = clock::since_boot();
-        if before.saturating_sub(begin) > TIME_LIMIT && !micros.is_empty() {
+        let before = clock::now();
+        if before - begin > TIME_LIMIT && !micros.is_empty() {
             break;
         }
         file.write_all(&block)?;
         nix::unistd::fdatasync(file.as_fd())?;
-        let took = clock::since_boot().saturating_sub(before);
+        let took = clock::now() - before;
         micros.push(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
     }
     Ok(micros)

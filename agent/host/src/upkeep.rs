@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
-use muster_core::types::{Known, Why};
+use muster_core::types::{Instant, Known, Why};
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::routes::RouteTable;
 
@@ -45,7 +45,7 @@ pub struct Upkeep {
 #[derive(Debug)]
 struct Repaired {
     times: u32,
-    last: Duration,
+    last: Instant,
     what: String,
     /// Why it could not be set.
     failed: Option<String>,
@@ -53,17 +53,15 @@ struct Repaired {
 
 impl Upkeep {
     /// Rows that are skipped for now, because they could not be set.
-    pub fn resting(&self, now: Duration) -> BTreeSet<&'static str> {
-        let rests = |repaired: &Repaired| {
-            repaired.failed.is_some() && now.saturating_sub(repaired.last) < RETRY_DELAY
-        };
+    pub fn resting(&self, now: Instant) -> BTreeSet<&'static str> {
+        let rests = |repaired: &Repaired| repaired.failed.is_some() && now - repaired.last < RETRY_DELAY;
         self.repaired.iter().filter(|(_, repaired)| rests(repaired)).map(|(row, _)| *row).collect()
     }
 
     /// Takes the result of a check. True if there is anything new to report.
-    pub fn record(&mut self, now: Duration, found: &Checked) -> bool {
+    pub fn record(&mut self, now: Instant, found: &Checked) -> bool {
         let before = self.repaired.len();
-        self.repaired.retain(|_, repaired| now.saturating_sub(repaired.last) < REPORT_DURATION);
+        self.repaired.retain(|_, repaired| now - repaired.last < REPORT_DURATION);
         self.repaired.retain(|row, repaired| {
             repaired.failed.is_none() || found.still_off.contains(row) || found.off.contains(row)
         });
@@ -214,7 +212,7 @@ mod tests {
         let mut machine = PlayedMachine::new(tree.path());
         run(prepare(&mut machine, &serving())).unwrap();
         let mut upkeep = Upkeep::default();
-        let mut now = Duration::from_secs(100);
+        let mut now = Instant::from_secs(100);
         let look = |machine: &mut PlayedMachine, upkeep: &mut Upkeep, now| {
             let found = run(repair(machine, &serving(), &upkeep.resting(now))).unwrap();
             upkeep.record(now, &found)
@@ -262,7 +260,7 @@ mod tests {
         put(tree.path(), "/proc/sys/net/ipv4/ip_forward", "0\n");
         put(tree.path(), "/proc/self/mountinfo", "30 22 0:5 / /proc/sys ro - proc proc rw\n");
         let mut upkeep = Upkeep::default();
-        let now = Duration::from_secs(100);
+        let now = Instant::from_secs(100);
         let found = run(repair(&mut machine, &serving(), &upkeep.resting(now))).unwrap();
         assert!(upkeep.record(now, &found));
         let why = upkeep.faults();

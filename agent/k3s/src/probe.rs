@@ -14,7 +14,7 @@ use muster_core::k3s::facts::{DiskFacts, Foreign, ForeignKind};
 use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::token::TokenFile;
 use muster_core::k3s::{ConfigFile, K3sRole};
-use muster_core::types::{Datastore, Known, Secret, lock, server_url, try_known, try_yes};
+use muster_core::types::{Datastore, Instant, Known, Secret, lock, server_url, try_known, try_yes};
 use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::http::{Http, HttpError, HttpRequest};
 use muster_sys::edge::systemd::{Init, UnitState};
@@ -83,7 +83,7 @@ pub struct Probe {
 
 /// The cached findings of the journal, with the unit, its state and the time.
 struct JournalCache {
-    at: Duration,
+    at: Instant,
     of: (K3sRole, UnitState),
     findings: Known<Vec<JournalFinding>>,
 }
@@ -338,11 +338,11 @@ impl Probe {
         let ready = facts.node_ready() == Known::Yes(true);
         let role = try_yes!(journal_of(&facts.server_unit, &facts.agent_unit, ready));
         let of = (role, facts.unit(role).yes().cloned().unwrap_or_default());
-        let now = clock::since_boot();
+        let now = clock::now();
         let keeps_exiting = lock(&self.exits).observe(now, of.1.restarts);
         if let Some(last) = &*lock(&self.journal)
             && last.of == of
-            && now.saturating_sub(last.at) < JOURNAL_CACHE_LIFETIME
+            && now - last.at < JOURNAL_CACHE_LIFETIME
         {
             return last.findings.clone();
         }

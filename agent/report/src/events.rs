@@ -6,7 +6,7 @@ use std::time::Duration;
 use muster_core::decide::heal::Remedy;
 use muster_core::decide::{Act, Outcome, Report};
 use muster_core::status::Status;
-use muster_core::types::{MusterStage, Phase, Rule, brief};
+use muster_core::types::{Instant, MusterStage, Phase, Rule, brief};
 
 /// The most Events that one machine creates in an hour.
 const MOST_PER_HOUR: usize = 60;
@@ -47,12 +47,12 @@ pub struct EventQueue {
     k3s: Option<String>,
     muster: Option<MusterStage>,
     /// The Events of the last hour, with their time since boot and whether they were delivered.
-    recent: VecDeque<(Duration, Event, bool)>,
+    recent: VecDeque<(Instant, Event, bool)>,
 }
 
 impl EventQueue {
     /// Queues the Events of a tick.
-    pub fn note(&mut self, now: Duration, report: &Report, status: &Status) {
+    pub fn note(&mut self, now: Instant, report: &Report, status: &Status) {
         let own = &*status.node.name;
         let mut found: Vec<(&str, &'static str, String)> = Vec::new();
         for (act, outcome) in &report.done {
@@ -117,8 +117,8 @@ impl EventQueue {
         found
     }
 
-    fn push(&mut self, now: Duration, event: Event) {
-        self.recent.retain(|(at, ..)| now.saturating_sub(*at) < HOUR);
+    fn push(&mut self, now: Instant, event: Event) {
+        self.recent.retain(|(at, ..)| now - *at < HOUR);
         // A remedy that lasts is repeated at every tick, with a text that counts seconds.
         let words = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
         let is_same = |other: &Event| {
@@ -132,9 +132,8 @@ impl EventQueue {
     }
 
     /// The oldest Event that was not delivered.
-    pub fn pending(&self, now: Duration) -> Option<&Event> {
-        let waits =
-            |(at, _, delivered): &&(Duration, Event, bool)| !delivered && now.saturating_sub(*at) < HOUR;
+    pub fn pending(&self, now: Instant) -> Option<&Event> {
+        let waits = |(at, _, delivered): &&(Instant, Event, bool)| !delivered && now - *at < HOUR;
         self.recent.iter().find(waits).map(|(_, event, _)| event)
     }
 
@@ -156,7 +155,7 @@ mod tests {
         Event { node: format!("node{node}"), reason: "Leaving", message: message.to_owned(), unix: 0 }
     }
 
-    fn deliver_all(queue: &mut EventQueue, now: Duration) -> usize {
+    fn deliver_all(queue: &mut EventQueue, now: Instant) -> usize {
         let mut deliver = || queue.pending(now).cloned().map(|event| queue.mark_delivered(&event));
         std::iter::from_fn(&mut deliver).count()
     }
@@ -164,19 +163,19 @@ mod tests {
     #[test]
     fn a_remedy_that_lasts_is_one_event() {
         let mut queue = EventQueue::default();
-        queue.push(Duration::ZERO, event(1, "silent for 9 s"));
-        assert_eq!(deliver_all(&mut queue, Duration::ZERO), 1);
-        queue.push(Duration::from_secs(1), event(1, "silent for 10 s"));
-        assert_eq!(deliver_all(&mut queue, Duration::from_secs(1)), 0);
+        queue.push(Instant::ZERO, event(1, "silent for 9 s"));
+        assert_eq!(deliver_all(&mut queue, Instant::ZERO), 1);
+        queue.push(Instant::from_secs(1), event(1, "silent for 10 s"));
+        assert_eq!(deliver_all(&mut queue, Instant::from_secs(1)), 0);
     }
 
     #[test]
     fn a_machine_creates_sixty_events_an_hour_at_most() {
         let mut queue = EventQueue::default();
-        (0..100).for_each(|node| queue.push(Duration::ZERO, event(node, "leaves")));
-        assert_eq!(deliver_all(&mut queue, Duration::ZERO), 60);
-        queue.push(HOUR, event(100, "leaves"));
-        assert_eq!(deliver_all(&mut queue, HOUR), 1);
+        (0..100).for_each(|node| queue.push(Instant::ZERO, event(node, "leaves")));
+        assert_eq!(deliver_all(&mut queue, Instant::ZERO), 60);
+        queue.push(Instant::ZERO + HOUR, event(100, "leaves"));
+        assert_eq!(deliver_all(&mut queue, Instant::ZERO + HOUR), 1);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::gossip::Role;
 use muster_core::status::{Status, StatusEvent, StatusPeer, StatusRevision};
-use muster_core::types::{Phase, Recovery, Rule, brief, counted, listed, recovery};
+use muster_core::types::{Instant, Phase, Recovery, Rule, brief, counted, listed, recovery};
 use muster_sys::edge::clock;
 use muster_sys::wrap::wrap;
 
@@ -135,7 +135,7 @@ pub struct History {
     /// The machine that has begun to restore a lost cluster.
     restorer: Option<String>,
     lacks_quorum: bool,
-    debt_ends: Duration,
+    debt_ends: Instant,
 }
 
 impl History {
@@ -160,7 +160,7 @@ impl History {
     }
 
     /// The events since the last status.
-    pub fn observe(&mut self, now: Duration, status: &Status) -> Vec<Decision> {
+    pub fn observe(&mut self, now: Instant, status: &Status) -> Vec<Decision> {
         let mut found = self.of_cluster(status);
         // Machines with the same change share a line.
         let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
@@ -300,8 +300,8 @@ impl History {
         .collect()
     }
 
-    fn can_afford(&mut self, now: Duration, most: u32) -> bool {
-        let can = self.debt_ends.saturating_sub(now) < COST * most;
+    fn can_afford(&mut self, now: Instant, most: u32) -> bool {
+        let can = self.debt_ends - now < COST * most;
         if can {
             self.debt_ends = self.debt_ends.max(now) + COST;
         }
@@ -364,8 +364,8 @@ mod tests {
 
         fn after(&mut self, change: impl FnOnce(&mut Status)) -> Vec<String> {
             change(&mut self.1);
-            let found = self.0.observe(Duration::ZERO, &self.1);
-            assert_eq!(self.0.observe(Duration::ZERO, &self.1), [], "an event is logged once");
+            let found = self.0.observe(Instant::ZERO, &self.1);
+            assert_eq!(self.0.observe(Instant::ZERO, &self.1), [], "an event is logged once");
             found.into_iter().map(|decision| decision.detail).collect()
         }
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use muster_sys::edge::clock;
 use muster_sys::edge::net::sockets;
 use muster_sys::edge::task::{Task, spawn};
@@ -58,9 +59,8 @@ impl Talk {
     }
 
     fn is_quiet(&self) -> bool {
-        let last = Duration::from_millis(self.last.load(Ordering::Relaxed));
-        !self.awaits_response.load(Ordering::Relaxed)
-            && quiet::is_safe_to_close(clock::since_boot().saturating_sub(last))
+        let last = Instant::from_millis(self.last.load(Ordering::Relaxed));
+        !self.awaits_response.load(Ordering::Relaxed) && quiet::is_safe_to_close(clock::now() - last)
     }
 }
 

@@ -36,8 +36,8 @@ fn may_await_response(connection: &Activity) -> bool {
 }
 
 pub(super) async fn wait_until(is_quiet: impl Fn() -> bool, at_most: Duration) {
-    let until = clock::since_boot() + at_most;
-    while clock::since_boot() < until && !is_quiet() {
+    let until = clock::now() + at_most;
+    while clock::now() < until && !is_quiet() {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -6,8 +6,8 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use hyper::{Method, Request, Response, StatusCode};
-use muster_core::types::lock;
 use muster_core::types::web_traffic::{BALANCER_DRAIN_TIME, WebTraffic};
+use muster_core::types::{Instant, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::serve::{Body, PendingResponse, response};
 
@@ -31,35 +31,35 @@ struct ReadyState {
     /// None until this agent has checked: after a restart it must not send connections away.
     serves: Option<bool>,
     /// Since when this machine has been leaving the cluster: it takes no new connections.
-    goes: Option<Duration>,
+    goes: Option<Instant>,
     /// Until when the server waits before it stops; none while it does not want to.
-    leaves: Option<Duration>,
-    asked_by_muster: Option<Duration>,
-    asked_by_others: Option<Duration>,
+    leaves: Option<Instant>,
+    asked_by_muster: Option<Instant>,
+    asked_by_others: Option<Instant>,
     /// None until this agent has judged. The ports alone decide until then.
     web: Option<WebTraffic>,
     /// Since when `web` has had its value.
-    web_since: Duration,
-    asked_for_web: Option<Duration>,
+    web_since: Instant,
+    asked_for_web: Option<Instant>,
 }
 
 /// The time that balancers need to send their clients elsewhere.
 struct Drain {
     takes: Duration,
     /// Since when they have been told to; `None` if they have not.
-    began: Option<Duration>,
+    began: Option<Instant>,
 }
 
-fn is_recent(check: Option<Duration>, now: Duration) -> bool {
-    check.is_some_and(|at| now.saturating_sub(at) < BALANCER_TIMEOUT)
+fn is_recent(check: Option<Instant>, now: Instant) -> bool {
+    check.is_some_and(|at| now - at < BALANCER_TIMEOUT)
 }
 
 impl ReadyState {
-    fn is_ready(&self, now: Duration) -> bool {
+    fn is_ready(&self, now: Instant) -> bool {
         self.serves == Some(true) && self.goes.is_none() && self.announced_stop(now).is_none()
     }
 
-    fn takes_web_traffic(&self, now: Duration) -> bool {
+    fn takes_web_traffic(&self, now: Instant) -> bool {
         match self.web {
             Some(WebTraffic::Refused) => false,
             Some(WebTraffic::Accepted) => self.announced_stop(now).is_none(),
@@ -67,18 +67,18 @@ impl ReadyState {
         }
     }
 
-    fn set_web(&mut self, web: WebTraffic, now: Duration) {
+    fn set_web(&mut self, web: WebTraffic, now: Instant) {
         if self.web.replace(web) != Some(web) {
             self.web_since = now;
         }
     }
 
-    fn announced_stop(&self, now: Duration) -> Option<Duration> {
+    fn announced_stop(&self, now: Instant) -> Option<Instant> {
         self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
     /// Whether it may stop now. The first call announces that it wants to.
-    fn may_stop(&mut self, now: Duration) -> bool {
+    fn may_stop(&mut self, now: Instant) -> bool {
         if let Some(until) = self.announced_stop(now) {
             return now >= until;
         }
@@ -91,7 +91,7 @@ impl ReadyState {
         until.is_none_or(|until| now >= until)
     }
 
-    fn api_drain(&self, now: Duration) -> Option<Drain> {
+    fn api_drain(&self, now: Instant) -> Option<Drain> {
         let takes = if is_recent(self.asked_by_others, now) {
             BALANCER_DRAIN_TIME
         } else if is_recent(self.asked_by_muster, now) {
@@ -102,7 +102,7 @@ impl ReadyState {
         (self.serves == Some(true)).then_some(Drain { takes, began: self.goes })
     }
 
-    fn web_drain(&self, now: Duration) -> Option<Drain> {
+    fn web_drain(&self, now: Instant) -> Option<Drain> {
         let began = match self.web? {
             WebTraffic::Refused => Some(self.web_since),
             WebTraffic::Accepted => None,
@@ -125,26 +125,26 @@ impl Ready {
     pub fn set(&self, serves: bool, goes: bool) {
         let mut state = self.state();
         state.serves = Some(serves);
-        state.goes = goes.then(|| state.goes.unwrap_or_else(clock::since_boot));
+        state.goes = goes.then(|| state.goes.unwrap_or_else(clock::now));
     }
 
     pub fn set_web(&self, web: WebTraffic) {
-        self.state().set_web(web, clock::since_boot());
+        self.state().set_web(web, clock::now());
     }
 
     /// Whether a balancer checks a web port of this machine.
     pub fn is_web_balanced(&self) -> bool {
-        is_recent(self.state().asked_for_web, clock::since_boot())
+        is_recent(self.state().asked_for_web, clock::now())
     }
 
     pub fn is_stop_announced(&self) -> bool {
-        self.state().announced_stop(clock::since_boot()).is_some()
+        self.state().announced_stop(clock::now()).is_some()
     }
 
     /// Whether k3s may be stopped: balancers have sent their connections elsewhere, or there are none. The
     /// first call announces it.
     pub fn may_stop(&self) -> bool {
-        self.state().may_stop(clock::since_boot())
+        self.state().may_stop(clock::now())
     }
 
     /// Records that k3s was stopped and will start again.
@@ -152,7 +152,7 @@ impl Ready {
         let mut state = self.state();
         (state.serves, state.leaves) = (Some(false), None);
         if state.web == Some(WebTraffic::Accepted) {
-            state.set_web(WebTraffic::Refused, clock::since_boot());
+            state.set_web(WebTraffic::Refused, clock::now());
         }
     }
 
@@ -161,7 +161,7 @@ impl Ready {
         if request.uri().path() != PATH || !CHECK_METHODS.contains(request.method()) {
             return None;
         }
-        let now = clock::since_boot();
+        let now = clock::now();
         let mut state = self.state();
         state.serves?;
         match request.uri().query() {
@@ -182,7 +182,7 @@ impl Ready {
     }
 
     fn check_web_port(&self, at: SocketAddr) -> PendingResponse {
-        let now = clock::since_boot();
+        let now = clock::now();
         let mut state = self.state();
         state.asked_for_web = Some(now);
 
@@ -203,8 +203,8 @@ fn respond(is_ready: bool) -> Response<Body> {
 mod tests {
     use super::*;
 
-    const fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    const fn at(seconds: u64) -> Instant {
+        Instant::from_secs(seconds)
     }
 
     #[test]

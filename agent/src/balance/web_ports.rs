@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -37,13 +38,13 @@ pub async fn accepts_connections(at: SocketAddr) -> bool {
 /// notice a change of the ingress first.
 #[derive(Debug, Default)]
 pub struct PortHistory {
-    open_since: Option<Duration>,
-    last_open: Option<Duration>,
+    open_since: Option<Instant>,
+    last_open: Option<Instant>,
 }
 
 impl PortHistory {
     /// Records a check. Returns whether the port is open; `None` while that is changing.
-    pub fn record(&mut self, now: Duration, is_open: bool) -> Option<bool> {
+    pub fn record(&mut self, now: Instant, is_open: bool) -> Option<bool> {
         if !is_open {
             self.open_since = None;
             return self.last_open.is_none_or(|at| now >= at + CLOSING_PERIOD).then_some(false);
@@ -71,7 +72,7 @@ mod tests {
         ];
 
         for (second, is_open, expected) in checks {
-            assert_eq!(history.record(Duration::from_secs(second), is_open), expected, "at {second} s");
+            assert_eq!(history.record(Instant::from_secs(second), is_open), expected, "at {second} s");
         }
     }
 }

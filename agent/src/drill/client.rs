@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use muster_core::k3s::{K3sRole, lease};
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 use muster_k3s::Paths;
 use muster_kube::{KubeApi, KubeError};
 use muster_sys::edge::clock;
@@ -36,14 +36,14 @@ pub struct Answers {
     pub longest_wait_ms: u64,
     /// When the current run of failed requests began.
     #[serde(skip)]
-    since: Option<Duration>,
+    since: Option<Instant>,
 }
 
 impl Answers {
-    fn record(&mut self, sent: Duration, ended: Duration, good: bool) {
+    fn record(&mut self, sent: Instant, ended: Instant, good: bool) {
         let since = *self.since.get_or_insert(sent);
         self.asked += 1;
-        self.longest_wait_ms = self.longest_wait_ms.max(ended.saturating_sub(since).as_millis() as u64);
+        self.longest_wait_ms = self.longest_wait_ms.max((ended - since).as_millis() as u64);
         if good {
             self.since = None;
         } else {
@@ -166,8 +166,8 @@ impl DrillClient {
         let Some(before) = first.as_ref().filter(|seen| seen.holder.is_some()) else {
             return Ok((first, false));
         };
-        let until = clock::since_boot() + HOLDER_TIMEOUT;
-        while clock::since_boot() < until {
+        let until = clock::now() + HOLDER_TIMEOUT;
+        while clock::now() < until {
             tokio::time::sleep(ROUND_PAUSE).await;
             let seen = self.read_lease().await?;
             if seen.as_ref().is_none_or(|seen| seen.holder.is_none()) {
@@ -205,10 +205,10 @@ impl DrillClient {
     async fn turn(&mut self, seen: &mut ClientReport) -> bool {
         let http = Http::new();
         let Ok(api) = self.api(&http) else { return false };
-        let sent = clock::since_boot();
+        let sent = clock::now();
         let read = api.lease(LEASE).await;
         let answers = !matches!(read, Known::Unknown(_));
-        seen.reads.record(sent, clock::since_boot(), answers);
+        seen.reads.record(sent, clock::now(), answers);
         if let Known::Yes(lease) = read {
             self.last = Some(lease);
         }
@@ -216,12 +216,12 @@ impl DrillClient {
             return answers;
         };
         // A failed read has held this write up. Without that time, an outage would seem seconds shorter.
-        let sent = if answers { clock::since_boot() } else { sent };
+        let sent = if answers { clock::now() } else { sent };
         let written =
             api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
         // An earlier, unanswered write succeeded after all. The next round reads it.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
-            seen.writes.record(sent, clock::since_boot(), written.is_ok());
+            seen.writes.record(sent, clock::now(), written.is_ok());
         }
         answers && written.is_ok()
     }
@@ -238,16 +238,15 @@ mod tests {
     #[test]
     fn a_wait_lasts_from_the_first_request_to_the_first_good_answer() {
         let mut answers = Answers::default();
-        let mut record = |sent, ended, good| {
-            answers.record(Duration::from_millis(sent), Duration::from_millis(ended), good)
-        };
+        let mut record =
+            |sent, ended, good| answers.record(Instant::from_millis(sent), Instant::from_millis(ended), good);
         record(0, 10, true);
         record(200, 1_200, false);
         record(1_400, 1_500, false);
         record(1_700, 1_750, true);
         record(2_000, 2_020, true);
         assert_eq!((answers.asked, answers.failed, answers.longest_wait_ms), (5, 2, 1_550));
-        answers.record(Duration::from_secs(3), Duration::from_secs(6), false);
+        answers.record(Instant::from_secs(3), Instant::from_secs(6), false);
         assert_eq!(answers.longest_wait_ms, 3_000, "one that was never answered counts, too");
     }
 }

@@ -7,7 +7,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::types::{Rule, Why};
+use muster_core::types::{Instant, Rule, Why};
 use muster_sys::edge::net::netif::{self, Address, Choice};
 
 use super::Real;
@@ -21,9 +21,9 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct AddressWatch {
     /// The node's address as it was first seen, with its interface and prefix.
     first: Option<Address>,
-    checked: Duration,
+    checked: Instant,
     /// The change at the last check, and since when it has been there.
-    change: Option<(Change, Duration)>,
+    change: Option<(Change, Instant)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ impl AddressWatch {
 }
 
 impl Real {
-    pub(super) fn watch_address(&mut self, now: Duration) {
+    pub(super) fn watch_address(&mut self, now: Instant) {
         let (node, watch) = (&self.node, &mut self.address_watch);
         if watch.first.is_some() && now < watch.checked + INTERVAL {
             return;
@@ -157,7 +157,7 @@ mod tests {
     fn a_change_counts_only_once_it_has_lasted() {
         let mut watch = AddressWatch::default();
         let mut restarts_at = |second, change| {
-            watch.checked = Duration::from_secs(second);
+            watch.checked = Instant::from_secs(second);
             watch.record(change);
             watch.needs_restart()
         };

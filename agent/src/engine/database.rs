@@ -11,7 +11,7 @@ use muster_core::decide::{cluster_of, tasks};
 use muster_core::engine::Outcome;
 use muster_core::ledger::Record;
 use muster_core::status::StatusDatastore;
-use muster_core::types::{ClusterId, Known, Secret, lock};
+use muster_core::types::{ClusterId, Instant, Known, Secret, lock};
 use muster_database::DatabaseAddress;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
@@ -43,7 +43,7 @@ struct Revision {
     cluster: Option<ClusterId>,
     known: i64,
     /// The saved revision, and when it was saved.
-    saved: Option<(i64, Duration)>,
+    saved: Option<(i64, Instant)>,
     /// Whether the last inspection found another database. A single one may have reached a lagging replica.
     doubted: bool,
 }
@@ -73,8 +73,8 @@ impl Revision {
     /// Records the highest revision, and saves it once a minute.
     fn record(&mut self, now: i64) {
         self.known = now;
-        let at = clock::since_boot();
-        if self.saved.is_some_and(|(saved, since)| saved == now || at.saturating_sub(since) < SAVE_INTERVAL) {
+        let at = clock::now();
+        if self.saved.is_some_and(|(saved, since)| saved == now || at - since < SAVE_INTERVAL) {
             return;
         }
         let Some(cluster) = &self.cluster else { return };
@@ -135,12 +135,7 @@ impl Database {
     }
 
     /// The reading for a tick. Results from before this machine knew its cluster are dropped.
-    pub(super) fn read(
-        &mut self,
-        now: Duration,
-        record: &Record,
-        settings: &Settings,
-    ) -> Known<DatabaseSeen> {
+    pub(super) fn read(&mut self, now: Instant, record: &Record, settings: &Settings) -> Known<DatabaseSeen> {
         if !self.is_used() {
             return Known::Absent;
         }
@@ -153,7 +148,7 @@ impl Database {
         if tasks::inspects_database(record, settings) { self.seen(now) } else { uninspected() }
     }
 
-    pub(super) fn seen(&self, now: Duration) -> Known<DatabaseSeen> {
+    pub(super) fn seen(&self, now: Instant) -> Known<DatabaseSeen> {
         self.probe.get(now).unwrap_or_else(uninspected)
     }
 
@@ -166,7 +161,7 @@ impl Database {
         });
     }
 
-    pub(super) fn status(&self, now: Duration) -> Option<StatusDatastore> {
+    pub(super) fn status(&self, now: Instant) -> Option<StatusDatastore> {
         let settings = self.settings.as_ref()?;
         let seen = self.seen(now);
         Some(StatusDatastore {
@@ -180,7 +175,7 @@ impl Database {
 
     /// Requests the right to create the cluster, taking it from the named machine, which is permanently gone.
     pub(super) async fn hold(&self, me: &Founder, instead: Option<&str>) -> anyhow::Result<Outcome> {
-        let founder = self.seen(clock::since_boot()).yes().and_then(|seen| seen.founder.clone());
+        let founder = self.seen(clock::now()).yes().and_then(|seen| seen.founder.clone());
         let place = self.place().context("cannot read the database")?;
         if let Some(gone) = founder.filter(|founder| Some(&*founder.node) == instead) {
             muster_database::free(&place, &gone).await.into_result()?;

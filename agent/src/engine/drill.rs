@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Hold, Off};
 use muster_core::k3s::K3sRole;
-use muster_core::types::chain;
+use muster_core::types::{Instant, chain};
 use muster_sys::edge::{clock, fs};
 
 use super::Real;
@@ -28,7 +28,7 @@ pub(super) async fn begins(run_dir: &Path) {
 
 impl Real {
     /// The current drill, if any.
-    pub(super) fn drill(&self, now: Duration) -> Option<Hold> {
+    pub(super) fn drill(&self, now: Instant) -> Option<Hold> {
         let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
         Hold::read(&text, now, self.settings.healing.grace)
     }
@@ -36,7 +36,7 @@ impl Real {
     /// Deletes the file of a finished or unreadable drill.
     pub(super) fn delete_finished_drill(&self) {
         let file = fs::known_there(&requests::path::<Hold>(&self.settings.run_dir));
-        if !file.is_absent() && self.drill(clock::since_boot()).is_none() {
+        if !file.is_absent() && self.drill(clock::now()).is_none() {
             tracing::info!("the drill is over");
             requests::finish::<Hold>(&self.settings.run_dir);
         }
@@ -44,7 +44,7 @@ impl Real {
 
     /// Ends a drill before the agent exits, because nothing else would start k3s again.
     pub(super) async fn end_drill(&self) {
-        let Some(hold) = self.drill(clock::since_boot()) else { return };
+        let Some(hold) = self.drill(clock::now()) else { return };
         requests::finish::<Hold>(&self.settings.run_dir);
         if hold.off != Off::Address
             && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await

@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_config::{Env, Flags, Loaded};
 use muster_core::decide::K3sSeen;
@@ -16,7 +15,7 @@ use muster_core::feature::{Feature, View};
 use muster_core::gossip::{PeerView, Signer};
 use muster_core::ledger::Record;
 use muster_core::status::Status;
-use muster_core::types::{NodeId, Secret, Why};
+use muster_core::types::{Instant, NodeId, Secret, Why};
 use muster_sys::edge::fs::state::AnyStateFile;
 
 use super::context::{Context, Controls};
@@ -92,7 +91,7 @@ pub(crate) struct Launch<'a> {
 /// The kernel's readings that a driver needs for its own.
 #[derive(Clone, Copy)]
 pub(crate) struct Tick<'a> {
-    pub(crate) now: Duration,
+    pub(crate) now: Instant,
     pub(crate) record: &'a Record,
     pub(crate) peers: &'a PeerView,
     pub(crate) k3s: &'a K3sSeen,

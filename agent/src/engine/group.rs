@@ -10,7 +10,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use muster_core::config::Settings;
 use muster_core::decide::group::{self, Answers, GroupSeen};
 use muster_core::decide::{Observed, Plan};
-use muster_core::types::{Known, NodeId};
+use muster_core::types::{Instant, Known, NodeId};
 use muster_discovery::cloud::Cloud;
 use muster_k3s::{Paths, provider_id};
 use muster_sys::edge::clock;
@@ -18,7 +18,7 @@ use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use muster_sys::edge::fs::{self, FsError};
 use muster_sys::edge::http::serve::{Body, response};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use super::neighbours::NeighbourCheck;
 use super::settings_check::SettingsCheck;
@@ -82,7 +82,7 @@ impl Group {
         }
     }
 
-    pub(super) fn read(&self, now: Duration) -> GroupSeen {
+    pub(super) fn read(&self, now: Instant) -> GroupSeen {
         let seen = self.link.get(now).group;
         GroupSeen {
             is_new: !self.is_arrival_saved,
@@ -120,7 +120,7 @@ impl Group {
     }
 
     pub(super) fn write_provider_id(&self, paths: &Paths, is_member: bool) -> Result<(), FsError> {
-        match self.link.get(clock::since_boot()).provider_id {
+        match self.link.get(clock::now()).provider_id {
             Some(id) => provider_id::write(paths, &id),
             None if is_member => Ok(()),
             // An image may contain the ID of the machine that it was made from.
@@ -170,7 +170,7 @@ impl Sensor for CloudLink {
         }
 
         let answers = *self.answers.borrow_and_update();
-        if let Ok(group) = cloud.watch_group(answers, Instant::now()).await {
+        if let Ok(group) = cloud.watch_group(answers, tokio::time::Instant::now()).await {
             output.publish(CloudReading { provider_id: self.provider_id.clone(), group: Some(group) });
         } else {
             output.amend(CloudReading::withdraw_consent);
@@ -201,7 +201,7 @@ mod tests {
     }
 
     fn is_consent_due(group: &Group) -> bool {
-        group.read(Duration::ZERO).due_consent.is_some()
+        group.read(Instant::ZERO).due_consent.is_some()
     }
 
     #[test]

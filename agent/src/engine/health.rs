@@ -1,10 +1,9 @@
 //! The sensors that watch how well the local k3s and its workloads run.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use muster_core::decide::change::Check;
-use muster_core::types::lock;
+use muster_core::types::{Instant, lock};
 use tokio::sync::Notify;
 
 use super::report::out_of_memory::{K3sDeaths, ShortageCheck};
@@ -36,7 +35,7 @@ impl Health {
     }
 
     /// The minor version of etcd's cluster.
-    pub(crate) fn etcd_version(&self, now: Duration) -> Option<u32> {
+    pub(crate) fn etcd_version(&self, now: Instant) -> Option<u32> {
         self.vitals.get(now).etcd_version()
     }
 }

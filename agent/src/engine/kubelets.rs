@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use muster_core::types::chain;
+use muster_core::types::{Instant, chain};
 use muster_kube::KubeReader;
 use muster_sys::edge::clock;
 
@@ -16,18 +16,18 @@ const PAUSE_PER_LEASE: Duration = Duration::from_millis(20);
 struct Renewal {
     version: String,
     /// On this machine's clock, because the kubelet's may be wrong.
-    first_seen: Duration,
+    first_seen: Instant,
 }
 
 #[derive(Default)]
 pub(crate) struct KubeletLeases {
     renewals: BTreeMap<String, Renewal>,
-    listed: Duration,
+    listed: Instant,
 }
 
 impl KubeletLeases {
     pub(crate) async fn refresh(&mut self, api: &KubeReader<'_>) {
-        let now = clock::since_boot();
+        let now = clock::now();
         let count = u32::try_from(self.renewals.len()).unwrap_or(u32::MAX);
         if now < self.listed + PAUSE_PER_LEASE * count {
             return;
@@ -42,7 +42,7 @@ impl KubeletLeases {
         }
     }
 
-    fn record_versions(&mut self, versions: BTreeMap<String, String>, now: Duration) {
+    fn record_versions(&mut self, versions: BTreeMap<String, String>, now: Instant) {
         self.listed = now;
         self.renewals.retain(|name, renewal| versions.get(name) == Some(&renewal.version));
 
@@ -53,7 +53,7 @@ impl KubeletLeases {
 
     /// The names of the overdue Nodes that fell silent last.
     pub(crate) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
-        let measure_silence = |renewal: &Renewal| self.listed.saturating_sub(renewal.first_seen);
+        let measure_silence = |renewal: &Renewal| self.listed - renewal.first_seen;
 
         let mut overdue = Vec::from_iter(&self.renewals);
         overdue.retain(|(_, renewal)| OVERDUE.contains(&measure_silence(renewal)));
@@ -71,7 +71,7 @@ mod tests {
         let mut leases = KubeletLeases::default();
         let mut find_overdue = |seconds, a: &str, b: &str| {
             let versions = [("a".to_owned(), a.to_owned()), ("b".to_owned(), b.to_owned())];
-            leases.record_versions(versions.into(), Duration::from_secs(seconds));
+            leases.record_versions(versions.into(), Instant::from_secs(seconds));
             leases.list_overdue(1).pop_first()
         };
 

@@ -24,7 +24,7 @@ use std::time::Duration;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use muster_config::HELD_BY_K3S;
-use muster_core::types::lock;
+use muster_core::types::{Instant, lock};
 use muster_k3s::backup::exchange::AT_MOST;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::serve::{
@@ -52,7 +52,7 @@ pub(crate) struct Listener {
     server: Option<HttpServer>,
     pub(crate) ready: Arc<Ready>,
     refused: Arc<Mutex<Option<BTreeSet<IpAddr>>>>,
-    reboot_began: Option<Duration>,
+    reboot_began: Option<Instant>,
     wake: Arc<Notify>,
 }
 
@@ -108,11 +108,11 @@ impl Listener {
     }
 
     pub(super) fn note_reboot(&mut self) {
-        self.reboot_began = Some(clock::since_boot());
+        self.reboot_began = Some(clock::now());
     }
 
     pub(crate) fn is_rebooting(&self) -> bool {
-        self.reboot_began.is_some_and(|at| clock::since_boot().saturating_sub(at) < SHUTDOWN_TIMEOUT)
+        self.reboot_began.is_some_and(|at| clock::now() - at < SHUTDOWN_TIMEOUT)
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::decide::group::Neighbours;
 use muster_core::decide::{Observed, tasks};
-use muster_core::types::server_url;
+use muster_core::types::{Instant, server_url};
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::http::Http;
 use tokio::task::JoinSet;
@@ -21,7 +21,7 @@ const MOST_AT_ONCE: usize = 64;
 pub(super) struct NeighbourCheck {
     pub(super) found: Neighbours,
     job: Job<Neighbours>,
-    asked_at: Option<Duration>,
+    asked_at: Option<Instant>,
 }
 
 impl Real {

@@ -10,7 +10,7 @@ use muster_core::decide::{AnnulRequest, HealReadings, HostSeen, NodeFacts, Readi
 use muster_core::founding::PermissionSeen;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{ClusterId, Rule, Why, lock};
+use muster_core::types::{ClusterId, Instant, Rule, Why, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::net::netif;
 
@@ -21,7 +21,7 @@ use crate::engine::requests::{current, reported};
 
 impl Real {
     pub(super) async fn read(&mut self) -> Readings {
-        let now = clock::since_boot();
+        let now = clock::now();
         let record = lock(&self.ledger).record().clone();
         let mut peers = (**self.peers.view.borrow_and_update()).clone();
         peers.counters = self.peers.gossip.counters();
@@ -120,7 +120,7 @@ impl Real {
         self.host.warnings().into_iter().chain(duplicates).chain(of_k3s).collect()
     }
 
-    fn host_seen(&mut self, now: Duration, peers: &PeerView, record: &Record) -> HostSeen {
+    fn host_seen(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);
         // A member's k3s runs already, or must start whatever the state of its host.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
@@ -161,7 +161,7 @@ impl Real {
     /// Reads the other requests of operators. `notice` is the cloud's termination notice.
     fn read_requests(
         &self,
-        now: Duration,
+        now: Instant,
         record: &Record,
         notice: Option<String>,
         faults: &mut Vec<Why>,

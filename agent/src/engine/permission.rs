@@ -21,8 +21,8 @@ pub(crate) fn request_opening(
     restore: Option<OrderedRestore>,
 ) -> anyhow::Result<()> {
     let is_alone = restore.as_ref().is_some_and(|restore| restore.is_alone);
-    let until = clock::since_boot() + if is_alone { LONE_REQUEST_LIFETIME } else { REQUEST_LIFETIME };
-    let until_ms = u64::try_from(until.as_millis()).unwrap_or(u64::MAX);
+    let until = clock::now() + if is_alone { LONE_REQUEST_LIFETIME } else { REQUEST_LIFETIME };
+    let until_ms = u64::try_from(until.since_origin().as_millis()).unwrap_or(u64::MAX);
     let (restores, replaces, is_copy) =
         restore.map_or((None, None, false), |one| (Some(one.backup), one.replaces, one.is_copy));
     let request =
@@ -42,6 +42,7 @@ pub(crate) struct OrderedRestore {
 mod tests {
     use muster_core::founding::testing::certificate;
     use muster_core::ledger::Record;
+    use muster_core::types::Instant;
 
     use super::*;
 
@@ -61,7 +62,7 @@ mod tests {
         request_opening(directory.path(), 1, "the rack burnt", None).unwrap();
         assert_eq!(given(&record).as_deref(), Some("the rack burnt"));
         let until = requests::read::<OpenRequest>(directory.path()).required("").unwrap().until_ms;
-        let left = Duration::from_millis(until) - clock::since_boot();
+        let left = Instant::from_millis(until) - clock::now();
         assert!(REQUEST_LIFETIME / 2 < left && left <= REQUEST_LIFETIME, "{left:?}");
 
         request_opening(directory.path(), 1, "again", None).unwrap();

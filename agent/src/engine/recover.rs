@@ -18,7 +18,7 @@ use muster_core::engine::Outcome;
 use muster_core::gossip::{PeerView, Role};
 use muster_core::k3s::step::step;
 use muster_core::ledger::{Data, Record, RecoveryStep};
-use muster_core::types::{Known, LogEnd, brief, chain, lock};
+use muster_core::types::{Instant, Known, LogEnd, brief, chain, lock};
 use muster_k3s::Paths;
 use muster_k3s::backup::snapshot;
 use muster_k3s::config::place;
@@ -78,7 +78,7 @@ pub(super) struct EtcdFiles {
 #[derive(Default)]
 pub(super) struct Reset {
     job: Job<anyhow::Result<()>>,
-    begun: Option<Duration>,
+    begun: Option<Instant>,
     failure: Option<String>,
     /// The machine that has the right to restore the cluster.
     pub(super) restorer: Option<String>,
@@ -97,7 +97,7 @@ pub(super) struct Reset {
     /// The backup that `failure` is about.
     backup: String,
     /// When etcd's files were last read.
-    log: Option<(Duration, EtcdFiles)>,
+    log: Option<(Instant, EtcdFiles)>,
 }
 
 impl Reset {
@@ -132,7 +132,7 @@ impl Reset {
         work: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
         if self.job.begin(wake, work) {
-            (self.begun, self.failure) = (Some(clock::since_boot()), None);
+            (self.begun, self.failure) = (Some(clock::now()), None);
         }
     }
 
@@ -157,7 +157,7 @@ impl Reset {
             self.awaits_release = false;
             self.failure = None;
         }
-        let since = self.begun.map(|begun| clock::since_boot().saturating_sub(begun));
+        let since = self.begun.map(|begun| clock::now() - begun);
         if let Some(cause) = self.failure.clone() {
             return ResetSeen::Failed(cause, since);
         }
@@ -184,14 +184,14 @@ impl Real {
     /// The result is cached, because each file of the log has 64 MB.
     pub(super) async fn read_etcd_log(
         &mut self,
-        now: Duration,
+        now: Instant,
         record: &Record,
         k3s: &K3sSeen,
         peers: &PeerView,
     ) -> EtcdFiles {
         match self.reset.log {
             _ if !tasks::reads_etcd_log(record, k3s, peers) => EtcdFiles::default(),
-            Some((at, files)) if now.saturating_sub(at) < LOG_INTERVAL => files,
+            Some((at, files)) if now - at < LOG_INTERVAL => files,
             _ => {
                 let member = self.k3s.paths.data_dir.join("server/db/etcd/member");
                 let logs = member.join("wal");
@@ -201,7 +201,7 @@ impl Real {
                     revision: snapshot::read_revision(&member.join("snap/db")).ok(),
                 };
                 let files = tokio::task::spawn_blocking(read).await.unwrap_or_default();
-                self.reset.log = Some((clock::since_boot(), files));
+                self.reset.log = Some((clock::now(), files));
                 files
             }
         }
@@ -284,8 +284,8 @@ impl Real {
 pub(super) async fn start(init: &dyn Init, log: &Path) -> anyhow::Result<()> {
     init.reload().await?;
     init.start(reset::SERVICE).await?;
-    let until = clock::since_boot() + START_TIMEOUT;
-    while clock::since_boot() < until {
+    let until = clock::now() + START_TIMEOUT;
+    while clock::now() < until {
         let up = init
             .state(reset::SERVICE)
             .await

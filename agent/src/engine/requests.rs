@@ -100,8 +100,7 @@ pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -
 fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) -> bool {
     let file = fs::known_metadata(&path::<R>(directory)).assume_absent("the file has just been read");
     let written_unix = file.map(|file| file.mtime());
-    request
-        .counts(record, ReadAt { since_boot: clock::since_boot(), unix: clock::wall_seconds(), written_unix })
+    request.counts(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })
 }
 
 /// Deletes the requests that are over. An unreadable one is kept.

@@ -1,18 +1,17 @@
 //! Planned restarts on this machine: what makes one due, and carrying it out.
 
-use std::time::Duration;
-
 use muster_core::decide::change::Wellness;
 use muster_core::decide::heal::RestartSeen;
 use muster_core::engine::{Outcome, World};
 use muster_core::gossip::Claim;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
+use muster_core::types::Instant;
 
 use super::Real;
 
 impl Real {
-    pub(super) fn read_restarts(&mut self, now: Duration, record: &Record) -> RestartSeen {
+    pub(super) fn read_restarts(&mut self, now: Instant, record: &Record) -> RestartSeen {
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         RestartSeen {
             leaf_ends: self.k3s.leaf_ends(),

@@ -64,7 +64,7 @@ impl Real {
 
     /// Without a server to ask, the database shows whether the cluster is new, and whether it encrypts.
     fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
-        let (paths, database) = (&self.k3s.paths, self.database.seen(clock::since_boot()));
+        let (paths, database) = (&self.k3s.paths, self.database.seen(clock::now()));
         let by_default =
             encryption::is_wanted_when_new(&own::with_users_keys(&self.settings.k3s, paths).0, paths);
         // k3s is not started while the database does not answer.

@@ -13,7 +13,7 @@ use muster_core::decide::Observed;
 use muster_core::decide::new_settings::{
     CheckResult, DueChecks, find_database_fault, gives_up_rehearsal, list_due_checks,
 };
-use muster_core::types::{CaHash, ClusterId, Known, Secret, server_url};
+use muster_core::types::{CaHash, ClusterId, Instant, Known, Secret, server_url};
 use muster_k3s::backup::drill;
 use muster_k3s::backup::rehearsal::Rehearsal;
 use muster_k3s::source_check::check_named_release;
@@ -36,7 +36,7 @@ pub(super) struct SettingsCheck {
     due: DueChecks,
     flags_failure: Option<String>,
     rehearsals: u32,
-    began: Duration,
+    began: Instant,
     password_server: watch::Receiver<Option<IpAddr>>,
     rehearsal: Rehearsal,
     settings: Settings,
@@ -66,7 +66,7 @@ impl Real {
                 due,
                 flags_failure: None,
                 rehearsals: 0,
-                began: clock::since_boot(),
+                began: clock::now(),
                 password_server: self.group.password_server.subscribe(),
                 rehearsal: Rehearsal::of(&self.settings, &revision.cloned().unwrap_or_default()),
                 settings: self.settings.clone(),
@@ -149,7 +149,7 @@ impl SettingsCheck {
             }
             Err(cause) => {
                 tracing::warn!("the rehearsal of this machine's flags has no result: {cause:#}");
-                if !gives_up_rehearsal(self.rehearsals, clock::since_boot().saturating_sub(self.began)) {
+                if !gives_up_rehearsal(self.rehearsals, clock::now() - self.began) {
                     return Err(cause);
                 }
                 tracing::warn!(

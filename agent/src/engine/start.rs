@@ -127,7 +127,7 @@ pub(super) async fn assemble(
     let speaks = gossips_at_start(settings, address, lock(&ledger).record());
     let gossip = start_gossip(settings, speaks, address, network, gossip_signer, &ledger).await?;
     // The listening time starts here, however long the rest takes.
-    let started = clock::since_boot();
+    let started = clock::now();
     let view = gossip.view();
     let wake = Arc::new(Notify::new());
     let http = Arc::new(Http::new());
@@ -356,9 +356,9 @@ fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
         });
     }
     drop(found);
-    let end = clock::since_boot() + within;
+    let end = clock::now() + within;
     let mut all = Vec::new();
-    while let Ok(some) = answers.recv_timeout(end.saturating_sub(clock::since_boot())) {
+    while let Ok(some) = answers.recv_timeout(end - clock::now()) {
         all.extend(some);
     }
     all

@@ -61,9 +61,7 @@ impl BackupStore {
         if finder.store.is_none() {
             return Known::Absent;
         }
-        self.search
-            .get(clock::since_boot())
-            .unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
+        self.search.get(clock::now()).unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
     }
 }
 

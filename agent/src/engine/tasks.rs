@@ -48,7 +48,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use muster_core::types::{Rule, Why, lock};
+use muster_core::types::{Instant, Rule, Why, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::task::{Task, spawn};
 use tokio::sync::{Notify, oneshot, watch};
@@ -58,20 +58,20 @@ const RESTART_DELAY: Duration = Duration::from_secs(5);
 const REPORT_PERIOD: Duration = Duration::from_secs(86_400);
 
 /// When and where any task last panicked. The message is left out, because it may quote a secret.
-static LAST_PANIC: Mutex<Option<(Duration, String)>> = Mutex::new(None);
+static LAST_PANIC: Mutex<Option<(Instant, String)>> = Mutex::new(None);
 
 /// Makes [`last_panic`] report the panics of this process.
 pub(crate) fn record_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let place = panic.location().map_or_else(String::new, ToString::to_string);
-        *lock(&LAST_PANIC) = Some((clock::since_boot(), place));
+        *lock(&LAST_PANIC) = Some((clock::now(), place));
         print(panic);
     }));
 }
 
-pub(super) fn last_panic(now: Duration) -> Option<Why> {
-    let (_, place) = lock(&LAST_PANIC).clone().filter(|(at, _)| now.saturating_sub(*at) < REPORT_PERIOD)?;
+pub(super) fn last_panic(now: Instant) -> Option<Why> {
+    let (_, place) = lock(&LAST_PANIC).clone().filter(|(at, _)| now - *at < REPORT_PERIOD)?;
     Some(Why::new(
         Rule::TaskFailed,
         format!("a background task of Muster failed at {place}"),
@@ -101,7 +101,7 @@ pub(crate) trait Sensor: Send + 'static {
 /// A probe's latest reading, and when it was taken.
 #[derive(Clone)]
 pub(crate) struct Output<T> {
-    latest: watch::Sender<(Duration, T)>,
+    latest: watch::Sender<(Instant, T)>,
     wake: Arc<Notify>,
 }
 
@@ -117,7 +117,7 @@ impl<T> Output<T> {
     /// Renews the reading, and wakes the loop if `change` returns true.
     pub(crate) fn update(&self, change: impl FnOnce(&mut T) -> bool) {
         let changed = self.latest.send_if_modified(|(at, reading)| {
-            *at = clock::since_boot();
+            *at = clock::now();
             change(reading)
         });
         if changed {
@@ -149,9 +149,9 @@ impl<S: Sensor> Probe<S> {
     }
 
     /// The latest reading; unknown if it is too old.
-    pub(crate) fn get(&self, now: Duration) -> S::Reading {
+    pub(crate) fn get(&self, now: Instant) -> S::Reading {
         let (at, reading) = &*self.output.latest.borrow();
-        if now.saturating_sub(*at) <= S::MAX_AGE { reading.clone() } else { Default::default() }
+        if now - *at <= S::MAX_AGE { reading.clone() } else { Default::default() }
     }
 
     /// Starts, restarts or stops the task.
@@ -284,7 +284,7 @@ mod tests {
     #[tokio::test]
     async fn an_old_reading_is_unknown() {
         let (probe, _) = started(&Arc::new(1)).await;
-        let now = clock::since_boot();
+        let now = clock::now();
         assert_eq!((probe.get(now), probe.get(now + 2 * Fixed::MAX_AGE)), (Some(1), None));
     }
 
@@ -293,7 +293,7 @@ mod tests {
         record_panics();
         let (mut probe, wake) = started(&Arc::new(13)).await;
         tokio::time::sleep(Duration::from_secs(2)).await;
-        assert!(last_panic(clock::since_boot()).is_some_and(|why| why.rule == Rule::TaskFailed));
+        assert!(last_panic(clock::now()).is_some_and(|why| why.rule == Rule::TaskFailed));
         probe.run_if(true, || Fixed(Arc::new(1)));
         assert_eq!(probe.output.peek(|last| *last), None);
         wake.notified().await;

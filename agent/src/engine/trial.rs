@@ -42,7 +42,7 @@ impl Real {
         let run_dir = self.settings.run_dir.clone();
         let stuck_pod = std::sync::Arc::clone(&self.health.stuck_pod);
         self.health.check.begin(&self.wake, async move {
-            let began = clock::since_boot();
+            let began = clock::now();
             let found = match surveyor.reader().required("k3s has not written its certificates") {
                 Ok(api) => workloads::check(&api, role, &node).await.map_err(|cause| format!("{cause:#}")),
                 Err(missing) => Err(missing.to_string()),

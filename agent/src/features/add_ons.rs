@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
+use muster_core::types::Instant;
 use muster_features::add_ons::{AddOnStep, AddOns, Mandate, Spreader, find_mandate};
 use muster_kube::add_ons::AddOnObjects;
 use muster_sys::edge::clock;
@@ -37,14 +38,14 @@ pub(super) struct AddOnDriver {
     /// The objects from which this tick's steps follow.
     found: Option<Arc<AddOnObjects>>,
     /// A reading that began earlier leads to no step.
-    valid_from: Duration,
+    valid_from: Instant,
 }
 
 /// When the sensor reads.
 #[derive(Clone, Copy, Default)]
 struct Pace {
     /// When the mandate or an add-on last changed.
-    changed: Duration,
+    changed: Instant,
     is_draining: bool,
     /// The pause between this news and the next reading.
     delay: Duration,
@@ -60,7 +61,7 @@ impl Driver for AddOnDriver {
             mandate: None,
             spreader: Spreader::default(),
             found: None,
-            valid_from: Duration::ZERO,
+            valid_from: Instant::ZERO,
         }
     }
 
@@ -114,7 +115,7 @@ impl Driver for AddOnDriver {
 
         tracing::info!(?step, "an add-on of k3s was changed");
         self.spreader.record_success(step, &found.seen);
-        self.valid_from = clock::since_boot();
+        self.valid_from = clock::now();
         self.pace.send_modify(|pace| pace.changed = self.valid_from);
         Ok(Outcome::Done)
     }
@@ -133,10 +134,10 @@ impl AddOnSensor {
 
 impl Sensor for AddOnSensor {
     /// When the reading began, and what it found.
-    type Reading = (Duration, Option<Arc<AddOnObjects>>);
+    type Reading = (Instant, Option<Arc<AddOnObjects>>);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let (began, pace) = (clock::since_boot(), *self.pace.borrow_and_update());
+        let (began, pace) = (clock::now(), *self.pace.borrow_and_update());
         let found = self
             .read_objects()
             .await
@@ -146,7 +147,7 @@ impl Sensor for AddOnSensor {
             last.1.is_some()
         });
 
-        let is_busy = pace.is_draining || clock::since_boot() < pace.changed + BUSY_PERIOD;
+        let is_busy = pace.is_draining || clock::now() < pace.changed + BUSY_PERIOD;
         let interval = if is_busy { BUSY_INTERVAL } else { STEADY_INTERVAL };
         match timeout(interval, self.pace.changed()).await {
             Ok(Ok(())) => self.pace.borrow().delay,

@@ -7,7 +7,7 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::status::{KindSize, Status};
-use muster_core::types::{Known, brief, mebibytes};
+use muster_core::types::{Instant, Known, brief, mebibytes};
 use muster_features::etcd_space::{Alarm, EtcdSpace, SpaceStep, Usage, is_enabled, is_watched};
 use muster_host::disk_free;
 use muster_k3s::backup::sizes::find_largest_kinds;
@@ -35,12 +35,12 @@ struct Reading {
 struct SpaceSensor {
     reader: Reader,
     quota: u64,
-    quota_due: Duration,
+    quota_due: Instant,
 }
 
 impl SpaceSensor {
     async fn ask_etcd(&mut self) -> Option<Reading> {
-        let now = clock::since_boot();
+        let now = clock::now();
         if now >= self.quota_due {
             let metrics = etcd_metrics(&self.reader.http, self.reader.loopback).await;
             self.quota = metrics.yes()?.quota.filter(|quota| *quota > 0)?;
@@ -65,7 +65,7 @@ impl Sensor for SpaceSensor {
         }
 
         let is_urgent = reading.usage.is_none() || !reading.alarms.is_empty();
-        self.quota_due = Duration::ZERO;
+        self.quota_due = Instant::ZERO;
         output.publish(reading);
         if is_urgent { URGENT_INTERVAL } else { USUAL_INTERVAL }
     }
@@ -121,7 +121,7 @@ impl Driver for SpaceDriver {
     }
 
     fn steer(&mut self, seen: View<'_, EtcdSpace>, context: &Context<'_>) {
-        let sensor = || SpaceSensor { reader: context.reader(), quota: 0, quota_due: Duration::ZERO };
+        let sensor = || SpaceSensor { reader: context.reader(), quota: 0, quota_due: Instant::ZERO };
         self.probe.run_if(is_watched(seen), sensor);
     }
 
@@ -165,7 +165,7 @@ impl SpaceDriver {
     fn keep_result(&mut self, StepResult { usage, largest }: StepResult) {
         // A reading from before the step would repeat it.
         self.probe.stop();
-        self.seen.record_success(clock::since_boot(), usage);
+        self.seen.record_success(clock::now(), usage);
         self.failure = None;
         if let Some(largest) = largest {
             self.largest = largest;

@@ -108,7 +108,7 @@ impl Driver for UpkeepDriver {
 
 impl UpkeepDriver {
     fn keep_result(&mut self, found: Checked) {
-        let now = clock::since_boot();
+        let now = clock::now();
         self.upkeep.record(now, &found);
         // A reading from before the step would repeat it.
         self.check.output.amend(|off| *off = self.upkeep.resting(now));

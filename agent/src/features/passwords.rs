@@ -6,6 +6,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
+use muster_core::types::Instant;
 use muster_features::passwords::{PasswordStep, Passwords, PasswordsSeen, to_configure};
 use muster_k3s::config::spec;
 use muster_k3s::etcd::bootstrap;
@@ -22,7 +23,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The ids of the bootstrap entries in the local etcd.
 #[derive(Default)]
 pub(super) struct PasswordDriver {
-    read_at: Option<Duration>,
+    read_at: Option<Instant>,
     last: Option<BTreeSet<String>>,
     /// The ids that both of the last two readings had.
     lasting: Option<BTreeSet<String>>,
@@ -44,12 +45,12 @@ impl Driver for PasswordDriver {
         let interval = if settled { IDLE_INTERVAL } else { CHANGE_INTERVAL };
         if !tick.k3s.votes() {
             *self = Self::default();
-        } else if self.read_at.is_none_or(|at| tick.now.saturating_sub(at) >= interval) {
+        } else if self.read_at.is_none_or(|at| tick.now - at >= interval) {
             let reader = context.reader();
             let entries = async { reader.etcd().ok()?.bootstrap_entries().await.ok() }.await;
             let ids: Option<BTreeSet<String>> = entries.map(|entries| entries.into_keys().collect());
             let lasting = ids.as_ref().zip(self.last.as_ref()).map(|(ids, before)| ids & before);
-            *self = Self { read_at: Some(clock::since_boot()), last: ids, lasting };
+            *self = Self { read_at: Some(clock::now()), last: ids, lasting };
         }
         let ids = Some(PasswordsSeen {
             known: k3s.history.all().map(spec::Passwords::id).collect(),

@@ -23,7 +23,7 @@ use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::status::Status;
-use muster_core::types::{Known, Rule, Why, brief};
+use muster_core::types::{Instant, Known, Rule, Why, brief};
 use muster_features::revisions::receipt::{Machine, Overview};
 use muster_features::revisions::{
     Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
@@ -135,7 +135,7 @@ pub(super) struct RevisionDriver {
     loaded: Arc<Loaded>,
     local_files: Vec<LocalFile>,
     missing_file: Option<Why>,
-    compared_at: Option<Duration>,
+    compared_at: Option<Instant>,
     /// The machines that have a newer copy. They are asked in turn.
     sources: Vec<IpAddr>,
     requests: usize,
@@ -238,7 +238,7 @@ impl Driver for RevisionDriver {
     }
 
     fn is_outdated(&self) -> bool {
-        self.keeper.is_outdated(clock::since_boot())
+        self.keeper.is_outdated(clock::now())
     }
 }
 

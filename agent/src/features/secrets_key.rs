@@ -1,11 +1,9 @@
 //! Reads the keys for Secrets, and has k3s take the steps towards a new one.
 
-use std::time::Duration;
-
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_core::types::KeyStep;
+use muster_core::types::{Instant, KeyStep};
 use muster_features::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
 use muster_k3s::config::own;
 use muster_k3s::config::started::Started;
@@ -27,7 +25,7 @@ impl requests::Request for KeysRequest {
 pub(super) struct KeysDriver {
     keys: KeysSeen,
     /// The probe of k3s with which the keys were read.
-    probed_at: Option<Duration>,
+    probed_at: Option<Instant>,
 }
 
 impl Driver for KeysDriver {

@@ -3,14 +3,13 @@
 //! Ed25519 with pyca/cryptography.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use muster_core::founding::Parameters;
 use muster_core::gossip::signed;
 use muster_core::identity::hashes::IdentityHashKey;
 use muster_core::identity::keys::ClusterKeys;
 use muster_core::identity::{Fingerprint, IdentityHashes};
-use muster_core::types::Secret;
+use muster_core::types::{Instant, Secret};
 use muster_gossip::GossipKeys;
 use muster_gossip::seal::{Opened, Sealer};
 
@@ -30,7 +29,7 @@ fn a_datagram_is_sealed_as_it_was() {
     let mut sealer = Sealer::new(&GossipKeys::single(*keys.gossip.expose()), "lab", session, [0; 32]);
     let to = SocketAddr::from(([10, 0, 0, 2], 7846));
     let mut out = Vec::new();
-    sealer.seal(Duration::ZERO, to, b"a message of gossip", &mut out).unwrap();
+    sealer.seal(Instant::ZERO, to, b"a message of gossip", &mut out).unwrap();
     let released = hex::decode(concat!(
         "0118dfacfc000102030405060708090a0b0c0d0e0f0000000000000001",
         "91296a4860502dd223e56064321aec6aaaf799194c918f29bd03a2253f26d06ae967cc68"
@@ -40,7 +39,7 @@ fn a_datagram_is_sealed_as_it_was() {
     assert_eq!((&out[0].bytes[..21], out[0].bytes.len()), (&released[..21], released.len()));
     for datagram in [&released, &out[0].bytes] {
         let mut receiver = Sealer::new(&GossipKeys::single(*keys.gossip.expose()), "lab", [9; 16], [9; 32]);
-        assert_eq!(receiver.open(Duration::ZERO, to, datagram, &mut Vec::new()), Opened::Challenged);
+        assert_eq!(receiver.open(Instant::ZERO, to, datagram, &mut Vec::new()), Opened::Challenged);
     }
 }
 

@@ -11,7 +11,7 @@ use muster_config::{Env, Flags};
 use muster_core::config::Settings;
 use muster_core::config::revisions::Revisions;
 use muster_core::ledger::Record;
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 use muster_k3s::settings::load;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
@@ -26,7 +26,7 @@ const FETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Rescue {
-    asked_at: Option<Duration>,
+    asked_at: Option<Instant>,
     /// They run in the background, so that a silent machine delays neither the status nor the next start.
     fetches: JoinSet<anyhow::Result<Revisions>>,
     fetched: Vec<Revisions>,
@@ -75,7 +75,7 @@ impl Rescue {
             self.fetched.extend(answer.into_iter().flatten());
         }
 
-        let now = clock::since_boot();
+        let now = clock::now();
         let is_busy = !self.fetches.is_empty() || !self.fetched.is_empty();
         if is_busy || self.asked_at.is_some_and(|at| now < at + FETCH_INTERVAL) {
             return;

@@ -20,7 +20,7 @@ use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm};
 use muster_core::ledger::Record;
-use muster_core::types::{CaHash, ClusterId, Datastore, Known, MemberSeen, NodeId, Phase};
+use muster_core::types::{CaHash, ClusterId, Datastore, Instant, Known, MemberSeen, NodeId, Phase};
 
 use crate::models::Result;
 
@@ -323,13 +323,13 @@ impl State {
         let asked = (0..self.machines.len())
             .filter(|other| view & (1 << other) != 0 && self.votes(*other))
             .find_map(|other| self.machines[other].data);
-        let long_ago = Duration::ZERO;
+        let long_ago = Instant::ZERO;
         let fresh = [n as u8, machine.record.era as u8, machine.record.ballot_counter as u8];
         let mut digest = [0; 32];
         digest[..3].copy_from_slice(&fresh);
         Observed {
             database: Known::Absent,
-            now: Duration::from_secs(1_000_000),
+            now: Instant::from_secs(1_000_000),
             fresh_cluster: ClusterId::from_digest(&digest),
             node: NodeFacts {
                 id: id(n),
@@ -355,7 +355,7 @@ impl State {
                 loaded_at: None,
                 stalled_since: None,
                 failed_joins: 0,
-                discarded_at: Duration::ZERO,
+                discarded_at: Instant::ZERO,
                 settled_since: long_ago,
                 nominee_since: long_ago,
                 retry_at: long_ago,

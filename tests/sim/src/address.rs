@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use muster_core::decide::Observed;
+use muster_core::types::Instant;
 use muster_features::address;
 use muster_features::address::election::{
     ADDRESS_LIFETIME, Advert, Answer, Conditions, Election, Heard, Identity, MacAddress, Output,
@@ -48,13 +49,13 @@ pub struct Floating {
     is_alone: bool,
     inbox: Vec<Heard>,
     /// The time of the next round.
-    pub next: Option<Duration>,
+    pub next: Option<Instant>,
     /// When the address expires on the card. The kernel keeps it there even if the agent dies.
-    held: Duration,
+    held: Instant,
     /// When the last frame for this machine was lost, or when it began to listen.
-    missed: Duration,
+    missed: Instant,
     /// When a round last had a frame.
-    received: Duration,
+    received: Instant,
 }
 
 impl Floating {
@@ -155,12 +156,12 @@ impl World {
         heard.retain(|_| !(is_deaf && had));
         let has = election.decide(clock, Conditions { lacks_carrier, ..floating.conditions }, had, heard);
         floating.held = match (has, floating.is_alone) {
-            (false, _) => Duration::ZERO,
+            (false, _) => Instant::ZERO,
             (true, false) => now + ADDRESS_LIFETIME,
-            (true, true) => Duration::MAX,
+            (true, true) => Instant::MAX,
         };
         let output = election.speak(clock, has);
-        floating.next = Some(now + election.next_round().saturating_sub(clock));
+        floating.next = Some(now + (election.next_round() - clock));
 
         self.send_frames(number, output);
         if has && !had {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{Phase, Rule, Why};
+use muster_core::types::{Instant, Phase, Rule, Why};
 
 use crate::k3s::Member;
 use crate::machine::{Data, Machine};
@@ -364,23 +364,23 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(300);
 /// The operator's requests on a machine, and how long the machine has shown its advice.
 #[derive(Debug, Default)]
 pub struct Words {
-    annul: Option<(Duration, AnnulRequest)>,
-    recover: Option<(Duration, RecoverRequest)>,
-    fold: Option<(Duration, FoldRequest)>,
+    annul: Option<(Instant, AnnulRequest)>,
+    recover: Option<(Instant, RecoverRequest)>,
+    fold: Option<(Instant, FoldRequest)>,
     /// The last reset of etcd's members: decision and attempt.
     pub reset: Option<(u64, u32)>,
-    advised: BTreeMap<Command, Duration>,
+    advised: BTreeMap<Command, Instant>,
     pub unanswered: Option<crate::repair_orders::Unanswered>,
 }
 
 impl Words {
     /// Records a request to annul.
-    pub fn annul(&mut self, now: Duration, request: AnnulRequest) {
+    pub fn annul(&mut self, now: Instant, request: AnnulRequest) {
         self.annul = Some((now, request));
     }
 
     /// The recent request to annul this era, if any.
-    pub fn annulment(&self, now: Duration, record: &Record) -> Option<AnnulRequest> {
+    pub fn annulment(&self, now: Instant, record: &Record) -> Option<AnnulRequest> {
         let (at, request) = self.annul.as_ref()?;
         (now < *at + REQUEST_LIFETIME && request.era >= record.era).then(|| request.clone())
     }
@@ -391,7 +391,7 @@ impl Words {
     }
 
     /// Records a request to recover.
-    pub fn recover(&mut self, now: Duration, request: RecoverRequest) {
+    pub fn recover(&mut self, now: Instant, request: RecoverRequest) {
         self.recover = Some((now, request));
     }
 
@@ -401,12 +401,12 @@ impl Words {
     }
 
     /// Records a request to fold.
-    pub fn fold(&mut self, now: Duration, request: FoldRequest) {
+    pub fn fold(&mut self, now: Instant, request: FoldRequest) {
         self.fold = Some((now, request));
     }
 
     /// The recent request to fold, if any. It is cleared once the fold has begun, like the real request file.
-    pub fn folding(&mut self, now: Duration, record: &Record) -> Option<FoldRequest> {
+    pub fn folding(&mut self, now: Instant, record: &Record) -> Option<FoldRequest> {
         let under_way = |into: &str| record.fold.as_ref().is_some_and(|fold| fold.is(into));
         self.fold.take_if(|(at, request)| under_way(&request.into) || now >= *at + REQUEST_LIFETIME);
         self.fold.as_ref().map(|(_, request)| request.clone())
@@ -418,7 +418,7 @@ impl Words {
     }
 
     /// The recent request to recover, if any.
-    pub fn recovery(&self, now: Duration, record: &Record) -> Option<RecoverRequest> {
+    pub fn recovery(&self, now: Instant, record: &Record) -> Option<RecoverRequest> {
         let known = muster_core::types::recovery::number(record.recovery.as_ref());
         let (at, request) = self.recover.as_ref()?;
         (now < *at + REQUEST_LIFETIME && request.after == known).then(|| request.clone())

@@ -13,8 +13,8 @@ use muster_core::decide::{Observed, Readings, tasks};
 use muster_core::founding::{Certificate, OpenRequest};
 use muster_core::gossip::BackupData;
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::Known;
 use muster_core::types::recovery::number as recovery_number;
+use muster_core::types::{Instant, Known};
 use muster_features::backups::{Backups, BackupsSeen, build_roster, writes_heartbeat};
 
 use crate::control::Control;
@@ -61,7 +61,7 @@ pub struct Backup {
 
 #[derive(Clone)]
 struct Written {
-    at: Duration,
+    at: Instant,
     roster: Option<Roster>,
 }
 
@@ -75,17 +75,17 @@ struct Tasks {
     read: Option<Reading>,
     /// The reading that arrives at the next search.
     late: Option<Reading>,
-    next_search: Duration,
+    next_search: Instant,
 }
 
 /// The name of a backup that is made at this time of the simulated day.
-fn name_backup(time: Duration, serial: usize) -> String {
-    let seconds = time.as_secs();
+fn name_backup(time: Instant, serial: usize) -> String {
+    let seconds = time.since_origin().as_secs();
     format!("20270301T{:02}{:02}{:02}Z-{serial:06x}", seconds / 3_600, seconds / 60 % 60, seconds % 60)
 }
 
-fn to_unix(time: Duration) -> i64 {
-    made_at(&name_backup(Duration::ZERO, 0)).unwrap_or_default() + time.as_secs() as i64
+fn to_unix(time: Instant) -> i64 {
+    made_at(&name_backup(Instant::ZERO, 0)).unwrap_or_default() + time.since_origin().as_secs() as i64
 }
 
 impl World {

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 use crate::address::Switch;
 use crate::machine::Machine;
 use crate::world::World;
@@ -28,10 +30,10 @@ pub struct Clients {
 
 #[derive(Debug)]
 struct Outage {
-    began: Duration,
+    began: Instant,
     faults: Faults,
     /// The last fault or repair.
-    changed: Duration,
+    changed: Instant,
     /// The longest limit that has applied since it began.
     limit: Duration,
 }

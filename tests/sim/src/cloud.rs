@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Census, instances_to_look_up};
 use muster_core::decide::{Observed, Readings};
-use muster_core::types::{Fate, Instance, InstancesSeen};
+use muster_core::types::{Fate, Instance, InstancesSeen, Instant};
 
 use crate::bucket::Bucket;
 use crate::control::Control;
@@ -29,7 +29,7 @@ pub struct Cloud {
     pub unlisted: BTreeSet<u8>,
     /// The machines with a local volume, which their group keeps.
     pub with_volume: BTreeSet<u8>,
-    pub launched: BTreeMap<u8, Duration>,
+    pub launched: BTreeMap<u8, Instant>,
     /// Who has once been told that an old instance does not exist, and which one.
     misled: BTreeSet<(u8, u8)>,
     lookups: BTreeMap<u8, Lookups>,
@@ -40,7 +40,7 @@ pub struct Cloud {
 struct Lookups {
     generation: u64,
     seen: InstancesSeen,
-    next: Duration,
+    next: Instant,
 }
 
 impl World {

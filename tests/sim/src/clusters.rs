@@ -9,7 +9,7 @@ use muster_core::gossip::recovery_signature;
 use muster_core::gossip::{Claim, Role, Signer};
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::recovery::number as number_of;
-use muster_core::types::{LogEnd, NodeId, Recovery};
+use muster_core::types::{Instant, LogEnd, NodeId, Recovery};
 use ring::signature::Ed25519KeyPair;
 
 use crate::control::Control;
@@ -41,13 +41,13 @@ pub struct Recovers {
     /// By etcd member: how many writes of clients its log holds.
     logs: BTreeMap<u64, u64>,
     /// Clusters with a quorum, and since when they have had it.
-    serves: BTreeMap<usize, Duration>,
+    serves: BTreeMap<usize, Instant>,
     /// Machines whose agent runs, and since when.
-    up: BTreeMap<u8, Duration>,
+    up: BTreeMap<u8, Instant>,
     /// Servers that have received a real decision and have not applied it, and since when.
-    heard: BTreeMap<u8, Duration>,
+    heard: BTreeMap<u8, Instant>,
     /// The cut links, and when they last changed.
-    cuts: (Vec<u32>, Duration),
+    cuts: (Vec<u32>, Instant),
     /// Every decision that a survivor really made.
     decided: Vec<(u64, NodeId)>,
     /// A token holder that announces a recovery which no survivor decided.
@@ -56,7 +56,7 @@ pub struct Recovers {
     pub persons: Persons,
 }
 
-fn since<K: Ord>(map: &mut BTreeMap<K, Duration>, key: K, holds: bool, now: Duration) {
+fn since<K: Ord>(map: &mut BTreeMap<K, Instant>, key: K, holds: bool, now: Instant) {
     if holds {
         map.entry(key).or_insert(now);
     } else {
@@ -64,8 +64,8 @@ fn since<K: Ord>(map: &mut BTreeMap<K, Duration>, key: K, holds: bool, now: Dura
     }
 }
 
-fn lasts<K: Ord>(map: &BTreeMap<K, Duration>, key: &K, now: Duration) -> Duration {
-    map.get(key).map_or(Duration::ZERO, |since| now.saturating_sub(*since))
+fn lasts<K: Ord>(map: &BTreeMap<K, Instant>, key: &K, now: Instant) -> Duration {
+    map.get(key).map_or(Duration::ZERO, |since| now - *since)
 }
 
 impl Recovers {
@@ -296,10 +296,9 @@ impl World {
                 all.push(member.number);
             }
         }
-        let whole =
-            self.cut.iter().all(|cut| *cut == 0) && now.saturating_sub(recovers.cuts.1) > REPORT_DEADLINE;
+        let whole = self.cut.iter().all(|cut| *cut == 0) && now - recovers.cuts.1 > REPORT_DEADLINE;
         let heard = whole && all.iter().all(|number| lasts(&recovers.up, number, now) > REPORT_DEADLINE);
-        let lasting = recovers.serves.values().all(|since| now.saturating_sub(*since) > REPORT_DEADLINE);
+        let lasting = recovers.serves.values().all(|since| now - *since > REPORT_DEADLINE);
         let said = |number: &u8| {
             let why = &self.machines[usize::from(*number) - 1].why;
             why.iter().any(|why| DISPUTES.contains(&&*why.rule) || why.rule == "two-clusters")
@@ -310,7 +309,7 @@ impl World {
 
     /// Only one of the serving clusters competes for the floating address, once they have had time to meet.
     fn judge_election(&self, recovers: &Recovers) -> Option<String> {
-        let is_long_ago = |since: &Duration| self.now.saturating_sub(*since) > ELECTION_DEADLINE;
+        let is_long_ago = |since: &Instant| self.now - *since > ELECTION_DEADLINE;
         let is_whole = self.cut.iter().all(|cut| *cut == 0) && is_long_ago(&recovers.cuts.1);
         if !is_whole || !recovers.serves.values().all(is_long_ago) {
             return None;
@@ -385,7 +384,7 @@ impl World {
         };
         let log = |id: &u64| recovers.logs.get(id).copied().unwrap_or_default();
         let well = |n: &u8| lasts(&recovers.up, n, self.now) > LONG;
-        if !well(&number) || recovers.cuts.0 != self.cut || self.now.saturating_sub(recovers.cuts.1) <= LONG {
+        if !well(&number) || recovers.cuts.0 != self.cut || self.now - recovers.cuts.1 <= LONG {
             return None;
         }
         let members = self.etcds[cluster].members.iter().filter(|one| !one.learner && one.number != number);

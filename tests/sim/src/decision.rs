@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use muster_core::types::CaHash;
+use muster_core::types::{CaHash, Instant};
 use serde_json::json;
 
 use crate::history::Script;
@@ -16,11 +16,11 @@ const RUNS: [(u64, Option<f64>); 3] = [(0, Some(5.0)), (100, None), (300, Some(1
 #[derive(Debug, Default)]
 pub struct Decision {
     /// When an agent first saw enough live candidates for a quorum, including itself.
-    pub quorate: Option<Duration>,
+    pub quorate: Option<Instant>,
     /// For every founding: the time from the start of k3s until its datastore can vote.
     founding: Vec<(CaHash, Duration)>,
     /// When the first certificate was chosen, and how much of that time its founder's k3s took.
-    chosen: Option<(Duration, Duration)>,
+    chosen: Option<(Instant, Duration)>,
 }
 
 impl Decision {
@@ -30,7 +30,7 @@ impl Decision {
     }
 
     /// Records that a certificate was chosen.
-    pub fn choose(&mut self, now: Duration, ca: &CaHash) {
+    pub fn choose(&mut self, now: Instant, ca: &CaHash) {
         let takes = self.founding.iter().find(|(of, _)| of == ca).map(|(_, takes)| *takes);
         self.chosen.get_or_insert((now, takes.unwrap_or_default()));
     }
@@ -38,7 +38,7 @@ impl Decision {
     /// The time from the quorate view to the choice, without k3s's time; `None` if nothing was chosen.
     pub fn took(&self) -> Option<Duration> {
         let ((chosen, k3s), quorate) = (self.chosen?, self.quorate?);
-        Some(chosen.saturating_sub(quorate).saturating_sub(k3s))
+        Some((chosen - quorate).saturating_sub(k3s))
     }
 }
 

@@ -36,8 +36,10 @@ impl World {
         let here = heals.is_some_and(|heals| heals.opened_on == Some(number));
         let opened = here.then(|| OpenRequest {
             era: machine.record.era,
-            until_ms: u64::try_from((self.clock(number) + Duration::from_secs(60)).as_millis())
-                .unwrap_or(u64::MAX),
+            until_ms: u64::try_from(
+                (self.clock(number) + Duration::from_secs(60)).since_origin().as_millis(),
+            )
+            .unwrap_or(u64::MAX),
             reason: "that cluster is gone for good".to_owned(),
             restores: None,
             replaces: None,

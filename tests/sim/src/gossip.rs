@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::gossip::{Claim, Echo, Peer, PeerView};
+use muster_core::types::Instant;
 
 use crate::liar::may_hear_lies;
 use crate::world::World;
@@ -50,8 +51,8 @@ pub struct Ears {
     /// Own claims since the process began.
     pub said: Vec<Rc<Said>>,
     /// The time of the next round: after the interval, or earlier if there is an update.
-    pub next: Duration,
-    round: Duration,
+    pub next: Instant,
+    round: Instant,
     /// The extra rounds that are allowed before the interval ends.
     pub rounds: u32,
 }
@@ -61,12 +62,16 @@ pub struct Ears {
 pub struct Packet {
     to: u8,
     /// When it arrives.
-    pub at: Duration,
+    pub at: Instant,
     news: Vec<(Rc<Said>, u64)>,
 }
 
-fn nanoseconds(at: Duration) -> u64 {
-    u64::try_from(at.as_nanos()).unwrap_or(u64::MAX)
+fn from_nanoseconds(at: u64) -> Instant {
+    Instant::from_origin(Duration::from_nanos(at))
+}
+
+fn nanoseconds(at: Instant) -> u64 {
+    u64::try_from(at.since_origin().as_nanos()).unwrap_or(u64::MAX)
 }
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -255,7 +260,7 @@ impl World {
                 }
             }
         }
-        self.next_packet = self.packets.iter().map(|packet| packet.at).min().unwrap_or(Duration::MAX);
+        self.next_packet = self.packets.iter().map(|packet| packet.at).min().unwrap_or(Instant::MAX);
     }
 
     /// Delivers a random old claim to a machine, with its old heartbeat.
@@ -280,7 +285,7 @@ impl World {
             Arc::make_mut(&mut machine.ears.view).peers.remove(&id);
         }
         self.packets.clear();
-        self.next_packet = Duration::MAX;
+        self.next_packet = Instant::MAX;
     }
 
     /// Marks silent nodes as dead.
@@ -289,7 +294,7 @@ impl World {
         let machine = self.machine(number);
         let ears = &mut machine.ears;
         for heard in ears.heard.iter_mut().flatten() {
-            if heard.live && now.saturating_sub(Duration::from_nanos(heard.at)) > HEARTBEAT_TIMEOUT {
+            if heard.live && now - from_nanoseconds(heard.at) > HEARTBEAT_TIMEOUT {
                 heard.live = false;
                 if let Some(peer) = Arc::make_mut(&mut ears.view).peers.get_mut(&heard.said.claim.owner) {
                     peer.live = false;
@@ -302,7 +307,7 @@ impl World {
 
 impl Ears {
     /// Sets up the state for a new process.
-    pub fn begin(&mut self, now: Duration) {
+    pub fn begin(&mut self, now: Instant) {
         self.heard.clear();
         self.view = Arc::default();
         self.said.clear();
@@ -312,11 +317,11 @@ impl Ears {
     }
 
     /// Whether the gossip interval has elapsed.
-    pub fn is_round(&self, now: Duration) -> bool {
+    pub fn is_round(&self, now: Instant) -> bool {
         self.round <= now
     }
 
-    fn hurry(&mut self, now: Duration) {
+    fn hurry(&mut self, now: Instant) {
         if self.rounds > 0 {
             self.next = self.next.min(now + Duration::from_millis(10));
         }
@@ -369,7 +374,7 @@ impl Ears {
                 Arc::make_mut(&mut self.view).peers.insert(said.claim.owner.clone(), peer);
             }
         }
-        self.hurry(Duration::from_nanos(now));
+        self.hurry(from_nanoseconds(now));
         true
     }
 

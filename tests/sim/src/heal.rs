@@ -35,7 +35,7 @@ impl World {
                 }
                 _ => Duration::from_millis(400),
             };
-            if clock.saturating_sub(*at) < pace {
+            if clock - *at < pace {
                 return seen.clone();
             }
         }

@@ -111,7 +111,7 @@ pub fn until(
             if is_so(world) {
                 let since = *since.get_or_insert(world.now);
                 if world.now >= since + STABLE_PERIOD {
-                    return Some(since.saturating_sub(began));
+                    return Some(since - began);
                 }
             } else {
                 since = None;

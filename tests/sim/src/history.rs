@@ -9,7 +9,7 @@ use muster_core::config::{BinarySource, K3sSettings, Seed, Settings, Timing};
 use muster_core::founding::quorum::votes_of_list;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::GroupToken;
-use muster_core::types::{Phase, Secret};
+use muster_core::types::{Instant, Phase, Secret};
 
 use crate::checksum::Turns;
 use crate::control::Control;
@@ -201,7 +201,7 @@ fn play(script: Script, group: Group, mut dice: Dice) -> History {
     let mut budget = Budget { identities: spare, disks: 0, machines: machines + spare + 1 };
     // Machines of one group come up within seconds, or one after another.
     let spread = [0, 2_000, 20_000][dice.below(3) as usize];
-    let mut starts: Vec<(Duration, u8)> = (1..=machines as u8)
+    let mut starts: Vec<(Instant, u8)> = (1..=machines as u8)
         .map(|number| (world.now + Duration::from_millis(dice.below(spread + 1)), number))
         .collect();
     starts.sort();
@@ -270,7 +270,7 @@ fn play(script: Script, group: Group, mut dice: Dice) -> History {
     }
 }
 
-fn start_due(world: &mut World, starts: &mut Vec<(Duration, u8)>) {
+fn start_due(world: &mut World, starts: &mut Vec<(Instant, u8)>) {
     while starts.last().is_some_and(|(at, _)| *at <= world.now) {
         if let Some((_, number)) = starts.pop() {
             world.start(number);
@@ -280,8 +280,8 @@ fn start_due(world: &mut World, starts: &mut Vec<(Duration, u8)>) {
 
 fn trouble_time(
     world: &mut World,
-    until: Duration,
-    starts: &mut Vec<(Duration, u8)>,
+    until: Instant,
+    starts: &mut Vec<(Instant, u8)>,
     budget: &mut Budget,
     dice: &mut Dice,
 ) {
@@ -302,7 +302,7 @@ fn trouble_time(
 /// It ends when all have been at rest for ten seconds, or when they never can be.
 fn peace(
     world: &mut World,
-    starts: &[(Duration, u8)],
+    starts: &[(Instant, u8)],
     away: Option<u8>,
     budget: &mut Budget,
     script: Script,
@@ -358,7 +358,7 @@ fn peace(
                 let since = *rest_since.get_or_insert(world.now);
                 if world.now >= since + Duration::from_secs(2) {
                     if away.take().is_none() {
-                        return Some(since.as_secs_f64() - 10.0);
+                        return Some(since.since_origin().as_secs_f64() - 10.0);
                     }
                     rest_since = None;
                 }

@@ -10,7 +10,7 @@ use muster_core::gossip::Role;
 use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};
 use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm, Trouble};
-use muster_core::types::{CaHash, Datastore, Known, MemberSeen, Rule, Why};
+use muster_core::types::{CaHash, Datastore, Instant, Known, MemberSeen, Rule, Why};
 
 use crate::control::Control;
 use crate::kube::Kube;
@@ -47,7 +47,7 @@ pub struct Etcd {
     pub ca: CaHash,
     pub members: Vec<Member>,
     /// Since when its learner has made no progress.
-    pub stalled: Option<Duration>,
+    pub stalled: Option<Instant>,
     /// The Kubernetes objects stored in it.
     pub kube: Kube,
 }
@@ -171,7 +171,7 @@ impl World {
             let progress = own && self.member_up(number, cluster) && self.quorate(number, cluster);
             if progress {
                 self.etcds[cluster].stalled = None;
-            } else if now.saturating_sub(*self.etcds[cluster].stalled.get_or_insert(now)) > LEARNER_TIMEOUT {
+            } else if now - *self.etcds[cluster].stalled.get_or_insert(now) > LEARNER_TIMEOUT {
                 self.etcds[cluster].stalled = None;
                 self.etcds[cluster].members.remove(at);
                 self.say(number, || "its stalled learner is removed by the leader".to_owned());

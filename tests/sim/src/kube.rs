@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Held, NodeSeen, Order};
 use muster_core::k3s::lease::LeaseSeen;
-use muster_core::types::{Instance, Known, NodeReady};
+use muster_core::types::{Instance, Instant, Known, NodeReady};
 
 use crate::machine::{Data, Machine, address};
 use crate::world::World;
@@ -32,7 +32,7 @@ pub struct Kube {
     /// The Nodes by name.
     pub nodes: BTreeMap<String, Node>,
     /// When the controllers last ran.
-    worked: Option<Duration>,
+    worked: Option<Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -62,7 +62,7 @@ pub struct Node {
     /// How long the controllers have had no report from its kubelet.
     pub silent: Duration,
     /// When its deletion completes. The member is removed first.
-    pub deleting: Option<Duration>,
+    pub deleting: Option<Instant>,
     /// The Node is marked as permanently gone, so Kubernetes frees its pods and volumes.
     pub freed: bool,
 }
@@ -189,7 +189,7 @@ impl World {
             let members = &self.etcds[cluster].members;
             let works = members.iter().any(|m| of(&apis, m.number) == Some(cluster));
             let kube = &mut self.etcds[cluster].kube;
-            let since = kube.worked.replace(now).map_or(Duration::ZERO, |at| now.saturating_sub(at));
+            let since = kube.worked.replace(now).map_or(Duration::ZERO, |at| now - at);
             if !works {
                 continue;
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use muster_core::founding::{Annulment, Certificate, Register};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
-use muster_core::types::{NodeId, Phase};
+use muster_core::types::{Instant, NodeId, Phase};
 
 use crate::gossip::Said;
 use crate::machine::{Machine, address, identity};
@@ -29,7 +29,7 @@ pub struct Liar {
     /// Its identity: an index of [`World::identities`].
     pub identity: u8,
     /// When it publishes its next claim.
-    pub next: Duration,
+    pub next: Instant,
     counter: u64,
 }
 

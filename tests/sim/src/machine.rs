@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::decide::{K3sWanted, Memory};
 use muster_core::ledger::Record;
-use muster_core::types::{CaHash, Known, MemberSeen, NodeId, Phase, Why};
+use muster_core::types::{CaHash, Instant, Known, MemberSeen, NodeId, Phase, Why};
 
 use crate::advice::Words;
 use crate::gossip::Ears;
@@ -67,7 +67,7 @@ pub enum Lie {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Running {
     /// When its datastore can vote.
-    pub ready: Duration,
+    pub ready: Instant,
     /// Never comes up.
     pub hangs: bool,
     /// The false state that its unit reports, if any.
@@ -113,7 +113,7 @@ pub struct Machine {
     /// Its agent runs.
     pub agent: bool,
     /// Suspended, like a paused guest.
-    pub paused: Option<Duration>,
+    pub paused: Option<Instant>,
     pub disk: Disk,
     /// The progress of its restore from a backup.
     pub restoring: crate::store::Restoring,
@@ -129,17 +129,17 @@ pub struct Machine {
     /// Copied from another machine, including the identity.
     pub copy: bool,
     /// When it is powered on again in the fault-free period.
-    pub back: Duration,
+    pub back: Instant,
     /// Under [`crate::control::Control::PublishedFirst`]: the record that a power cut before this time leaves
     /// on the disk.
-    pub unsynced: Option<(Duration, Arc<Record>)>,
+    pub unsynced: Option<(Instant, Arc<Record>)>,
     pub name: String,
     /// k3s, while it runs.
     pub k3s: Option<Running>,
     /// When systemd starts k3s again after its death.
-    pub k3s_again: Option<Duration>,
+    pub k3s_again: Option<Instant>,
     /// When k3s dies by itself.
-    pub k3s_dies: Option<Duration>,
+    pub k3s_dies: Option<Instant>,
     pub routine: crate::routine::Routine,
     /// Set if another tool has installed its k3s.
     pub installed: Option<crate::adoption::Installed>,
@@ -151,18 +151,18 @@ pub struct Machine {
     /// Counter of its latest claim.
     pub counter: u64,
     /// Answers to `/cacerts`, with their moments.
-    pub checks: Vec<(IpAddr, Duration, Known<CaHash>)>,
+    pub checks: Vec<(IpAddr, Instant, Known<CaHash>)>,
     /// The last member list that was fetched.
-    pub members: Option<(Duration, Vec<MemberSeen>)>,
+    pub members: Option<(Instant, Vec<MemberSeen>)>,
     /// Whether the members were listed since the last observation.
     pub members_are_fresh: bool,
     pub memory: Memory,
     /// When it looks again.
-    pub next: Duration,
+    pub next: Instant,
     /// When its plan last had another phase, other rules or a commit.
-    pub plan_changed: Duration,
+    pub plan_changed: Instant,
     /// When it starts again after it died.
-    pub agent_again: Option<Duration>,
+    pub agent_again: Option<Instant>,
     /// The phase of its last plan.
     pub phase: Option<Phase>,
     /// The reasons of its last plan.

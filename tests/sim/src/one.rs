@@ -14,7 +14,7 @@ use muster_core::decide::{
 use muster_core::engine::{Outcome, OwnFacts, Report, World as Door};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{AdoptionStep, ClusterId, Known, Why};
+use muster_core::types::{AdoptionStep, ClusterId, Instant, Known, Why};
 use muster_features::address::{Address, AddressStep};
 use muster_features::token;
 
@@ -170,7 +170,7 @@ impl Door for One<'_> {
                 world.decision.quorate = Some(world.now);
             }
         }
-        let recent = |at: &Duration| now.saturating_sub(*at) < ANSWER_LIFETIME;
+        let recent = |at: &Instant| now - *at < ANSWER_LIFETIME;
         let mut checks: BTreeMap<_, _> = machine
             .checks
             .iter()
@@ -230,7 +230,7 @@ impl Door for One<'_> {
             return seen;
         }
         if world.control == Control::NoGrace {
-            heal.since.verdicts.values_mut().for_each(|(_, since)| *since = Duration::ZERO);
+            heal.since.verdicts.values_mut().for_each(|(_, since)| *since = Instant::ZERO);
         }
         world.break_recovery(self.number, &mut seen);
         world.break_precedence(&mut seen);

@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 use crate::dice::Dice;
 use crate::world::World;
 
@@ -32,7 +34,7 @@ const OUTAGES: [Outage; 5] = [
 
 /// Each outage with its time, and a bit for every machine that it hits.
 #[derive(Default)]
-pub struct Outages(Vec<(Outage, Range<Duration>, u32)>);
+pub struct Outages(Vec<(Outage, Range<Instant>, u32)>);
 
 impl World {
     pub fn suffers(&self, number: u8, outage: Outage) -> bool {
@@ -56,7 +58,7 @@ impl World {
         }
     }
 
-    fn plan_outage(&mut self, outage: Outage, time: Range<Duration>, hit: u32) {
+    fn plan_outage(&mut self, outage: Outage, time: Range<Instant>, hit: u32) {
         self.say(0, || format!("{outage:?} during {time:?}, for the machines {:b}", hit >> 1 & 0xffff));
         self.cloud.get_or_insert_default().outages.0.push((outage, time, hit));
     }

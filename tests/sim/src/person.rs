@@ -7,8 +7,8 @@ use std::time::Duration;
 use muster_core::decide::recover::{FoldRequest, RecoverRequest};
 use muster_core::gossip::Role;
 use muster_core::ledger::Data as Kept;
-use muster_core::types::Why;
 use muster_core::types::recovery::number as number_of;
+use muster_core::types::{Instant, Why};
 
 use crate::advice::{Does, does};
 use crate::clusters::DISPUTES;
@@ -26,9 +26,9 @@ pub struct Persons {
     /// The machine whose cluster is kept if there are two.
     keep: Option<u8>,
     /// The time of the next check.
-    next: Duration,
+    next: Instant,
     /// Since when no machine has served.
-    down: Option<Duration>,
+    down: Option<Instant>,
     /// The machine that was last chosen as the survivor.
     told: u8,
 }

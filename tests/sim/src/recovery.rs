@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use muster_core::types::{Phase, Recovery};
+use muster_core::types::{Instant, Phase, Recovery};
 
 use crate::advice::{Does, does};
 use crate::clusters::DISPUTES;
@@ -21,7 +21,7 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(300);
 /// The maximum length of the fault-free period.
 const PEACE_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// The return time of a machine that stays off until further notice.
-const AWAY: Duration = Duration::from_secs(1 << 40);
+const AWAY: Instant = Instant::from_secs(1 << 40);
 
 /// The scenario of a recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -273,7 +273,7 @@ impl World {
                     self.machine(number).back = back;
                     back += if case == Case::Return { seconds(dice, 25, 90) } else { seconds(dice, 0, 4) };
                 }
-                self.pass(back.saturating_sub(self.now) + seconds(dice, 20, 120));
+                self.pass(back - self.now + seconds(dice, 20, 120));
             }
             Case::Hidden => {
                 let voters = self.shuffled_voters(dice);

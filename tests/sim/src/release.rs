@@ -10,7 +10,7 @@ use muster_core::decide::change::Wellness;
 use muster_core::decide::heal::ReleaseSeen;
 use muster_core::decide::release::{Aim, OwnRelease, choose};
 use muster_core::gossip::Unwell;
-use muster_core::types::Upgrade;
+use muster_core::types::{Instant, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 
 use crate::control::Control;
@@ -31,7 +31,7 @@ const OLD: &str = "v1.36.4+k3s1";
 const NEW: &str = "v1.37.1+k3s1";
 const BAD: &str = "v1.37.2+k3s1";
 /// The ready time of a release that never becomes ready.
-const NEVER: Duration = Duration::from_secs(1 << 40);
+const NEVER: Instant = Instant::from_secs(1 << 40);
 /// How long an upgrade may take after all faults are fixed.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
@@ -56,7 +56,7 @@ pub struct K3s {
     /// The installed release.
     installed: &'static str,
     /// When it was installed, by the machine's own clock.
-    placed: Duration,
+    placed: Instant,
     /// The release that is staged until this server's turn.
     beside: Option<&'static str>,
     /// The release that k3s runs, or ran last.
@@ -87,7 +87,7 @@ impl Releases {
         let new = K3s {
             named: None,
             installed: OLD,
-            placed: Duration::ZERO,
+            placed: Instant::ZERO,
             beside: None,
             runs: OLD,
             away: false,
@@ -189,7 +189,7 @@ impl World {
     }
 
     /// Starts k3s with the release on disk. Returns when it becomes ready, which may be never.
-    pub fn starts_release(&mut self, number: u8, ready: Duration) -> Duration {
+    pub fn starts_release(&mut self, number: u8, ready: Instant) -> Instant {
         let Some(mut releases) = self.releases.take() else { return ready };
         self.load_keys(number);
         self.start_with_password(number);

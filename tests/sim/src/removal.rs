@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_core::decide::Readings;
 use muster_core::gossip::{Role, WantedRole};
+use muster_core::types::Instant;
 
 use crate::control::Control;
 use crate::k3s::Member;
@@ -103,7 +104,7 @@ impl World {
             && voters == target
             && let Some(since) = heals.vacant_since.take()
         {
-            heals.filled_ms.push((now.saturating_sub(since)).as_millis() as u64);
+            heals.filled_ms.push((now - since).as_millis() as u64);
         }
     }
 
@@ -210,8 +211,8 @@ impl World {
         }
     }
 
-    fn is_recent(&self, at: Option<Duration>) -> bool {
-        at.is_some_and(|at| self.now.saturating_sub(at) <= NOTICE_GRACE)
+    fn is_recent(&self, at: Option<Instant>) -> bool {
+        at.is_some_and(|at| self.now - at <= NOTICE_GRACE)
     }
 
     /// The live voters must be a majority before and after a voter's removal.
@@ -255,7 +256,7 @@ impl World {
             return Some("is removed as dead, and it serves".to_owned());
         }
 
-        let silence = self.now.saturating_sub(machine.healer.served.unwrap_or_default());
+        let silence = self.now - machine.healer.served.unwrap_or_default();
         let is_intact = has_data && machine.at == member.at;
         if kind == Removal::Dead && is_intact && silence < settings.healing.grace + GRACE_DELAY {
             return Some(format!(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_core::decide::{Observed, Report};
 use muster_core::order::{Cause, Receipt, recover};
+use muster_core::types::Instant;
 
 use crate::world::World;
 
@@ -15,7 +16,7 @@ const LONGEST_TICK: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Unanswered {
-    last_read: Duration,
+    last_read: Instant,
     running_time: Duration,
 }
 
@@ -31,7 +32,7 @@ impl World {
 
         let now = self.now;
         let running_time = before.map_or(Duration::ZERO, |before| {
-            before.running_time + now.saturating_sub(before.last_read).min(LONGEST_TICK)
+            before.running_time + (now - before.last_read).min(LONGEST_TICK)
         });
         self.machine(number).words.unanswered = Some(Unanswered { last_read: now, running_time });
 

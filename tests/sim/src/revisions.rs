@@ -7,6 +7,7 @@ use muster_core::decide::shared_settings::members;
 use muster_core::decide::{Observed, Readings, Report};
 use muster_core::gossip::{Role, WantedRole};
 use muster_core::order::{Cause, Receipt, State};
+use muster_core::types::Instant;
 use muster_features::revisions::receipt::{self, Overview, Snapshot};
 use muster_features::revisions::{Applied, ClusterSettings, RevisionKeeper, RevisionStore, rollout};
 
@@ -85,7 +86,7 @@ pub struct Files {
 struct Command {
     submitted: Revisions,
     receipt: Option<Receipt>,
-    changed_at: Duration,
+    changed_at: Instant,
 }
 
 impl std::fmt::Debug for Files {

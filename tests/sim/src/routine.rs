@@ -7,7 +7,7 @@ use muster_core::decide::{Act, K3sSeen};
 use muster_core::k3s::Trouble;
 use muster_core::k3s::facts::MissingMount;
 use muster_core::ledger::{Data as Kept, Record};
-use muster_core::types::{Known, Rule};
+use muster_core::types::{Instant, Known, Rule};
 
 use crate::machine::{Crash, Machine};
 use crate::world::World;
@@ -19,9 +19,9 @@ const REPEAT_WINDOW: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub struct Routine {
     /// When the person who stopped k3s starts it again.
-    pub stopped_until: Option<Duration>,
+    pub stopped_until: Option<Instant>,
     /// When the disk with k3s's data is mounted.
-    pub mounted_at: Duration,
+    pub mounted_at: Instant,
     /// Whether k3s's log still ends with the removal of a member whose data is gone.
     pub stale_removal: bool,
     discards: Repeats,
@@ -31,13 +31,13 @@ pub struct Routine {
 /// How often an act was done since the current window began.
 #[derive(Debug, Default)]
 struct Repeats {
-    since: Duration,
+    since: Instant,
     count: u32,
 }
 
 impl Repeats {
     /// Adds to the count, and returns whether that is a loop.
-    fn add(&mut self, now: Duration, times: u32) -> bool {
+    fn add(&mut self, now: Instant, times: u32) -> bool {
         if now < self.since + REPEAT_WINDOW {
             self.count += times;
         } else {
@@ -137,7 +137,7 @@ impl World {
 
 #[cfg(test)]
 mod tests {
-    use super::{Duration, Repeats};
+    use super::{Instant, Repeats};
     use crate::history::{Kind, Script, run};
     use crate::scene::Scene;
 
@@ -145,7 +145,7 @@ mod tests {
     fn only_acts_that_follow_each_other_closely_are_a_loop() {
         let is_loop = |pause: u64| {
             let mut repeats = Repeats::default();
-            (0..20).any(|round| repeats.add(Duration::from_secs(round * pause), 1))
+            (0..20).any(|round| repeats.add(Instant::from_secs(round * pause), 1))
         };
         assert!(is_loop(1) && !is_loop(10));
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::heal::LeaveRequest;
+use muster_core::types::Instant;
 
 use crate::kube::Node;
 use crate::machine::{Crash, Data};
@@ -21,13 +22,13 @@ pub struct Heals {
     /// Crash at this point.
     pub crash_at: Option<(u64, Crash)>,
     /// When a server was permanently lost.
-    pub vacant_since: Option<Duration>,
+    pub vacant_since: Option<Instant>,
     /// The time from such a loss until the replacement, in milliseconds.
     pub filled_ms: Vec<u64>,
     /// When a machine that could replace a server last ran.
-    pub replacement_seen: Option<Duration>,
+    pub replacement_seen: Option<Instant>,
     /// When something was last changed by hand.
-    pub struck: Duration,
+    pub struck: Instant,
     /// Whether a cloud reports the machines that it has terminated.
     pub cloud: bool,
     /// The machine that is destroyed when the next member is removed.

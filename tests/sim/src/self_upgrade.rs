@@ -50,7 +50,7 @@ impl World {
             serves: machine.phase == Some(Phase::Serving),
             joins: matches!(machine.phase, Some(Phase::Joining | Phase::Preparing)),
             hears_peers: machine.ears.view.live().next().is_some(),
-            written_unix: now.as_secs().try_into().ok(),
+            written_unix: now.since_origin().as_secs().try_into().ok(),
             rule: machine.why.first().map(|why| &*why.rule),
         };
         let installed =

@@ -1,12 +1,10 @@
 //! Changed flags of k3s on one machine: its files, and the production choice between them.
 
-use std::time::Duration;
-
 use muster_core::decide::change::last_good::{self, WrittenFlags};
 use muster_core::decide::change::{Check, SettingsVerdict};
 use muster_core::decide::{Readings, TrialReading};
 use muster_core::gossip::Role;
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 
 use crate::world::World;
 
@@ -34,7 +32,7 @@ pub struct SettingsFiles {
     in_file: Edits,
     pub started: Edits,
     /// Since when the file has differed from what k3s started with.
-    changed_at: Option<Duration>,
+    changed_at: Option<Instant>,
     good: Option<Flags>,
     failed: Option<(Flags, String)>,
     memory: WrittenFlags<Flags>,

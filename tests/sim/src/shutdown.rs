@@ -6,7 +6,7 @@ use muster_core::decide::heal::LeaveRequest;
 use muster_core::decide::{Observed, Readings};
 use muster_core::engine::Outcome;
 use muster_core::ledger::Data;
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 use muster_features::backups::final_backup::{self, Stage};
 use muster_features::backups::{Backups, FinalBackupSeen, FinalStep};
 use muster_features::local_volumes::LocalVolumes;
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    fn power_off(&mut self, number: u8, back: Duration) {
+    fn power_off(&mut self, number: u8, back: Instant) {
         let is_stored = self.machine(number).healer.final_backup.is_stored;
         if is_stored && self.find_stored_writes() < self.count_writes(&[number]) {
             self.broken(|| format!("node{number} ends as the last server, and the store lacks writes"));

@@ -85,7 +85,7 @@ impl World {
             });
         }
 
-        let at = ReadAt { since_boot: self.clock(number), unix: 0, written_unix: None };
+        let at = ReadAt { monotonic: self.clock(number), unix: 0, written_unix: None };
         let order = self.cloud.as_ref().and_then(|cloud| cloud.bucket.orders.get(&number));
         if let Some(request) = order
             && request.counts(&self.machines[usize::from(number) - 1].record, at)

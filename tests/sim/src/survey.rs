@@ -8,7 +8,7 @@ use std::time::Duration;
 use muster_core::decide::heal::{Holder, LeaveRequest, NodeSeen, Reach};
 use muster_core::decide::{Drains, K3sSeen, SurveyReading};
 use muster_core::k3s::lease::{LeaseAction, LeaseSeen, LeaseTracker};
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 
 use crate::address::Floating;
 use crate::kube::Kube;
@@ -26,22 +26,22 @@ const LISTS_PER_ROUND: usize = 3;
 #[derive(Debug, Default)]
 pub struct Healer {
     /// The last look at k3s, which is not repeated at every turn.
-    pub k3s: Option<(Duration, K3sSeen)>,
+    pub k3s: Option<(Instant, K3sSeen)>,
     /// A request to leave: on the disk, so that a restart keeps it.
     pub leave: Option<LeaveRequest>,
     /// Whether its group ends it, and waits until it has left.
     pub has_notice: bool,
     pub final_backup: crate::shutdown::FinalBackup,
     /// When the agent last restarted k3s.
-    pub restarted: Option<Duration>,
+    pub restarted: Option<Instant>,
     /// Its k3s cannot run as a server, and no check shows that in advance.
     pub unfit: bool,
     /// The end of its latest permission to act, by its own clock.
-    pub told_until: Option<Duration>,
+    pub told_until: Option<Instant>,
     /// Since when its member has really served without a break.
-    pub serves_since: Option<Duration>,
+    pub serves_since: Option<Instant>,
     /// When its member really served last.
-    pub served: Option<Duration>,
+    pub served: Option<Instant>,
     pub floating: Floating,
     /// The voters that its status shows.
     pub voters: BTreeMap<String, IpAddr>,
@@ -53,11 +53,11 @@ pub struct Healer {
     running: Option<LeaseTracker>,
     ask: BTreeSet<IpAddr>,
     names: BTreeSet<String>,
-    next: Option<Duration>,
-    coming: Option<(Duration, Found)>,
-    at: Duration,
+    next: Option<Instant>,
+    coming: Option<(Instant, Found)>,
+    at: Instant,
     found: Option<Found>,
-    draining: Option<(String, Duration)>,
+    draining: Option<(String, Instant)>,
     drained: Option<String>,
 }
 
@@ -83,14 +83,14 @@ impl Healer {
     }
 
     /// The time of its next action.
-    pub fn next_event(&self, agent: bool) -> Option<Duration> {
+    pub fn next_event(&self, agent: bool) -> Option<Instant> {
         let coming = self.coming.as_ref().map(|(at, _)| *at);
         let at = [self.next, self.floating.next, coming, self.draining.as_ref().map(|(_, at)| *at)];
         at.into_iter().flatten().min().filter(|_| agent)
     }
 
     /// Runs the survey only while its server serves.
-    pub fn keep(&mut self, wanted: bool, (ask, names): (BTreeSet<IpAddr>, BTreeSet<String>), now: Duration) {
+    pub fn keep(&mut self, wanted: bool, (ask, names): (BTreeSet<IpAddr>, BTreeSet<String>), now: Instant) {
         (self.ask, self.names) = (ask, names);
         match (&self.running, wanted) {
             (None, true) => {
@@ -108,8 +108,8 @@ impl Healer {
     }
 
     /// The latest findings.
-    pub fn reading(&self, clock: Duration) -> SurveyReading {
-        let fresh = self.found.clone().filter(|_| clock.saturating_sub(self.at) <= MAX_AGE);
+    pub fn reading(&self, clock: Instant) -> SurveyReading {
+        let fresh = self.found.clone().filter(|_| clock - self.at <= MAX_AGE);
         let Some(Found { lease, turn, nodes, reach }) = fresh else { return SurveyReading::default() };
         SurveyReading { lease, turn: turn.unwrap_or_default(), nodes, reach, ..SurveyReading::default() }
     }
@@ -120,7 +120,7 @@ impl Healer {
     }
 
     /// Begins to move a machine's pods away.
-    pub fn drain(&mut self, name: &str, until: Duration) -> bool {
+    pub fn drain(&mut self, name: &str, until: Instant) -> bool {
         if self.draining.is_some() {
             return false;
         }
@@ -148,7 +148,7 @@ impl World {
         if !machine.agent {
             return;
         }
-        let due = |at: &Duration| *at <= now;
+        let due = |at: &Instant| *at <= now;
         if machine.healer.coming.as_ref().is_some_and(|(at, _)| due(at))
             && let Some((_, found)) = machine.healer.coming.take()
         {
@@ -291,7 +291,7 @@ impl World {
                 let version = kube.version.to_string();
                 *which(kube) = Some(LeaseSeen {
                     holder: Some(me.clone()),
-                    renewed: Some(now.as_millis().to_string()),
+                    renewed: Some(now.since_origin().as_millis().to_string()),
                     transitions: before + u64::from(changes),
                     version,
                 });

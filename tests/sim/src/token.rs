@@ -1,12 +1,11 @@
 //! A change of the cluster's token: one machine's file, the handover, and which machines can read each other.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use muster_core::config::{NextToken, Stage};
 use muster_core::gossip::TokenClaim;
 use muster_core::identity::{GroupToken, successor};
-use muster_core::types::Secret;
+use muster_core::types::{Instant, Secret};
 use muster_features::token;
 use muster_features::token::{TokenChange, TokenSeen, TokenStep};
 
@@ -19,7 +18,7 @@ pub struct Tokens {
     next: Option<NextToken>,
     received: Option<NextToken>,
     turn: usize,
-    restarts: Option<Duration>,
+    restarts: Option<Instant>,
     // The rest follows from the tokens, and is kept because ids are slow to derive.
     began: String,
     change: Option<TokenChange>,

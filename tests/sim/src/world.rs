@@ -9,7 +9,7 @@ use muster_core::decide::Memory;
 use muster_core::engine::tick;
 use muster_core::founding::HashedParameters;
 use muster_core::ledger::Record;
-use muster_core::types::NodeId;
+use muster_core::types::{Instant, NodeId};
 
 use crate::advice::Words;
 use crate::checks::Truth;
@@ -29,7 +29,7 @@ use crate::survey::Healer;
 
 pub struct World {
     /// Virtual time since the start.
-    pub now: Duration,
+    pub now: Instant,
     pub dice: Dice,
     /// The machines. A destroyed one keeps its index.
     pub machines: Vec<Machine>,
@@ -48,7 +48,7 @@ pub struct World {
     /// Datagrams in flight.
     pub packets: Vec<Packet>,
     /// When the first of them arrives.
-    pub next_packet: Duration,
+    pub next_packet: Instant,
     /// Old claims, for replays.
     pub old: Vec<Rc<Said>>,
     /// Every etcd cluster that has ever existed.
@@ -94,14 +94,14 @@ pub struct World {
     pub prompt: Option<Duration>,
     /// How late an agent may look again while its plan stays the same, as on a busy machine. News wake it at once.
     pub longest_doze: Duration,
-    next_etcd: Duration,
+    next_etcd: Instant,
 }
 
 impl World {
     /// A group of bare machines, none switched on.
     pub fn new(seed: u64, settings: Vec<Settings>, control: Control, tell: bool) -> Self {
         let mut world = Self {
-            now: Duration::from_secs(10),
+            now: Instant::from_secs(10),
             dice: Dice::new(seed),
             machines: Vec::new(),
             parameters: Arc::new(settings[0].parameters().into()),
@@ -112,7 +112,7 @@ impl World {
             clients: crate::clients::Clients::default(),
             weather: Weather::default(),
             packets: Vec::new(),
-            next_packet: Duration::MAX,
+            next_packet: Instant::MAX,
             old: Vec::new(),
             etcds: Vec::new(),
             next_member: 1,
@@ -136,7 +136,7 @@ impl World {
             liar: None,
             prompt: prompt(seed).filter(|_| control == Control::None),
             longest_doze: Duration::ZERO,
-            next_etcd: Duration::ZERO,
+            next_etcd: Instant::ZERO,
         };
         for settings in settings {
             world.add(settings);
@@ -169,7 +169,7 @@ impl World {
             wrong_date: false,
             voter: self.truth.new_voter(None),
             copy: false,
-            back: Duration::ZERO,
+            back: Instant::ZERO,
             unsynced: None,
             name: name(number),
             k3s: None,
@@ -226,7 +226,7 @@ impl World {
     pub fn say(&mut self, number: u8, text: impl FnOnce() -> String) {
         if let Some(story) = &mut self.story {
             let who = if number == 0 { "-----".to_owned() } else { name(number) };
-            story.push(format!("{:9.3} {who} {}", self.now.as_secs_f64(), text()));
+            story.push(format!("{:9.3} {who} {}", self.now.since_origin().as_secs_f64(), text()));
         }
     }
 
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// Time since boot as a machine's agent reads it.
-    pub fn clock(&self, number: u8) -> Duration {
+    pub fn clock(&self, number: u8) -> Instant {
         self.now + self.machines[usize::from(number) - 1].leap
     }
 
@@ -256,7 +256,7 @@ impl World {
     }
 
     /// The time of the next scheduled event, at most `limit`.
-    pub fn next_event(&self, limit: Duration) -> Duration {
+    pub fn next_event(&self, limit: Instant) -> Instant {
         let mut next = limit;
         for machine in self.machines.iter().filter(|machine| machine.up) {
             if let Some(until) = machine.paused {
@@ -272,7 +272,7 @@ impl World {
                 next = next.min(at);
             }
         }
-        next = next.min(self.next_packet).min(self.liar.as_ref().map_or(Duration::MAX, |liar| liar.next));
+        next = next.min(self.next_packet).min(self.liar.as_ref().map_or(Instant::MAX, |liar| liar.next));
         if self.has_learners() || self.heals.is_some() {
             next = next.min(self.next_etcd);
         }
@@ -280,7 +280,7 @@ impl World {
     }
 
     /// Advances the time to `to`, and runs everything that is due then.
-    pub fn step(&mut self, to: Duration) {
+    pub fn step(&mut self, to: Instant) {
         self.now = self.now.max(to);
         let now = self.now;
         self.check_clients();
@@ -295,7 +295,7 @@ impl World {
             }
             self.next_etcd = now + Duration::from_millis(300);
         }
-        let due = |at: Option<Duration>| at.is_some_and(|at| at <= now);
+        let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
         for number in 1..=u8::try_from(self.machines.len()).unwrap_or(u8::MAX) {
             let machine = self.machine(number);
             if !machine.up {

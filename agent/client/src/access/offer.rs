@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::identity::access::{AccessFile, AccessKey};
-use muster_core::types::Secret;
+use muster_core::types::{Instant, Secret};
 use muster_sys::edge::{clock, fs};
 use zeroize::Zeroizing;
 
@@ -24,7 +24,7 @@ pub struct Offer {
     token: Option<Secret>,
     store_failure: Option<String>,
     bound_admins: Option<String>,
-    refresh_at: Duration,
+    refresh_at: Instant,
     is_failing: bool,
 }
 
@@ -37,7 +37,7 @@ impl Offer {
             token: None,
             store_failure: None,
             bound_admins: None,
-            refresh_at: Duration::ZERO,
+            refresh_at: Instant::ZERO,
             is_failing: false,
         }
     }
@@ -46,7 +46,7 @@ impl Offer {
     pub fn note_store_failure(&mut self, cause: Option<&str>) {
         if self.store_failure.as_deref() != cause {
             self.store_failure = cause.map(str::to_owned);
-            self.refresh_at = Duration::ZERO;
+            self.refresh_at = Instant::ZERO;
         }
     }
 
@@ -54,12 +54,12 @@ impl Offer {
     pub fn note_bound_admins(&mut self, group: Option<&str>) {
         if self.bound_admins.as_deref() != group {
             self.bound_admins = group.map(str::to_owned);
-            self.refresh_at = Duration::ZERO;
+            self.refresh_at = Instant::ZERO;
         }
     }
 
     /// Offers the files to this token alone, or to nobody.
-    pub fn update(&mut self, now: Duration, token: Option<Secret>) {
+    pub fn update(&mut self, now: Instant, token: Option<Secret>) {
         if token == self.token && now < self.refresh_at {
             return;
         }
@@ -134,6 +134,6 @@ impl Offer {
 
 impl Drop for Offer {
     fn drop(&mut self) {
-        self.update(Duration::ZERO, None);
+        self.update(Instant::ZERO, None);
     }
 }

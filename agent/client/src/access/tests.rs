@@ -1,8 +1,6 @@
-use std::time::Duration;
-
 use muster_core::identity::ClusterKeys;
 use muster_core::identity::access::{AccessFile, AccessKey};
-use muster_core::types::Secret;
+use muster_core::types::{Instant, Secret};
 use muster_sys::edge::http::testing::{Authority as Ca, Server, reply};
 
 use super::fetch::{FetchError, fetch_authority};
@@ -31,7 +29,7 @@ impl Machine {
         std::fs::write(tls.join("client-ca.key"), CA_KEY).unwrap();
 
         let mut offer = Offer::new("shop", root.path(), &root.path().join("run"));
-        offer.update(Duration::ZERO, Some(token));
+        offer.update(Instant::ZERO, Some(token));
         Self { offer, root, ca }
     }
 
@@ -61,7 +59,7 @@ async fn only_the_current_cluster_token_gets_the_authority() {
     assert_eq!(fetch_key(&server, &token("first")).await.unwrap(), CA_KEY);
     assert_eq!(fetch_key(&server, &worker).await, Err(FetchError::OtherToken));
 
-    machine.offer.update(Duration::from_secs(1), Some(token("second")));
+    machine.offer.update(Instant::from_secs(1), Some(token("second")));
     assert_eq!(fetch_key(&server, &token("first")).await, Err(FetchError::OtherToken));
     assert_eq!(fetch_key(&server, &token("second")).await.unwrap(), CA_KEY);
 }
@@ -79,10 +77,10 @@ async fn each_token_has_its_own_administrators_and_says_whether_they_have_rights
     let first = fetch("first").await;
     assert!(!first.is_bound);
     machine.offer.note_bound_admins(Some(&first.group));
-    machine.offer.update(Duration::from_secs(1), Some(token("first")));
+    machine.offer.update(Instant::from_secs(1), Some(token("first")));
     assert!(fetch("first").await.is_bound);
 
-    machine.offer.update(Duration::from_secs(2), Some(token("second")));
+    machine.offer.update(Instant::from_secs(2), Some(token("second")));
     let second = fetch("second").await;
     assert!(second.group != first.group && !second.is_bound);
 }

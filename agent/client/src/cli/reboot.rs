@@ -9,7 +9,7 @@ use muster_core::order::reboot::{RebootNode, read_receipt};
 use muster_core::order::{Blocker, Cause, Receipt, State};
 use muster_core::status::Status;
 use muster_core::types::labels::{CORDONED, ORDER};
-use muster_core::types::{brief, listed};
+use muster_core::types::{Instant, brief, listed};
 use muster_kube::NodeInfo;
 use muster_kube::orders::{REBOOT, has_open_reboot};
 use muster_sys::edge::clock;
@@ -79,11 +79,11 @@ pub fn reboot(ctx: &Invocation, cluster: Cluster<'_>, args: &RebootArgs) -> anyh
     }
     let submit = || ordered.iter().try_for_each(|node| annotate(node, node.boot_id.as_deref()));
     let mut current = None;
-    let mut next_list = Duration::ZERO;
+    let mut next_list = Instant::ZERO;
     let answer = submit_and_follow(ctx, Follow { wait: args.wait, ..Follow::default() }, submit, |status| {
-        if clock::since_boot() >= next_list {
+        if clock::now() >= next_list {
             current = runtime.block_on(api.nodes_as_written("")).ok();
-            next_list = clock::since_boot() + LIST_INTERVAL;
+            next_list = clock::now() + LIST_INTERVAL;
         }
         receipt(status, &ordered, current.as_deref())
     })?;

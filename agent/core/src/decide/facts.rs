@@ -10,7 +10,7 @@ use crate::gossip::Role;
 use crate::k3s::Trouble;
 use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
-use crate::types::{CaHash, Known, MemberSeen, NodeId, Pause, Why};
+use crate::types::{CaHash, Instant, Known, MemberSeen, NodeId, Pause, Why};
 
 /// This machine's state in its cloud's group.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -216,38 +216,38 @@ pub struct ClosedPort {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Watch {
     /// When the set of live eligible peers last changed.
-    pub settled_since: Duration,
+    pub settled_since: Instant,
     /// When the highest proposal of another live node was first seen.
-    pub nominee_since: Duration,
+    pub nominee_since: Instant,
     /// This node does not nominate itself before this time.
-    pub retry_at: Duration,
+    pub retry_at: Instant,
     /// When the agent started.
-    pub started: Duration,
+    pub started: Instant,
     /// Since when k3s has continuously reported that it was removed.
-    pub out_since: Option<Duration>,
+    pub out_since: Option<Instant>,
     /// Since when the local server has run with an etcd log but without a known vote.
-    pub voteless_since: Option<Duration>,
+    pub voteless_since: Option<Instant>,
     /// Whether this machine's etcd voted when that was last known.
     pub voted: bool,
     /// How long this machine has tried to become a server of a serving cluster. Time spent waiting for others
     /// is not counted.
     pub trying_for: Duration,
     /// When it gave up trying.
-    pub gave_up: Option<Duration>,
+    pub gave_up: Option<Instant>,
     /// Since when this machine has made no progress towards Ready, although no known cause blocks it.
-    pub stalled_since: Option<Duration>,
+    pub stalled_since: Option<Instant>,
     /// Since when k3s has accepted connections without answering.
-    pub hung_since: Option<Duration>,
+    pub hung_since: Option<Instant>,
     /// Since when this server's k3s has tried in vain to serve, while another server serves.
-    pub useless_since: Option<Duration>,
+    pub useless_since: Option<Instant>,
     /// When a start of k3s last made progress with a large etcd.
-    pub loaded_at: Option<Duration>,
+    pub loaded_at: Option<Instant>,
     /// How often it has moved its data aside since it was last Ready.
     pub failed_joins: u32,
     /// When it last moved its data aside.
-    pub discarded_at: Duration,
+    pub discarded_at: Instant,
     /// Since when this agent has read the store without a failure.
-    pub store_read_since: Option<Duration>,
+    pub store_read_since: Option<Instant>,
 }
 
 /// The state of the k3s binary.
@@ -391,7 +391,7 @@ pub struct AdoptionSeen {
     /// How this agent's last [`Act::Adopt`](super::Act::Adopt) in the ledger's step ended.
     pub work: Option<Result<(), String>>,
     /// When this agent first saw that step.
-    pub since: Duration,
+    pub since: Instant,
 }
 
 /// The newest order that this machine knows.

@@ -1,8 +1,6 @@
 //! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
 //! enabled, and report whether it serves.
 
-use std::time::Duration;
-
 use super::admission::admit_act;
 use super::hand_over::pods::drain_while_waiting;
 use super::heal::quorum::{self, MemberChange};
@@ -18,7 +16,7 @@ use crate::config::Settings;
 use crate::decide::change;
 use crate::gossip::{Ask, Role, WantedRole};
 use crate::ledger::{Data, Record};
-use crate::types::{Datastore, Hazard, Phase, Rule, Why};
+use crate::types::{Datastore, Hazard, Instant, Phase, Rule, Why};
 
 /// The rules that end or interrupt a membership. The first plan decides. Without one, the member serves or is
 /// coming back.
@@ -235,7 +233,7 @@ fn keeps(case: &Case<'_>) -> Vec<Act> {
 
 /// Only a server that sees the split itself announces it. Otherwise two reports would keep each other alive.
 fn announce_split(case: &Case<'_>) -> Option<Ask> {
-    let has_lasted = |since: &Duration| case.seen.age(*since) >= heal::SPLIT_DELAY;
+    let has_lasted = |since: &Instant| case.seen.age(*since) >= heal::SPLIT_DELAY;
     (case.is_server() && case.seen.heal.since.strangers.values().any(has_lasted)).then_some(Ask::Split)
 }
 

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::facts::{AnnulRequest, DiscoverySeen, HostSeen, K3sSeen, NodeFacts, Watch};
 use super::heal::HealSeen;
@@ -13,7 +12,7 @@ use crate::feature::{Condition, Features};
 use crate::founding::{HashedParameters, PermissionSeen};
 use crate::gossip::PeerView;
 use crate::ledger::Record;
-use crate::types::{CaHash, ClusterId, Datastore, Known, MemberSeen};
+use crate::types::{CaHash, ClusterId, Datastore, Instant, Known, MemberSeen};
 
 /// One observation of the world.
 #[derive(Debug, Clone)]
@@ -21,7 +20,7 @@ pub struct Observed {
     /// The external database that keeps the cluster; absent where k3s's own etcd does.
     pub database: Known<DatabaseSeen>,
     /// Time since boot.
-    pub now: Duration,
+    pub now: Instant,
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
     pub node: NodeFacts,

@@ -14,7 +14,7 @@ use super::observed::Observed;
 use super::plan::Plan;
 use crate::gossip::{Claim, Role};
 use crate::ledger::Record;
-use crate::types::{Pause, Phase};
+use crate::types::{Instant, Pause, Phase};
 
 pub use crate::decide::facts::PauseSeen;
 
@@ -26,7 +26,7 @@ impl PauseSeen {
 
 /// The newest order, and when this agent first saw it.
 #[derive(Debug, Default)]
-pub(super) struct PauseTimer(Option<(Pause, Duration)>);
+pub(super) struct PauseTimer(Option<(Pause, Instant)>);
 
 impl PauseTimer {
     pub(super) fn observe(

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, waits};
 use crate::config::Settings;
-use crate::types::{Limit, Phase, Rule, Why};
+use crate::types::{Instant, Limit, Phase, Rule, Why};
 
 /// The number of failed join attempts that may follow each other without a pause.
 const FREE_ATTEMPTS: u32 = 3;
@@ -45,7 +45,7 @@ pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
 
 /// When each reason that has a limit was first given, by its rule and the machine that it is about.
 #[derive(Debug, Default)]
-pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Duration>);
+pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Instant>);
 
 impl Waits {
     /// Remembers the reasons of a tick. Much waits for a pause, so every limit begins again after one.

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::admission::queue::StallTimer;
 use super::adoption::AdoptionSeen;
@@ -23,13 +22,13 @@ use crate::gossip::PeerView;
 use crate::ledger::Record;
 use crate::types::version::Version;
 use crate::types::{
-    AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Known, LogEnd, MemberSeen,
+    AdoptionStep, CaHash, ClusterId, Hazard, Instance, InstancesSeen, Instant, Known, LogEnd, MemberSeen,
 };
 
 /// The readings of one tick. [`Observed`] describes the fields of the same name.
 #[derive(Debug)]
 pub struct Readings {
-    pub now: Duration,
+    pub now: Instant,
     pub fresh_cluster: ClusterId,
     /// Random bits that spread the pause after an overtaken ballot.
     pub dice: u64,
@@ -125,8 +124,8 @@ pub struct Memory {
     since: Since,
     departures: Departures,
     terminated: TerminatedPollers,
-    store_read_since: Option<Duration>,
-    adopting: (Option<AdoptionStep>, Duration),
+    store_read_since: Option<Instant>,
+    adopting: (Option<AdoptionStep>, Instant),
     pause: PauseTimer,
     stalls: StallTimer,
     trial: Trial,
@@ -143,7 +142,7 @@ pub struct Memory {
 }
 
 impl Memory {
-    pub fn new(now: Duration) -> Self {
+    pub fn new(now: Instant) -> Self {
         let (since, trial, settings_trial) = Default::default();
         Self {
             watcher: Watcher::new(now),
@@ -166,7 +165,7 @@ impl Memory {
     }
 
     /// Whether the local k3s is due for a check.
-    pub fn wants_check(&self, now: Duration) -> bool {
+    pub fn wants_check(&self, now: Instant) -> bool {
         self.trial.wants_check(now)
     }
 

@@ -1,15 +1,13 @@
 //! How long an operator's request is valid. An expired request is deleted, so that it cannot take effect
 //! unexpectedly later.
 
-use std::time::Duration;
-
 use super::AnnulRequest;
 use super::adoption::AdoptRequest;
 use super::recover::{FoldRequest, RecoverRequest};
 use crate::founding::OpenRequest;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
-use crate::types::{MusterProgress, Pause, Upgrade};
+use crate::types::{Instant, MusterProgress, Pause, Upgrade};
 
 /// How long a request to discard data is valid, in seconds.
 const REQUEST_LIFETIME: u64 = 300;
@@ -17,7 +15,7 @@ const REQUEST_LIFETIME: u64 = 300;
 /// The moment at which a request is read.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadAt {
-    pub since_boot: Duration,
+    pub monotonic: Instant,
     pub unix: i64,
     /// When the request's file was written, if that is known.
     pub written_unix: Option<i64>,
@@ -43,7 +41,7 @@ impl Expires for AnnulRequest {
 impl Expires for OpenRequest {
     fn counts(&self, record: &Record, at: ReadAt) -> bool {
         let is_open = self.era > record.era || self.era == record.era && record.certificate.is_none();
-        is_open && at.since_boot < Duration::from_millis(self.until_ms)
+        is_open && at.monotonic < Instant::from_millis(self.until_ms)
     }
 }
 
@@ -98,8 +96,7 @@ mod tests {
     use crate::founding::testing::certificate;
     use crate::ledger::Fold;
 
-    const NOW: ReadAt =
-        ReadAt { since_boot: Duration::from_secs(60), unix: 1_000, written_unix: Some(1_000) };
+    const NOW: ReadAt = ReadAt { monotonic: Instant::from_secs(60), unix: 1_000, written_unix: Some(1_000) };
 
     #[test]
     fn a_request_to_give_data_up_lasts_five_minutes_whichever_way_the_clock_goes() {

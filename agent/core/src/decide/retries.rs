@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::report::Outcome;
 use crate::feature::{FeatureStep, Retry};
+use crate::types::Instant;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
@@ -13,7 +14,7 @@ const FORGET_AFTER: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Running,
-    Ended { at: Duration },
+    Ended { at: Instant },
 }
 
 /// The last attempt at a step.
@@ -32,7 +33,7 @@ impl Attempt {
     }
 
     /// Whether the runner would take the step again now.
-    pub fn is_over(&self, now: Duration) -> bool {
+    pub fn is_over(&self, now: Instant) -> bool {
         match self.state {
             State::Running => false,
             State::Ended { at } => now >= at + self.pause,
@@ -61,8 +62,8 @@ impl Retries {
         Some(self.attempts.remove(place))
     }
 
-    pub(crate) fn forget_old(&mut self, now: Duration) {
-        self.attempts.retain(|attempt| !attempt.is_over(now.saturating_sub(FORGET_AFTER)));
+    pub(crate) fn forget_old(&mut self, now: Instant) {
+        self.attempts.retain(|attempt| !attempt.is_over(now - FORGET_AFTER));
     }
 
     pub fn record_job(&mut self, step: FeatureStep) {
@@ -73,7 +74,7 @@ impl Retries {
         self.attempts.push(attempt);
     }
 
-    pub fn record_end_of_job(&mut self, step: FeatureStep, outcome: Outcome, now: Duration) {
+    pub fn record_end_of_job(&mut self, step: FeatureStep, outcome: Outcome, now: Instant) {
         self.record_outcome(&step, &outcome, now);
         self.ended_jobs.push((step, outcome));
     }
@@ -82,7 +83,7 @@ impl Retries {
         std::mem::take(&mut self.ended_jobs)
     }
 
-    pub(crate) fn record_outcome(&mut self, step: &FeatureStep, outcome: &Outcome, now: Duration) {
+    pub(crate) fn record_outcome(&mut self, step: &FeatureStep, outcome: &Outcome, now: Instant) {
         let failure = match outcome {
             Outcome::Begun | Outcome::Refused(_) => return,
             Outcome::Done | Outcome::AlreadySo => None,

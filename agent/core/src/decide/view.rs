@@ -14,7 +14,7 @@ use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
 use crate::k3s::Trouble;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
-use crate::types::{Datastore, Known, MemberSeen, NodeId, Phase, Rule, Why};
+use crate::types::{Datastore, Instant, Known, MemberSeen, NodeId, Phase, Rule, Why};
 
 /// The messages of k3s when the cluster has removed this member, or never admitted it.
 const REMOVED: [Rule; 6] = [
@@ -172,7 +172,7 @@ impl Observed {
     }
 
     /// Since when a peer has been silent.
-    pub(super) fn silent_since(&self, claim: &Claim) -> Option<Duration> {
+    pub(super) fn silent_since(&self, claim: &Claim) -> Option<Instant> {
         self.heal.since.silent.get(&claim.owner).copied()
     }
 
@@ -218,7 +218,7 @@ impl Observed {
     }
 
     /// How long ago something began; zero if it has not.
-    pub(super) fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
+    pub(super) fn age(&self, since: impl Into<Option<Instant>>) -> Duration {
         self.view().age(since)
     }
 

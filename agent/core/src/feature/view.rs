@@ -12,14 +12,14 @@ use crate::decide::heal::{HeldDrain, NodeSeen, Order, Requests, RestartSeen};
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
-use crate::types::{Datastore, Hazard, InstancesSeen, Known, MemberSeen, NodeId, Why};
+use crate::types::{Datastore, Hazard, InstancesSeen, Instant, Known, MemberSeen, NodeId, Why};
 
 /// This machine, the cluster, and the facts of one feature.
 #[derive(Clone)]
 pub struct View<'a, F = ()> {
     pub own: &'a F,
     /// Time since boot.
-    pub now: Duration,
+    pub now: Instant,
     pub node: &'a NodeFacts,
     pub record: &'a Record,
     pub peers: &'a PeerView,
@@ -119,8 +119,8 @@ impl<'a, F> View<'a, F> {
     }
 
     /// How long ago something began; zero if it has not.
-    pub fn age(&self, since: impl Into<Option<Duration>>) -> Duration {
-        since.into().map_or(Duration::ZERO, |since| self.now.saturating_sub(since))
+    pub fn age(&self, since: impl Into<Option<Instant>>) -> Duration {
+        since.into().map_or(Duration::ZERO, |since| self.now - since)
     }
 
     /// Every peer's latest claim, and whether the peer is live.

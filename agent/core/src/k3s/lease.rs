@@ -9,6 +9,8 @@
 
 use std::time::Duration;
 
+use crate::types::Instant;
+
 /// Name of the Lease in `kube-system`.
 pub const NAME: &str = "muster";
 /// Name of the Lease in `kube-system` of the one server that may restart its k3s.
@@ -44,9 +46,9 @@ impl LeaseSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseTracker {
     /// The last state seen, and since when it is unchanged.
-    last: Option<(LeaseSeen, Duration)>,
+    last: Option<(LeaseSeen, Instant)>,
     /// When this node's own last renewal was sent.
-    renewed: Option<Duration>,
+    renewed: Option<Instant>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,7 +64,7 @@ pub enum LeaseAction {
 
 impl LeaseTracker {
     /// Records the Lease's state and decides what to do.
-    pub fn next_action(&mut self, now: Duration, me: &str, seen: Option<LeaseSeen>) -> LeaseAction {
+    pub fn next_action(&mut self, now: Instant, me: &str, seen: Option<LeaseSeen>) -> LeaseAction {
         let Some(seen) = seen else {
             self.last = None;
             return LeaseAction::Create;
@@ -73,11 +75,11 @@ impl LeaseTracker {
         };
         self.last = Some((seen.clone(), since));
         if seen.is_held_by(me) {
-            let due = self.renewed.is_none_or(|at| now.saturating_sub(at) >= RENEW_INTERVAL);
+            let due = self.renewed.is_none_or(|at| now - at >= RENEW_INTERVAL);
             return if due { LeaseAction::Renew(seen) } else { LeaseAction::Wait };
         }
         self.renewed = None;
-        if seen.holder.is_none() || now.saturating_sub(since) >= DURATION {
+        if seen.holder.is_none() || now - since >= DURATION {
             LeaseAction::Take(seen)
         } else {
             LeaseAction::Wait
@@ -85,7 +87,7 @@ impl LeaseTracker {
     }
 
     /// Records a successful write that was sent at this time.
-    pub fn written(&mut self, sent: Duration) {
+    pub fn written(&mut self, sent: Instant) {
         self.renewed = Some(sent);
     }
 
@@ -95,7 +97,7 @@ impl LeaseTracker {
     }
 
     /// Until when this node may act as the holder.
-    pub fn until(&self) -> Option<Duration> {
+    pub fn until(&self) -> Option<Instant> {
         self.renewed.map(|at| at + AUTHORITY_PERIOD)
     }
 
@@ -118,8 +120,8 @@ mod tests {
         })
     }
 
-    fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    fn at(seconds: u64) -> Instant {
+        Instant::from_secs(seconds)
     }
 
     #[test]
@@ -159,7 +161,8 @@ mod tests {
     /// 0.1.0.
     #[test]
     fn the_holders_last_act_lies_before_the_next_holders_first_in_every_version() {
-        let (first_duration, first_acts) = (at(15), at(9));
+        let first_duration = Duration::from_secs(15);
+        let first_acts = Duration::from_secs(9);
         for (acts, duration) in
             [(AUTHORITY_PERIOD, DURATION), (AUTHORITY_PERIOD, first_duration), (first_acts, DURATION)]
         {

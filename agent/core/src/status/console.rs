@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Status;
 use super::findings::own_work_for_person;
-use crate::types::{Phase, Why, brief};
+use crate::types::{Instant, Phase, Why, brief};
 
 /// A reason that ends sooner is an ordinary step.
 const LASTING: Duration = Duration::from_secs(10);
@@ -28,18 +28,18 @@ pub struct ConsoleHistory {
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Reason {
-    since: Duration,
+    since: Instant,
     /// The detail without its digits, which are mostly counters.
     cause: String,
-    cause_since: Duration,
+    cause_since: Instant,
     shown_causes: BTreeSet<String>,
     #[serde(skip)]
-    last_seen: Option<Duration>,
+    last_seen: Option<Instant>,
 }
 
 impl Reason {
     /// Notes that the reason still holds. Returns whether to show it now.
-    fn observe(&mut self, now: Duration, detail: &str) -> bool {
+    fn observe(&mut self, now: Instant, detail: &str) -> bool {
         self.last_seen = Some(now);
         let cause = brief(detail).replace(|letter: char| letter.is_ascii_digit(), "");
         if cause != self.cause {
@@ -48,9 +48,9 @@ impl Reason {
         }
 
         let has_lasted = if self.shown_causes.is_empty() {
-            now.saturating_sub(self.since) >= LASTING
+            now - self.since >= LASTING
         } else {
-            now.saturating_sub(self.cause_since) >= LASTING_CHANGE
+            now - self.cause_since >= LASTING_CHANGE
         };
         has_lasted && self.shown_causes.len() < MAX_CAUSES && self.shown_causes.insert(self.cause.clone())
     }
@@ -62,13 +62,12 @@ fn key_of(why: &Why) -> String {
 
 impl ConsoleHistory {
     /// Notes the status of a tick, and returns the new lines for the console.
-    pub fn update(&mut self, now: Duration, status: &Status) -> Vec<String> {
+    pub fn update(&mut self, now: Instant, status: &Status) -> Vec<String> {
         let current = open_reasons(status);
         let is_serving = status.phase == Phase::Serving;
         let mut lines = Vec::new();
 
-        self.reasons
-            .retain(|_, reason| now.saturating_sub(*reason.last_seen.get_or_insert(now)) < FORGET_AFTER);
+        self.reasons.retain(|_, reason| now - *reason.last_seen.get_or_insert(now) < FORGET_AFTER);
         if is_serving && !self.shows_serving {
             let role = status.own().role_word();
             lines.push(format!("{} serves as {role} of cluster {}", name_machine(status), status.cluster));
@@ -135,7 +134,7 @@ mod tests {
     }
 
     fn lines_during(history: &mut ConsoleHistory, seconds: Range<u64>, status: &Status) -> Vec<String> {
-        seconds.flat_map(|second| history.update(Duration::from_secs(second), status)).collect()
+        seconds.flat_map(|second| history.update(Instant::from_secs(second), status)).collect()
     }
 
     #[test]
@@ -167,7 +166,7 @@ mod tests {
         let mut history = ConsoleHistory::default();
         let turns = [waiting(Rule::Nominating, ""), waiting(Rule::WaitingForVotes, "")];
 
-        let update = |second: usize| history.update(Duration::from_secs(second as u64), &turns[second % 2]);
+        let update = |second: usize| history.update(Instant::from_secs(second as u64), &turns[second % 2]);
         assert_eq!((0..60).flat_map(update).count(), 4);
     }
 
@@ -202,7 +201,7 @@ mod tests {
 
         for start in 0..100 {
             let mut history: ConsoleHistory = serde_json::from_str(&saved).unwrap();
-            lines.extend(history.update(Duration::from_secs(7 * start), &status));
+            lines.extend(history.update(Instant::from_secs(7 * start), &status));
             saved = serde_json::to_string(&history).unwrap();
         }
         assert_eq!(lines.len(), 2);

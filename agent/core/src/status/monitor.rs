@@ -7,7 +7,7 @@ use super::Status;
 use super::findings::{Finding, FindingContext, FixedBy, findings};
 use super::headline::headline;
 use crate::gossip::Role;
-use crate::types::{Rule, Why, brief};
+use crate::types::{Instant, Rule, Why, brief};
 
 /// How long a finding must last before it wakes somebody. A restart of k3s or a machine takes less.
 const ALERT_DELAY: Duration = Duration::from_secs(180);
@@ -28,26 +28,25 @@ type Subject = (String, Option<Box<str>>);
 #[derive(Debug)]
 struct Sighting {
     why: Why,
-    first: Duration,
-    last: Duration,
+    first: Instant,
+    last: Instant,
 }
 
 /// How long each finding for a person has lasted. Every server keeps one, because any may report next.
 #[derive(Debug, Default)]
 pub struct FindingAges {
-    first_look: Option<Duration>,
+    first_look: Option<Instant>,
     sightings: BTreeMap<Subject, Sighting>,
 }
 
 impl FindingAges {
     /// Notes a status, and returns what to report. `None` while a finding may be older than this process: a
     /// restart of Muster must not end an alert.
-    pub fn update(&mut self, now: Duration, status: &Status) -> Option<MonitorReport> {
+    pub fn update(&mut self, now: Instant, status: &Status) -> Option<MonitorReport> {
         let first_look = *self.first_look.get_or_insert(now);
         self.note_findings(now, status);
 
-        let lasting =
-            self.sightings.values().filter(|seen| seen.last.saturating_sub(seen.first) >= ALERT_DELAY);
+        let lasting = self.sightings.values().filter(|seen| seen.last - seen.first >= ALERT_DELAY);
         let lasting: Vec<&Why> = lasting.map(|seen| &seen.why).collect();
         if !lasting.is_empty() {
             return Some(MonitorReport { needs_person: true, message: describe(status, &lasting) });
@@ -60,7 +59,7 @@ impl FindingAges {
         Some(MonitorReport { needs_person: false, message: brief(&headline(status)) })
     }
 
-    fn note_findings(&mut self, now: Duration, status: &Status) {
+    fn note_findings(&mut self, now: Instant, status: &Status) {
         let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
 
         for Finding { why, fixed_by, .. } in findings(status, &context) {
@@ -71,7 +70,7 @@ impl FindingAges {
                 self.sightings.insert(subject, Sighting { why, first, last: now });
             }
         }
-        self.sightings.retain(|_, seen| now.saturating_sub(seen.last) < FORGET_AFTER);
+        self.sightings.retain(|_, seen| now - seen.last < FORGET_AFTER);
     }
 }
 
@@ -101,7 +100,7 @@ mod tests {
     use crate::types::Phase;
 
     fn needs_person(ages: &mut FindingAges, second: u64, status: &Status) -> Option<bool> {
-        ages.update(Duration::from_secs(second), status).map(|report| report.needs_person)
+        ages.update(Instant::from_secs(second), status).map(|report| report.needs_person)
     }
 
     fn with_not_ready(peer: usize) -> Status {
@@ -116,7 +115,7 @@ mod tests {
         assert_eq!(needs_person(ages, 0, &cluster()), Some(false));
         assert_eq!(needs_person(ages, 100, &with_not_ready(2)), Some(false));
 
-        let report = ages.update(Duration::from_secs(280), &with_not_ready(2)).unwrap();
+        let report = ages.update(Instant::from_secs(280), &with_not_ready(2)).unwrap();
         assert!(report.needs_person);
         assert!(report.message.contains("node4 is not Ready. Next: run muster why on node4"), "{report:?}");
 

@@ -91,7 +91,7 @@ pub fn status(
                 silent_seconds: (!peer.live)
                     .then(|| seen.heal.since.silent.get(&peer.claim.owner))
                     .flatten()
-                    .map(|since| seen.now.saturating_sub(*since).as_secs()),
+                    .map(|since| (seen.now - *since).as_secs()),
                 balances: peer.claim.balances,
                 agent: classify_agent(&peer.claim),
                 why: peer.claim.why.to_string(),

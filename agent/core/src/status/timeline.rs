@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Phase;
+use crate::types::{Instant, Phase};
 
 /// A phase that was entered.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -18,8 +18,8 @@ pub struct PhaseTime {
 
 #[derive(Debug, Clone, Default)]
 pub struct Timeline {
-    started: Duration,
-    entered: Vec<(Phase, Duration)>,
+    started: Instant,
+    entered: Vec<(Phase, Instant)>,
 }
 
 /// Phases kept: a node that flaps for weeks must not grow its status.
@@ -27,12 +27,12 @@ const MAX_PHASES: usize = 64;
 
 impl Timeline {
     /// Begins at the start of the agent.
-    pub fn new(started: Duration) -> Self {
+    pub fn new(started: Instant) -> Self {
         Self { started, entered: Vec::new() }
     }
 
     /// Records the phase of a tick. Returns true if it changed.
-    pub fn note(&mut self, now: Duration, phase: Phase) -> bool {
+    pub fn note(&mut self, now: Instant, phase: Phase) -> bool {
         if self.entered.last().is_some_and(|(last, _)| *last == phase) {
             return false;
         }
@@ -44,18 +44,18 @@ impl Timeline {
     }
 
     /// Time in the present phase.
-    pub fn since(&self, now: Duration) -> Duration {
-        self.entered.last().map_or(Duration::ZERO, |(_, at)| now.saturating_sub(*at))
+    pub fn since(&self, now: Instant) -> Duration {
+        self.entered.last().map_or(Duration::ZERO, |(_, at)| now - *at)
     }
 
-    pub fn passed(&self, now: Duration) -> Vec<PhaseTime> {
+    pub fn passed(&self, now: Instant) -> Vec<PhaseTime> {
         let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
         let entries = self.entered.iter().zip(ends);
         entries
             .map(|((phase, at), end)| PhaseTime {
                 phase: *phase,
-                at_seconds: seconds(at.saturating_sub(self.started)),
-                seconds: seconds(end.saturating_sub(*at)),
+                at_seconds: seconds(*at - self.started),
+                seconds: seconds(end - *at),
             })
             .collect()
     }

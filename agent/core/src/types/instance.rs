@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::Instant;
+
 /// For how long AWS may not find a new instance that exists.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
 /// A series of such answers that has this length outlasts a pause in the question.
@@ -90,11 +92,11 @@ pub struct InstancesSeen {
     /// Why the last lookup failed.
     pub failure: Option<String>,
     /// The times of the first and the last answer, for instances that have been unlisted in all answers since.
-    unlisted: BTreeMap<Instance, Range<Duration>>,
+    unlisted: BTreeMap<Instance, Range<Instant>>,
 }
 
 impl InstancesSeen {
-    pub fn record(&mut self, instance: Instance, fate: Fate, now: Duration) {
+    pub fn record(&mut self, instance: Instance, fate: Fate, now: Instant) {
         if fate == Fate::Unlisted {
             self.unlisted.entry(instance.clone()).or_insert(now..now).end = now;
         } else {
@@ -105,8 +107,8 @@ impl InstancesSeen {
 
     /// Forgets the instances that are not wanted. A healer wants none while its own API fails for a moment, and would
     /// never complete a series of answers if that happened every few minutes.
-    pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Duration) {
-        let is_paused = |times: &Range<Duration>| {
+    pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Instant) {
+        let is_paused = |times: &Range<Instant>| {
             times.end >= times.start + KEPT_SERIES && now < times.end + LONGEST_PAUSE
         };
 
@@ -115,7 +117,7 @@ impl InstancesSeen {
     }
 
     pub fn unlisted_for(&self, instance: &Instance) -> Duration {
-        self.unlisted.get(instance).map_or(Duration::ZERO, |times| times.end.saturating_sub(times.start))
+        self.unlisted.get(instance).map_or(Duration::ZERO, |times| times.end - times.start)
     }
 
     pub fn is_terminated(&self, instance: &Instance) -> bool {
@@ -132,7 +134,7 @@ mod tests {
         let instance = Instance::new("aws", "i-1");
         let mut seen = InstancesSeen::default();
         let mut ends = |fate, seconds| {
-            seen.record(instance.clone(), fate, Duration::from_secs(seconds));
+            seen.record(instance.clone(), fate, Instant::from_secs(seconds));
             seen.is_terminated(&instance)
         };
 
@@ -149,10 +151,10 @@ mod tests {
         let ends = |last_answer: u64, pause_ends: u64| {
             let mut seen = InstancesSeen::default();
             for seconds in [0, last_answer] {
-                seen.record(instance.clone(), Fate::Unlisted, Duration::from_secs(seconds));
+                seen.record(instance.clone(), Fate::Unlisted, Instant::from_secs(seconds));
             }
-            seen.retain(|_| false, Duration::from_secs(pause_ends));
-            seen.record(instance.clone(), Fate::Unlisted, Duration::from_secs(300));
+            seen.retain(|_| false, Instant::from_secs(pause_ends));
+            seen.record(instance.clone(), Fate::Unlisted, Instant::from_secs(300));
             seen.is_terminated(&instance)
         };
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_config::{TokenText, read_token};
 use muster_core::config::discovery::CloudSettings;
-use muster_core::types::{Fate, Instance, Secret, brief};
+use muster_core::types::{Fate, Instance, Instant, Secret, brief};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::http::web::{Web, WebRequest};
@@ -153,16 +153,16 @@ fn reason(body: &[u8]) -> Option<String> {
 
 /// A token with its expiry.
 #[derive(Default)]
-pub(super) struct CachedToken(Option<(Secret, Duration)>);
+pub(super) struct CachedToken(Option<(Secret, Instant)>);
 
 impl CachedToken {
     pub(super) fn good(&self) -> Option<Secret> {
         let (token, until) = self.0.as_ref()?;
-        (clock::since_boot() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())
+        (clock::now() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())
     }
 
     pub(super) fn keep(&mut self, token: Secret, life: Duration) -> Secret {
-        self.0 = Some((token.clone(), clock::since_boot() + life));
+        self.0 = Some((token.clone(), clock::now() + life));
         token
     }
 

@@ -82,7 +82,7 @@ impl InstanceLookup {
         let api = self.connect()?;
         let own = self.confirm_own_instance(&api).await?;
 
-        self.seen.retain(|instance| wanted.contains(instance), clock::since_boot());
+        self.seen.retain(|instance| wanted.contains(instance), clock::now());
         self.open.retain(|instance, _| wanted.contains(instance));
         for instance in wanted {
             if instance.scope() == own.scope() && !self.seen.is_terminated(instance) {
@@ -97,7 +97,7 @@ impl InstanceLookup {
             retry.postpone();
 
             let fate = self.clouds[0].look_up(&api, instance.id()).await?;
-            self.seen.record(instance.clone(), fate, clock::since_boot());
+            self.seen.record(instance.clone(), fate, clock::now());
             if self.seen.is_terminated(&instance) {
                 self.open.remove(&instance);
             }

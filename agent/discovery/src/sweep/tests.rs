@@ -34,7 +34,7 @@ async fn holder(key: u8, at: SocketAddr) -> (SocketAddr, mpsc::UnboundedReceiver
         let mut buffer = [0; 2_000];
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let mut out = Vec::new();
-            sealer.open(Duration::from_secs(5), from, &buffer[..length], &mut out);
+            sealer.open(muster_core::types::Instant::from_secs(5), from, &buffer[..length], &mut out);
             for answer in &out {
                 socket.send_to(&answer.bytes, answer.to).await.unwrap();
             }

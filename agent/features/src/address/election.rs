@@ -11,7 +11,6 @@
 
 mod advert;
 mod holder_monitor;
-mod instant;
 mod neighbours;
 mod peers;
 mod rank;
@@ -22,9 +21,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 pub use self::advert::{Advert, Identity, MacAddress, Verdict};
+use muster_core::types::Instant;
+
 use self::holder_monitor::HolderMonitor;
 pub use self::holder_monitor::{Answer, CHECK_TIMEOUT, Check, Holder};
-use self::instant::Instant;
 use self::neighbours::Neighbours;
 use self::peers::Peers;
 use self::rank::Ranking;
@@ -135,8 +135,7 @@ pub struct Election {
 
 impl Election {
     /// A machine that has the address from an earlier run keeps it.
-    pub fn new(now: Duration, own: Identity, is_held: bool) -> Self {
-        let now = Instant(now);
+    pub fn new(now: Instant, own: Identity, is_held: bool) -> Self {
         Self {
             own,
             now,
@@ -156,14 +155,7 @@ impl Election {
     }
 
     /// Whether the address belongs on this machine's card.
-    pub fn decide(
-        &mut self,
-        now: Duration,
-        conditions: Conditions,
-        is_held: bool,
-        heard: Vec<Heard>,
-    ) -> bool {
-        let now = Instant(now);
+    pub fn decide(&mut self, now: Instant, conditions: Conditions, is_held: bool, heard: Vec<Heard>) -> bool {
         self.now = now;
         self.conditions = conditions;
         self.ranking.update(now, if self.is_unplugged() { None } else { conditions.fitness });
@@ -185,8 +177,7 @@ impl Election {
         self.state == State::Active
     }
 
-    pub fn speak(&mut self, now: Duration, is_held: bool) -> Output {
-        let now = Instant(now);
+    pub fn speak(&mut self, now: Instant, is_held: bool) -> Output {
         self.now = now;
         let was_held = std::mem::replace(&mut self.is_held, is_held);
         if is_held && !was_held {
@@ -218,7 +209,7 @@ impl Election {
     }
 
     /// When the next round is due, unless something is heard or the conditions change.
-    pub fn next_round(&self) -> Duration {
+    pub fn next_round(&self) -> Instant {
         let of_state = match self.state {
             State::Initialize { until } => Some(until),
             State::Waiting { since, skew } => Some(since + skew),
@@ -228,7 +219,7 @@ impl Election {
         };
         let deadlines = self.monitor.deadlines().into_iter().chain(of_state).chain(self.peers.next_expiry());
 
-        deadlines.filter(|at| *at > self.now).fold(self.advert_at, Instant::min).0
+        deadlines.filter(|at| *at > self.now).fold(self.advert_at, Instant::min)
     }
 
     pub fn holder(&self) -> Option<Holder> {

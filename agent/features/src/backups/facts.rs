@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use muster_core::backup::{DAY, StoreCheck};
 use muster_core::gossip::BackupClaim;
-use muster_core::types::Rule;
+use muster_core::types::{Instant, Rule};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backups {
     /// None if backups are off, and on a machine with a worker token.
     pub here: Option<BackupsSeen>,
     /// Since when this server's member has voted and its API has been ready.
-    pub serving_since: Option<Duration>,
+    pub serving_since: Option<Instant>,
 }
 
 /// The local backups, and the results of the last steps.
@@ -30,19 +30,19 @@ pub struct BackupsSeen {
     /// The newest backup that was made here, until it is uploaded to the store.
     pub unstored: Option<String>,
     /// When the last attempt to make or copy a backup ended, and how many have failed in a row.
-    pub attempted: Option<(Duration, u32)>,
+    pub attempted: Option<(Instant, u32)>,
     /// When the last upload failed, and its backup.
-    pub upload_failed: Option<(Duration, String)>,
+    pub upload_failed: Option<(Instant, String)>,
     /// The last check of the store, and when it ended.
-    pub store_check: Option<(Duration, StoreCheck)>,
+    pub store_check: Option<(Instant, StoreCheck)>,
     /// The last revision of the cluster's settings that is done, and since when this agent knows that.
-    pub last_change: Option<(u64, Duration)>,
+    pub last_change: Option<(u64, Instant)>,
     /// When this agent last tried to test a backup.
     pub tested_unix: Option<i64>,
     /// Whether that test has failed, even if the machine was too busy for it.
     pub has_test_failed: bool,
     /// When the last step began.
-    pub began: Duration,
+    pub began: Instant,
     /// The causes of the last attempts that failed. The fields above have their times.
     pub causes: BackupCauses,
     /// None without a store.
@@ -62,7 +62,7 @@ pub struct FinalBackupSeen {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FailedAttempt {
-    pub at: Duration,
+    pub at: Instant,
     pub cause: String,
 }
 

@@ -21,9 +21,8 @@ pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {
     let BackupsSeen { causes, attempted, .. } = here;
     let asked = if here.busy { here.began } else { seen.now };
     // A single failure is normal while the token changes.
-    let is_retried = attempted.is_some_and(|(at, failures)| {
-        failures > 1 && asked.saturating_sub(at) < BackupsSeen::RETRY_DELAY + RETRY_MARGIN
-    });
+    let is_retried = attempted
+        .is_some_and(|(at, failures)| failures > 1 && asked - at < BackupsSeen::RETRY_DELAY + RETRY_MARGIN);
     let not_made = causes.not_made.as_ref().filter(|_| is_retried).map(|(cause, rule)| {
         let next = rule.map_or("tried again within 5 minutes".into(), |rule| logged(rule, "").next);
         Why::new(Rule::BackupFailed, cause.clone(), next)

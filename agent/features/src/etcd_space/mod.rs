@@ -14,7 +14,7 @@ use muster_core::decide::change::turn_waits::restarted_within;
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
 use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, Situation, View, Work};
 use muster_core::gossip::{Claim, Defragmentation, Role};
-use muster_core::types::{Datastore, Rule, mebibytes};
+use muster_core::types::{Datastore, Instant, Rule, mebibytes};
 
 pub use step::SpaceStep;
 
@@ -46,9 +46,9 @@ pub struct EtcdSpace {
     /// The fewest bytes in use since the last compaction.
     compacted_to: Option<u64>,
     defragmented: Option<Defragmented>,
-    measured: Option<Duration>,
+    measured: Option<Instant>,
     /// Since when this server has waited to defragment under the alarm.
-    waiting: Option<Duration>,
+    waiting: Option<Instant>,
 }
 
 impl Feature for EtcdSpace {
@@ -114,7 +114,7 @@ pub struct Alarm {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Defragmented {
-    at: Duration,
+    at: Instant,
     to: Usage,
 }
 
@@ -123,7 +123,7 @@ impl EtcdSpace {
         !self.alarms.is_empty()
     }
 
-    pub fn record_reading(&mut self, now: Duration, usage: Option<Usage>, alarms: Vec<Alarm>) {
+    pub fn record_reading(&mut self, now: Instant, usage: Option<Usage>, alarms: Vec<Alarm>) {
         self.usage = usage;
         self.alarms = alarms;
 
@@ -140,7 +140,7 @@ impl EtcdSpace {
     }
 
     /// Whether the alarm is raised, and a defragmentation here may help.
-    fn is_urgent(&self, now: Duration, usage: Usage) -> bool {
+    fn is_urgent(&self, now: Instant, usage: Usage) -> bool {
         if !self.has_alarm() || !usage.is_nearly_full() {
             return false;
         }
@@ -152,7 +152,7 @@ impl EtcdSpace {
     }
 
     /// Ends the running step, with the usage that it has left.
-    pub fn record_success(&mut self, now: Duration, usage: Usage) {
+    pub fn record_success(&mut self, now: Instant, usage: Usage) {
         match self.running.take() {
             Some(SpaceStep::Compact) => {
                 self.compacted_to = Some(usage.in_use);

@@ -15,6 +15,7 @@ use muster_core::feature::{ClaimPart, Feature, Situation, View, Work};
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, FailoverClaim, Peer, Role};
 use muster_core::status::Status;
+use muster_core::types::Instant;
 
 pub use backends::{Backends, EndpointSeen, MachineSeen, Marks, PodSeen, ServiceKind, SliceSeen};
 pub use step::FailoverStep;
@@ -59,7 +60,7 @@ pub struct Failover {
 pub struct Renewal {
     version: Option<String>,
     /// When the Lease was last seen to change.
-    at: Option<Duration>,
+    at: Option<Instant>,
 }
 
 impl Feature for Failover {

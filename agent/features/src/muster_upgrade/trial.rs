@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 /// How long the new program must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);
 const DEADLINE: Duration = Duration::from_secs(180);
@@ -21,17 +23,17 @@ pub struct TrialStatus<'a> {
 
 #[derive(Debug)]
 pub struct MusterTrial {
-    began: Duration,
+    began: Instant,
     /// Whether the installed program heard any peer.
     had_peers: bool,
     /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
     was_joining: bool,
     /// With the time of the status that first showed it.
-    serves_since: Option<(Duration, Option<i64>)>,
+    serves_since: Option<(Instant, Option<i64>)>,
 }
 
 impl MusterTrial {
-    pub fn new(now: Duration, installed: TrialStatus<'_>) -> Self {
+    pub fn new(now: Instant, installed: TrialStatus<'_>) -> Self {
         Self {
             began: now,
             had_peers: installed.hears_peers,
@@ -41,18 +43,17 @@ impl MusterTrial {
     }
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
-    pub fn observe(&mut self, now: Duration, status: TrialStatus<'_>) -> Option<Result<(), String>> {
+    pub fn observe(&mut self, now: Instant, status: TrialStatus<'_>) -> Option<Result<(), String>> {
         let works = status.serves || status.joins && self.was_joining;
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // A program that hangs leaves its last status behind.
-        let has_soaked =
-            |(at, written)| now.saturating_sub(at) >= SOAK_PERIOD && written != status.written_unix;
+        let has_soaked = |(at, written)| now - at >= SOAK_PERIOD && written != status.written_unix;
         if self.serves_since.is_some_and(has_soaked) {
             return Some(Ok(()));
         }
         let (limit, rule) = (DEADLINE.as_secs(), status.rule.unwrap_or("nothing"));
-        (now.saturating_sub(self.began) >= DEADLINE)
+        (now - self.began >= DEADLINE)
             .then(|| Err(format!("it did not serve with its peers within {limit} s, and reported {rule}")))
     }
 }

@@ -11,7 +11,7 @@ use muster_core::decide::shared_settings;
 use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::footprint::{Field, Purpose, Write, patch};
 use muster_core::types::labels::APPLIED;
-use muster_core::types::{Rule, Why, zones};
+use muster_core::types::{Instant, Rule, Why, zones};
 
 /// The healer of a large cluster lists the Nodes once a minute.
 const REPORT_DELAY: Duration = Duration::from_secs(75);
@@ -40,7 +40,7 @@ pub struct NodePools {
     pub outdated: Vec<String>,
     /// How this machine's Node differs from its settings.
     pub differences: Vec<String>,
-    pub differs_since: Option<Duration>,
+    pub differs_since: Option<Instant>,
     /// The taints that this machine's Node has only with a weaker effect.
     pub weakened: Vec<String>,
 }
@@ -140,7 +140,7 @@ mod tests {
 
     fn list_rules(ours: &Settings, seconds_differing: u64) -> Vec<String> {
         let (mut seen, _) = healer(ours);
-        seen.now = seen.now.max(Duration::from_secs(100));
+        seen.now = seen.now.max(Instant::from_secs(100));
         let since = seen.now - Duration::from_secs(seconds_differing);
         let facts = facts_of::<NodePools>(&mut seen);
         (facts.differences, facts.differs_since) = (vec!["lacks the label a=b".to_owned()], Some(since));

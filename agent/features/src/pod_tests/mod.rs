@@ -14,7 +14,7 @@ use muster_core::feature::{ClaimPart, Condition, Feature, PodResult, Situation, 
 use muster_core::footprint::Write;
 use muster_core::gossip::{Claim, PodTestClaim, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{Rule, Why, brief};
+use muster_core::types::{Instant, Rule, Why, brief};
 use serde::{Deserialize, Serialize};
 
 use self::network::{NetworkSeen, NetworkTest, Reach, Round};
@@ -144,7 +144,7 @@ struct PodTest {
     start: Option<i64>,
     result: PodResult,
     open_since_unix: Option<i64>,
-    opened: Duration,
+    opened: Instant,
     suspect: Option<String>,
     part: Part,
     network: NetworkTest,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, PodNetworkClaim, Role};
-use muster_core::types::{Rule, Why, brief};
+use muster_core::types::{Instant, Rule, Why, brief};
 
 const MOST_PEERS: usize = 3;
 /// Longer than Kubernetes keeps the pods of a dead machine in their Services.
@@ -59,7 +59,7 @@ pub struct Policies {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Round {
-    pub began: Duration,
+    pub began: Instant,
     /// The pod from whose network the probes were sent. Without one, the machine has sent them.
     pub source: Option<String>,
     pub policies: Policies,
@@ -118,15 +118,15 @@ pub struct NetworkSeen {
 
 #[derive(Debug, Clone, Copy)]
 struct Streak {
-    since: Duration,
+    since: Instant,
     rounds: usize,
 }
 
 /// The memory of one start of k3s.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NetworkTest {
-    began: Option<Duration>,
-    last_round: Option<Duration>,
+    began: Option<Instant>,
+    last_round: Option<Instant>,
     streaks: BTreeMap<Target, Streak>,
     is_proven: bool,
 }
@@ -181,9 +181,9 @@ impl NetworkTest {
             && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
 
-        self.streaks.get(target).is_some_and(|streak| {
-            streak.rounds >= FEWEST_FAILURES && round.began.saturating_sub(streak.since) >= delay
-        })
+        self.streaks
+            .get(target)
+            .is_some_and(|streak| streak.rounds >= FEWEST_FAILURES && round.began - streak.since >= delay)
     }
 }
 

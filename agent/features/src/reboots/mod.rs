@@ -24,7 +24,9 @@ use muster_core::feature::{ClaimPart, Condition, Due, Feature, HealerSeen, Occas
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
-use muster_core::types::{Hazard, Known, Phase, Planned, QueueEntry, QueueState, Rule, Unread, Why, brief};
+use muster_core::types::{
+    Hazard, Instant, Known, Phase, Planned, QueueEntry, QueueState, Rule, Unread, Why, brief,
+};
 
 pub use step::Reboot;
 
@@ -109,16 +111,16 @@ pub enum RebootOrder {
     #[default]
     MayBeOld,
     Absent,
-    Since(Duration),
+    Since(Instant),
     /// The machine was still up at the deadline.
-    Expired(Duration),
+    Expired(Instant),
 }
 
 impl RebootOrder {
-    fn next(self, order: &Known<Order>, now: Duration) -> Self {
+    fn next(self, order: &Known<Order>, now: Instant) -> Self {
         match (self, *order == Known::Yes(Order::Reboot)) {
-            (Self::Since(at), _) if now.saturating_sub(at) >= DEADLINE => Self::Expired(now),
-            (Self::Expired(at), _) if now.saturating_sub(at) < BACK_OFF => self,
+            (Self::Since(at), _) if now - at >= DEADLINE => Self::Expired(now),
+            (Self::Expired(at), _) if now - at < BACK_OFF => self,
             _ if order.is_unknown() => self,
             (_, false) => Self::Absent,
             (Self::Absent, true) => Self::Since(now),

@@ -166,7 +166,7 @@ fn nobody_is_told_to_restart_a_server_while_another_one_is_missing() {
 
 #[test]
 fn an_order_from_before_the_boot_is_not_obeyed_and_a_new_one_expires() {
-    let at = Duration::from_secs;
+    let at = Instant::from_secs;
     let mut seen = alone(&settings(&[]));
     let mut state = RebootOrder::default().next(&seen.view().kernel.order(), at(0));
     for (second, ordered, expected) in [

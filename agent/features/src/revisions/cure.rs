@@ -8,7 +8,7 @@ use muster_core::config::revisions::Progress;
 use muster_core::decide::shared_settings::of;
 use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
-use muster_core::types::Hazard;
+use muster_core::types::{Hazard, Instant};
 
 /// A healthy server is not ready for a moment when etcd's leader restarts.
 const SICK_AFTER: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ pub fn is_sick(seen: View<'_>) -> bool {
 
 #[derive(Debug, Default)]
 pub struct Cure {
-    sick_since: Option<Duration>,
+    sick_since: Option<Instant>,
 }
 
 impl Cure {

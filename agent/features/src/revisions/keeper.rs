@@ -9,7 +9,7 @@ use muster_core::decide::shared_settings;
 use muster_core::feature::{RevisionSeen, View};
 use muster_core::ledger::Data;
 use muster_core::status::StatusRevision;
-use muster_core::types::Why;
+use muster_core::types::{Instant, Why};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -62,15 +62,15 @@ pub struct RevisionKeeper {
     /// The last request of a command, if this server has refused it.
     pub refused: Option<RefusedChange>,
     /// Since when this machine has waited for a newer copy, or for the end of a change.
-    unsettled_since: Option<Duration>,
+    unsettled_since: Option<Instant>,
     rollout: Rollout,
     cure: Cure,
     stored: Option<Revisions>,
     applied: Applied,
     trial: RevisionTrial,
-    refused_at: Option<Duration>,
-    placed_at: Option<Duration>,
-    reloads_at: Option<Duration>,
+    refused_at: Option<Instant>,
+    placed_at: Option<Instant>,
+    reloads_at: Option<Instant>,
 }
 
 impl RevisionKeeper {
@@ -125,7 +125,7 @@ impl RevisionKeeper {
     }
 
     /// Whether the agent must restart to read other settings.
-    pub fn is_outdated(&self, now: Duration) -> bool {
+    pub fn is_outdated(&self, now: Instant) -> bool {
         self.reloads_at.is_some_and(|at| now >= at)
     }
 

@@ -10,7 +10,7 @@ use muster_core::decide::shared_settings::{lacks, members, of, own, stamp};
 use muster_core::feature::View;
 use muster_core::gossip::Claim;
 use muster_core::ledger::Data;
-use muster_core::types::{Rule, Why, brief};
+use muster_core::types::{Instant, Rule, Why, brief};
 
 use super::ignored;
 
@@ -47,8 +47,8 @@ pub fn works(seen: View<'_>) -> bool {
 /// Times how this machine fares with settings that its files and its Muster have.
 #[derive(Debug, Default)]
 pub struct RevisionTrial {
-    began: Option<Duration>,
-    well_since: Option<Duration>,
+    began: Option<Instant>,
+    well_since: Option<Instant>,
     restarts: bool,
 }
 

@@ -10,8 +10,8 @@ use muster_core::decide::change::trial_limits::can_pass;
 use muster_core::decide::shared_settings::{members, of, stamp};
 use muster_core::feature::View;
 use muster_core::gossip::{Ask, Claim, Role};
-use muster_core::types::brief;
 use muster_core::types::receipt::{Blocker, Cause};
+use muster_core::types::{Instant, brief};
 
 /// How long a machine that has accepted a change may be silent. It is enough for a reboot.
 const SILENCE_LIMIT: Duration = Duration::from_secs(300);
@@ -115,7 +115,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
 /// Watches the machines during one change.
 #[derive(Debug, Default)]
 pub struct Rollout {
-    silent_since: BTreeMap<String, Duration>,
+    silent_since: BTreeMap<String, Instant>,
 }
 
 impl Rollout {

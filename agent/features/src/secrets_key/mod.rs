@@ -19,7 +19,7 @@ use muster_core::decide::lasts;
 use muster_core::feature::{ClaimPart, Due, Feature, Patience, Situation, View, Work};
 use muster_core::gossip::{KeysClaim, Role};
 use muster_core::types::{
-    Hazard, KeyState, KeyStep, Known, Phase, Planned, QueueEntry, QueueState, Rule, Why,
+    Hazard, Instant, KeyState, KeyStep, Known, Phase, Planned, QueueEntry, QueueState, Rule, Why,
 };
 
 pub use step::{KeysRequest, KeysStep};
@@ -46,11 +46,11 @@ pub struct SecretsKey {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeysSince {
     /// Another server has newer keys for Secrets.
-    pub keys_behind: Option<Duration>,
+    pub keys_behind: Option<Instant>,
     /// Another server has unrelated keys.
-    pub keys_differ: Option<Duration>,
+    pub keys_differ: Option<Instant>,
     /// k3s rewrites all Secrets here.
-    pub rewriting: Option<Duration>,
+    pub rewriting: Option<Instant>,
 }
 
 impl Feature for SecretsKey {

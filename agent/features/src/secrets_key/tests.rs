@@ -31,7 +31,7 @@ fn servers(count: usize, shown: [&str; 3]) -> Observed {
         KeysSeen { on_disk, at_start, count: Known::Yes(count), wanted: true, obstacle: None };
     let nodes = (1..).zip(shown).map(|(number, keys)| NodeSeen { keys: state(keys), ..node(number) });
     heal_of(&mut seen).nodes = Known::Yes(nodes.collect());
-    facts_of::<SecretsKey>(&mut seen).since.keys_differ = Some(Duration::ZERO);
+    facts_of::<SecretsKey>(&mut seen).since.keys_differ = Some(Instant::ZERO);
     seen
 }
 
@@ -184,7 +184,7 @@ fn a_server_that_may_have_the_only_key_does_not_leave() {
     assert_eq!(stays(&with_keys(["start-a"; 3])), None);
     let mut differ = with_keys(["start-a", "start-b", "start-c"]);
     assert!(stays(&differ).is_some(), "the difference is too young to be reported");
-    facts_of::<SecretsKey>(&mut differ).since.keys_differ = Some(Duration::ZERO);
+    facts_of::<SecretsKey>(&mut differ).since.keys_differ = Some(Instant::ZERO);
     let refusal = stays(&differ).unwrap();
     assert!(refusal.starts_with("leave-refused") && refusal.contains("muster secrets repair"), "{refusal}");
     heal_of(&mut differ).nodes = Known::unknown("the Nodes", "no answer");

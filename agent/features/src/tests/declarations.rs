@@ -1,14 +1,12 @@
 //! The rows, guards and hazards of the real features. The kernel's tests show with a stand-in what each one does.
 
-use std::time::Duration;
-
 use Operation::{AddPasswords, Heal, Repair, RotateKey, UpgradeMuster};
 use muster_core::decide::Observed;
 use muster_core::decide::admission::{Operation, hazard};
 use muster_core::decide::heal::GoneProof;
 use muster_core::feature::{Feature, Guard, Step};
 use muster_core::gossip::Role;
-use muster_core::types::{Hazard, KeyState, KeyStep, Known, MusterStage};
+use muster_core::types::{Hazard, Instant, KeyState, KeyStep, Known, MusterStage};
 
 use crate::add_ons::{AddOn, AddOnStep};
 use crate::address::AddressStep;
@@ -63,7 +61,7 @@ fn a_restart_for_a_release_or_a_key_names_its_own_row() {
     let mut seen = upgrading();
     let key = facts_of::<SecretsKey>(&mut seen);
     key.keys.on_disk = Some(KeyState("start-a".into()));
-    key.since.keys_behind = Some(Duration::ZERO);
+    key.since.keys_behind = Some(Instant::ZERO);
 
     let release = K3sUpgrade::find_due(view_of(&seen), Role::Server).unwrap();
     assert_eq!((release.operation, release.act), (Operation::UpgradeK3s, None));
@@ -82,7 +80,7 @@ fn each_hazard_of_a_feature_follows_from_its_facts_alone() {
                 count: Known::Yes(1),
                 ..KeysSeen::default()
             };
-            key.since.keys_differ = Some(Duration::ZERO);
+            key.since.keys_differ = Some(Instant::ZERO);
         }),
         (Hazard::Unwell, |seen| {
             peer(seen, 3).restart.muster = Some(Box::new(muster(seen, MusterStage::Trial)))

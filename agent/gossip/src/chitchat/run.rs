@@ -123,7 +123,7 @@ pub(crate) async fn run(
         live: HashSet::new(),
         ticks: 0,
         reminded: 0,
-        renewal: Renewal::new(system::since_boot(), system::wall_milliseconds()),
+        renewal: Renewal::new(system::now(), system::wall_milliseconds()),
         logged: (now, *shared.link.counters()),
     };
     let ended = driver.handle.termination_watcher();
@@ -467,7 +467,7 @@ impl Driver {
         if self.ticks <= CLIENT_GREETING_TICKS {
             self.greet_clients();
         }
-        if self.renewal.is_due(system::since_boot(), system::wall_milliseconds()) {
+        if self.renewal.is_due(system::now(), system::wall_milliseconds()) {
             self.run.shared.link.renew();
             if self.is_small() {
                 // A peer accepts no answer from an unknown session.

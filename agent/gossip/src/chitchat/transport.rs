@@ -13,6 +13,7 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use muster_core::gossip::{GossipCounters, MOST_MEMBERS};
+use muster_core::types;
 use muster_core::types::lock;
 use tokio::sync::{Notify, broadcast, mpsc};
 use tokio::time::Instant;
@@ -229,7 +230,7 @@ impl TransportState {
     fn repairs(&self) -> Option<Instant> {
         let clients = self.clients().and_then(|clients| clients.due());
         let due = self.sealer().due().into_iter().chain(clients).min()?;
-        Some(self.started + due)
+        Some(self.started + due.since_origin())
     }
 
     fn throttle(&self) -> MutexGuard<'_, Throttle> {
@@ -327,8 +328,8 @@ impl TransportState {
         self.throttle().asked.clear();
     }
 
-    fn now(&self) -> Duration {
-        self.started.elapsed()
+    fn now(&self) -> types::Instant {
+        types::Instant::from_origin(self.started.elapsed())
     }
 }
 

@@ -71,7 +71,7 @@ pub(crate) async fn run(
         Err(error) => return Ended::NotStarted(error),
     };
     drop(transport);
-    let mut renewal = Renewal::new(system::since_boot(), system::wall_milliseconds());
+    let mut renewal = Renewal::new(system::now(), system::wall_milliseconds());
     let mut asker = MemberPoller {
         shared: Arc::clone(&shared),
         dice: Dice(run.dice),
@@ -91,7 +91,7 @@ pub(crate) async fn run(
         if *speaks.borrow_and_update() {
             return Ended::Turned;
         }
-        if renewal.is_due(system::since_boot(), system::wall_milliseconds()) {
+        if renewal.is_due(system::now(), system::wall_milliseconds()) {
             shared.link.renew();
         }
         let due = asker.due();

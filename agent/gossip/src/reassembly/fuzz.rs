@@ -9,7 +9,7 @@ const LARGEST: usize = 4_096;
 pub(crate) fn fragments(data: &[u8]) {
     let mut reassembly = Reassembly::new(LARGEST);
     let mut given: HashMap<(u8, Place2), Vec<Vec<u8>>> = HashMap::new();
-    let mut now = Duration::from_secs(100);
+    let mut now = Instant::from_secs(100);
     let mut tape = Tape(data);
     for step in 0..=255_u8 {
         if tape.is_over() {

@@ -20,7 +20,7 @@ fn ring(seal: u8) -> GossipKeys {
 
 struct World {
     nodes: Vec<Sealer>,
-    now: Duration,
+    now: Instant,
     carried: Vec<(usize, Vec<u8>)>,
     sent: HashSet<(usize, Vec<u8>)>,
     taken: HashSet<(usize, Vec<u8>)>,
@@ -110,7 +110,7 @@ pub(crate) fn datagram(data: &[u8]) {
     };
     let mut world = World {
         nodes: (1..=NODES as u8).map(node).collect(),
-        now: Duration::from_secs(1_000),
+        now: Instant::from_secs(1_000),
         carried: Vec::new(),
         sent: HashSet::new(),
         taken: HashSet::new(),

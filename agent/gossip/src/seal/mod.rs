@@ -32,6 +32,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use ring::aead::{Aad, LessSafeKey};
 use ring::hmac;
 use zeroize::Zeroize;
@@ -116,7 +117,7 @@ pub enum Opened {
 struct PeerSession {
     address: SocketAddr,
     window: ReplayWindow,
-    used: Duration,
+    used: Instant,
 }
 
 /// Seals a node's outgoing datagrams and opens its incoming ones.
@@ -190,8 +191,8 @@ impl Sealer {
     }
 
     /// Addresses from which sessions have sent within the given time.
-    pub fn speakers(&self, now: Duration, within: Duration) -> BTreeSet<IpAddr> {
-        let lately = self.sessions.values().filter(|session| now.saturating_sub(session.used) <= within);
+    pub fn speakers(&self, now: Instant, within: Duration) -> BTreeSet<IpAddr> {
+        let lately = self.sessions.values().filter(|session| now - session.used <= within);
         lately.map(|session| session.address.ip().to_canonical()).collect()
     }
 
@@ -202,7 +203,7 @@ impl Sealer {
     /// Fails if the message is too large. Nothing is sent then.
     pub fn seal(
         &mut self,
-        now: Duration,
+        now: Instant,
         to: SocketAddr,
         message: &[u8],
         out: &mut Vec<Datagram>,
@@ -220,7 +221,7 @@ impl Sealer {
     /// added to `out`.
     pub fn open(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         datagram: &[u8],
         out: &mut Vec<Datagram>,
@@ -271,7 +272,7 @@ impl Sealer {
         }
     }
 
-    fn deliver(&mut self, now: Duration, sealed: &Unsealed<'_>) -> Opened {
+    fn deliver(&mut self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
         if sealed.kind == KIND_WHOLE {
             return Opened::Message(sealed.body.to_vec());
         }
@@ -282,7 +283,7 @@ impl Sealer {
     }
 
     /// Admits a session, or updates its address.
-    fn admit(&mut self, now: Duration, known: SessionRef, address: SocketAddr, counter: u64) {
+    fn admit(&mut self, now: Instant, known: SessionRef, address: SocketAddr, counter: u64) {
         if let Some(session) = self.sessions.get_mut(&known) {
             session.address = address;
             session.used = now;
@@ -302,7 +303,7 @@ impl Sealer {
 
     fn challenge(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
@@ -324,7 +325,7 @@ impl Sealer {
 
     fn answer(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
@@ -350,7 +351,7 @@ impl Sealer {
 
     fn seal_pieces(
         &mut self,
-        now: Duration,
+        now: Instant,
         to: SocketAddr,
         cookie: Option<&[u8]>,
         message: &[u8],
@@ -441,7 +442,7 @@ impl Sealer {
         cookie
     }
 
-    fn is_cookie(&self, now: Duration, session: &SessionId, from: SocketAddr, cookie: &[u8]) -> bool {
+    fn is_cookie(&self, now: Instant, session: &SessionId, from: SocketAddr, cookie: &[u8]) -> bool {
         let tick = ticks(now);
         [tick, tick.saturating_sub(1)].into_iter().any(|tick| {
             let wanted = self.cookie(tick, session, from);
@@ -477,8 +478,8 @@ fn start(kind: u8, cookie: Option<&[u8]>) -> Vec<u8> {
     plain
 }
 
-fn ticks(now: Duration) -> u64 {
-    now.as_secs() / COOKIE_TICK.as_secs()
+fn ticks(now: Instant) -> u64 {
+    now.since_origin().as_secs() / COOKIE_TICK.as_secs()
 }
 
 const _: () = assert!(MAX_MESSAGE.div_ceil(PIECE) <= MAX_FRAGMENTS as usize);

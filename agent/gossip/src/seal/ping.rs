@@ -11,11 +11,12 @@
 //! keep a dead member alive. A machine that took over an address is another incarnation and does not answer.
 //! An alarm names no member: its receiver pings all of them and trusts only their answers.
 
+use std::time::Duration;
+
+use muster_core::types::Instant;
 use ring::digest;
 
-use super::{
-    Datagram, Duration, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed,
-};
+use super::{Datagram, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Sealer, SocketAddr, Unsealed};
 
 /// Identifies one incarnation of a node.
 pub type Incarnation = [u8; 16];
@@ -39,8 +40,8 @@ pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
     mark
 }
 
-fn millis(now: Duration) -> u64 {
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+fn millis(now: Instant) -> u64 {
+    u64::try_from(now.since_origin().as_millis()).unwrap_or(u64::MAX)
 }
 
 impl Sealer {
@@ -53,7 +54,7 @@ impl Sealer {
         self.mark = None;
     }
 
-    pub fn ping(&mut self, now: Duration, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
+    pub fn ping(&mut self, now: Instant, to: SocketAddr, mark: Incarnation) -> Result<Datagram, SealError> {
         let mut plain = vec![KIND_PING];
         plain.extend_from_slice(&mark);
         plain.extend_from_slice(&millis(now).to_be_bytes());
@@ -85,7 +86,7 @@ impl Sealer {
         self.reply(from, plain, Opened::Pinged, out)
     }
 
-    pub(super) fn read_pong(&self, now: Duration, sealed: &Unsealed<'_>) -> Opened {
+    pub(super) fn read_pong(&self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
         let Some((mark, rest)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };
         let asked = u64::from_be_bytes(*asked);
@@ -103,8 +104,8 @@ mod tests {
     use super::*;
     use crate::keys::GossipKeys;
 
-    const NOW: Duration = Duration::from_secs(100);
-    const LATER: Duration = Duration::from_millis(101_100);
+    const NOW: Instant = Instant::from_secs(100);
+    const LATER: Instant = Instant::from_millis(101_100);
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7846))
@@ -120,7 +121,7 @@ mod tests {
         sealer
     }
 
-    fn open(node: &mut Sealer, now: Duration, from: SocketAddr, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
+    fn open(node: &mut Sealer, now: Instant, from: SocketAddr, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
         let mut out = Vec::new();
         let opened = node.open(now, from, bytes, &mut out);
         (opened, out)

@@ -13,9 +13,11 @@
 use std::collections::{HashSet, VecDeque};
 use std::net::Ipv6Addr;
 
+use muster_core::types::Instant;
+
 use super::{
-    COOKIE, Datagram, Duration, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealer, SessionId,
-    SocketAddr, Unsealed, WITH_COOKIE, ticks,
+    COOKIE, Datagram, IpAddr, KIND_ANSWER, KIND_PROBE, Opened, SealError, Sealer, SessionId, SocketAddr,
+    Unsealed, WITH_COOKIE, ticks,
 };
 
 /// Bytes after the cookie, in a probe as in its answer.
@@ -31,7 +33,7 @@ pub(super) struct Probes {
     seen: HashSet<(SessionId, u64)>,
     order: VecDeque<(SessionId, u64)>,
     spent: f64,
-    counted: Duration,
+    counted: Instant,
     /// The address at which this node should be greeted.
     own: Option<SocketAddr>,
     /// The probed multicast address. Its answers come from other addresses.
@@ -40,8 +42,8 @@ pub(super) struct Probes {
 
 impl Probes {
     /// Whether a probe may be answered: a new one, within the budget.
-    fn admits(&mut self, now: Duration, probe: (SessionId, u64)) -> bool {
-        let waited = now.saturating_sub(self.counted).as_secs_f64();
+    fn admits(&mut self, now: Instant, probe: (SessionId, u64)) -> bool {
+        let waited = (now - self.counted).as_secs_f64();
         self.counted = now;
         self.spent = (self.spent - waited * ANSWERS).max(0.0);
         if self.spent > ANSWERS - 1.0 || !self.seen.insert(probe) {
@@ -72,7 +74,7 @@ impl Sealer {
     }
 
     /// A probe for an address, which may be a multicast one. `source` is the address it will leave from.
-    pub fn probe(&mut self, now: Duration, source: IpAddr, to: SocketAddr) -> Result<Datagram, SealError> {
+    pub fn probe(&mut self, now: Instant, source: IpAddr, to: SocketAddr) -> Result<Datagram, SealError> {
         if to.ip().is_multicast() {
             self.probes.group = Some(to);
         }
@@ -85,7 +87,7 @@ impl Sealer {
 
     pub(super) fn answer_probe(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
@@ -108,7 +110,7 @@ impl Sealer {
         self.reply(from, plain, Opened::Probed, out)
     }
 
-    pub(super) fn read_answer(&self, now: Duration, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {
+    pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {
         let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
             return Opened::Unopened;
         };
@@ -130,10 +132,12 @@ impl Sealer {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::keys::GossipKeys;
 
-    const NOW: Duration = Duration::from_secs(100);
+    const NOW: Instant = Instant::from_secs(100);
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7846))
@@ -145,7 +149,7 @@ mod tests {
         sealer
     }
 
-    fn open(node: &mut Sealer, now: Duration, from: SocketAddr, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
+    fn open(node: &mut Sealer, now: Instant, from: SocketAddr, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
         let mut out = Vec::new();
         let opened = node.open(now, from, bytes, &mut out);
         (opened, out)

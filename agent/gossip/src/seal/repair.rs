@@ -11,8 +11,11 @@
 //! are limited for each message by [`QUESTIONS`](crate::reassembly::QUESTIONS).
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::{Datagram, Duration, KIND_MISSING, Opened, Sealer, SocketAddr, start};
+use muster_core::types::Instant;
+
+use super::{Datagram, KIND_MISSING, Opened, Sealer, SocketAddr, start};
 use crate::reassembly::QUESTIONS;
 
 /// How long a message's fragments may be requested. Its receiver waits no longer than this for the rest.
@@ -23,7 +26,7 @@ const MAX_BYTES: usize = 2 * 1024 * 1024;
 struct Message {
     to: SocketAddr,
     number: u32,
-    at: Duration,
+    at: Instant,
     answers: u8,
     bytes: Vec<u8>,
 }
@@ -37,11 +40,11 @@ pub(super) struct SentMessages {
 
 impl SentMessages {
     /// Keeps a message, evicting the oldest if necessary.
-    pub(super) fn keep(&mut self, now: Duration, to: SocketAddr, number: u32, message: &[u8]) {
+    pub(super) fn keep(&mut self, now: Instant, to: SocketAddr, number: u32, message: &[u8]) {
         self.bytes += message.len();
         self.messages.push_back(Message { to, number, at: now, answers: 0, bytes: message.to_vec() });
         while let Some(oldest) = self.messages.front() {
-            if self.bytes <= MAX_BYTES && now.saturating_sub(oldest.at) <= KEPT_FOR {
+            if self.bytes <= MAX_BYTES && now - oldest.at <= KEPT_FOR {
                 break;
             }
             self.bytes -= oldest.bytes.len();
@@ -50,10 +53,10 @@ impl SentMessages {
     }
 
     /// A message that was recently sent to this address and may be resent once more.
-    fn find(&mut self, now: Duration, to: SocketAddr, number: u32) -> Option<&[u8]> {
+    fn find(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;
-        if message.answers >= QUESTIONS || now.saturating_sub(message.at) > KEPT_FOR {
+        if message.answers >= QUESTIONS || now - message.at > KEPT_FOR {
             return None;
         }
         message.answers += 1;
@@ -63,12 +66,12 @@ impl SentMessages {
 
 impl Sealer {
     /// When [`ask`](Self::ask) has something to do; none while nothing is missing.
-    pub fn due(&self) -> Option<Duration> {
+    pub fn due(&self) -> Option<Instant> {
         self.reassembly.due()
     }
 
     /// Adds requests for the missing fragments of partial messages.
-    pub fn ask(&mut self, now: Duration, out: &mut Vec<Datagram>) {
+    pub fn ask(&mut self, now: Instant, out: &mut Vec<Datagram>) {
         for (known, missing) in self.reassembly.missing(now) {
             let Some(to) = self.sessions.get(&known).map(|session| session.address) else { continue };
             let mut plain = start(KIND_MISSING, None);
@@ -81,7 +84,7 @@ impl Sealer {
 
     pub(super) fn resend_missing(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         body: &[u8],
         out: &mut Vec<Datagram>,
@@ -106,7 +109,7 @@ mod tests {
     use crate::keys::GossipKeys;
     use crate::pace::Dice;
 
-    const NOW: Duration = Duration::from_secs(100);
+    const NOW: Instant = Instant::from_secs(100);
 
     fn at(host: u8) -> SocketAddr {
         SocketAddr::from(([10, 0, 0, host], 7846))
@@ -116,19 +119,19 @@ mod tests {
         Sealer::new(&GossipKeys::single([1; 32]), "lab", [host; 16], [host; 32])
     }
 
-    fn say(from: &mut Sealer, now: Duration, to: u8, message: &[u8]) -> Vec<Datagram> {
+    fn say(from: &mut Sealer, now: Instant, to: u8, message: &[u8]) -> Vec<Datagram> {
         let mut out = Vec::new();
         from.seal(now, at(to), message, &mut out).unwrap();
         out
     }
 
-    fn open(node: &mut Sealer, now: Duration, from: u8, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
+    fn open(node: &mut Sealer, now: Instant, from: u8, bytes: &[u8]) -> (Opened, Vec<Datagram>) {
         let mut out = Vec::new();
         let opened = node.open(now, at(from), bytes, &mut out);
         (opened, out)
     }
 
-    fn ask(node: &mut Sealer, now: Duration) -> Vec<Datagram> {
+    fn ask(node: &mut Sealer, now: Instant) -> Vec<Datagram> {
         let mut out = Vec::new();
         node.ask(now, &mut out);
         out

@@ -10,16 +10,18 @@
 //! old token can inject nothing. A refusal counts only under its receiver's current key, so the thief cannot
 //! forge one for a member either. A refusal is never answered, and is no larger than a greeting.
 
+use muster_core::types::Instant;
+
 use super::{
-    Datagram, Duration, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer,
-    SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
+    Datagram, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer, SocketAddr,
+    Unsealed, read_header, read_plain, seal_under, unseal,
 };
 
 impl Sealer {
     /// Answers a greeting under a retired key.
     pub(super) fn refuse(
         &mut self,
-        now: Duration,
+        now: Instant,
         from: SocketAddr,
         datagram: &[u8],
         out: &mut Vec<Datagram>,
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
     use crate::keys::GossipKeys;
 
-    const NOW: Duration = Duration::from_secs(100);
+    const NOW: Instant = Instant::from_secs(100);
     const OLD: [u8; 32] = [1; 32];
     const NEW: [u8; 32] = [2; 32];
 

@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-const NOW: Duration = Duration::from_secs(1_000);
+const NOW: Instant = Instant::from_secs(1_000);
 
 fn address(port: u16) -> SocketAddr {
     ([10, 0, 0, 1], port).into()

@@ -304,9 +304,13 @@ impl Rogue {
         Self { wire, sealer, started: Instant::now() }
     }
 
+    fn now(&self) -> muster_core::types::Instant {
+        muster_core::types::Instant::from_origin(self.started.elapsed())
+    }
+
     async fn send(&mut self, to: SocketAddr, message: &[u8]) {
         let mut out = Vec::new();
-        self.sealer.seal(self.started.elapsed(), to, message, &mut out).unwrap();
+        self.sealer.seal(self.now(), to, message, &mut out).unwrap();
         self.put(out).await;
     }
 
@@ -322,7 +326,7 @@ impl Rogue {
             let mut buffer = [0; 2_000];
             let (length, from) = self.wire.recv_from(&mut buffer).await.unwrap();
             let mut out = Vec::new();
-            let opened = self.sealer.open(self.started.elapsed(), from, &buffer[..length], &mut out);
+            let opened = self.sealer.open(self.now(), from, &buffer[..length], &mut out);
             self.put(out).await;
             if let Opened::Message(message) = opened {
                 return message;

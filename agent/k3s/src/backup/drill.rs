@@ -107,9 +107,9 @@ pub async fn run(
 ) -> anyhow::Result<DrillResult> {
     let _lock = lock_sandbox(&settings.state_dir, SERVICE).await?;
 
-    let (began, at_unix) = (clock::since_boot(), clock::wall_seconds());
+    let (began, at_unix) = (clock::now(), clock::wall_seconds());
     let tried = in_sandbox(settings, Some(Backup { finder, id, peers }), init, None).await;
-    let seconds = clock::since_boot().saturating_sub(began).as_secs();
+    let seconds = (clock::now() - began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
         Err(Attempt::Unfit(cause)) if cause.is::<Starved>() => return Err(cause),
@@ -236,13 +236,13 @@ async fn play(
     init: &dyn Init,
     rehearsal: &Rehearsal,
 ) -> anyhow::Result<(Option<String>, Duration)> {
-    let began = clock::since_boot();
+    let began = clock::now();
     let failure = match in_sandbox(settings, backup, init, Some(rehearsal)).await {
         Ok(_) => None,
         Err(Attempt::Bad(cause)) => Some(cause),
         Err(Attempt::Unfit(cause)) => return Err(cause),
     };
-    Ok((failure, clock::since_boot().saturating_sub(began)))
+    Ok((failure, clock::now() - began))
 }
 
 async fn compare_rehearsals(
@@ -404,9 +404,9 @@ async fn start_and_count(
         _ => None,
     };
     init.start(service).await?;
-    let until = clock::since_boot() + limit;
+    let until = clock::now() + limit;
     let counted = sandbox.join("counted.json");
-    while clock::since_boot() < until {
+    while clock::now() < until {
         let state = init.state(service).await;
         let failure =
             state.yes().filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != before);
@@ -688,7 +688,7 @@ async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
     let wanted: Expected = serde_json::from_str(text)?;
     let paths = Paths::new(&sandbox.join("k3s"), sandbox);
     let http = Http::new();
-    let until = clock::since_boot() + find_drill_timeout(sandbox);
+    let until = clock::now() + find_drill_timeout(sandbox);
     let api = loop {
         let api = KubeReader::local(&http, K3sRole::Server, &paths, wanted.api);
         if let Known::Yes(api) = api
@@ -696,7 +696,7 @@ async fn counted(sandbox: &Path) -> anyhow::Result<u64> {
         {
             break api;
         }
-        ensure!(clock::since_boot() < until, "its API is not ready");
+        ensure!(clock::now() < until, "its API is not ready");
         tokio::time::sleep(Duration::from_millis(250)).await;
     };
     let mut all = 0;

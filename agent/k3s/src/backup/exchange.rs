@@ -110,7 +110,7 @@ pub async fn fetch(
 ) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
     let proof = prove(http, &url, id, key, Duration::from_secs(10)).await?;
-    let (began, mut bytes, mut looked) = (clock::since_boot(), 0_u64, 0_u64);
+    let (began, mut bytes, mut looked) = (clock::now(), 0_u64, 0_u64);
     let mut write = |part: &[u8]| {
         bytes += part.len() as u64;
         if bytes >= looked {
@@ -118,7 +118,7 @@ pub async fn fetch(
             backup_dir.has_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
         }
         to.write_all(part)?;
-        let taken = clock::since_boot().saturating_sub(began);
+        let taken = clock::now() - began;
         Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
     };
     let credentials = Credentials::Proof(&proof);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use muster_sys::edge::{clock, fs};
 
 /// A drill that fails sooner has not run into one of k3s's timeouts.
@@ -13,7 +14,7 @@ const TICK_MILLIS: u64 = 10;
 /// The machine's counters at one moment, summed over its processors.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Load {
-    at: Duration,
+    at: Instant,
     idle: Duration,
     waiting_for_disk: Duration,
 }
@@ -21,10 +22,10 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn read() -> Self {
         let text = fs::known_text(Path::new("/proc/stat")).assume_absent("the machine then counts as busy");
-        Self::parse(&text.unwrap_or_default(), clock::since_boot())
+        Self::parse(&text.unwrap_or_default(), clock::now())
     }
 
-    fn parse(text: &str, at: Duration) -> Self {
+    fn parse(text: &str, at: Instant) -> Self {
         let read_column = |column: usize| {
             let ticks = text.split_whitespace().nth(column).and_then(|ticks| ticks.parse::<u64>().ok());
             Duration::from_millis(ticks.unwrap_or_default().saturating_mul(TICK_MILLIS))
@@ -34,7 +35,7 @@ impl Load {
 
     /// Whether less than half a processor was free, or the disk was awaited for half of the time.
     pub(super) fn was_starved_since(&self, start: &Self) -> bool {
-        let passed = self.at.saturating_sub(start.at);
+        let passed = self.at - start.at;
         let idle = self.idle.saturating_sub(start.idle);
         let waiting_for_disk = self.waiting_for_disk.saturating_sub(start.waiting_for_disk);
 
@@ -48,20 +49,20 @@ mod tests {
 
     #[test]
     fn only_a_long_drill_on_a_busy_machine_was_starved() {
-        let start = Load::parse("cpu  900 5 70 1000 20 0 3 0 0 0\ncpu0 1 2 3 4 5", Duration::ZERO);
+        let start = Load::parse("cpu  900 5 70 1000 20 0 3 0 0 0\ncpu0 1 2 3 4 5", Instant::ZERO);
         let was_starved = |seconds, idle_seconds: u64, disk_seconds: u64| {
             let line = format!(
                 "cpu  9999 5 70 {} {} 0 3 0 0 0",
                 1_000 + idle_seconds * 100,
                 20 + disk_seconds * 100
             );
-            Load::parse(&line, Duration::from_secs(seconds)).was_starved_since(&start)
+            Load::parse(&line, Instant::from_secs(seconds)).was_starved_since(&start)
         };
 
         assert!(was_starved(300, 10, 0));
         assert!(was_starved(300, 900, 200));
         assert!(!was_starved(300, 400, 10));
         assert!(!was_starved(20, 0, 0));
-        assert!(Load::parse("", Duration::from_secs(300)).was_starved_since(&Load::default()));
+        assert!(Load::parse("", Instant::from_secs(300)).was_starved_since(&Load::default()));
     }
 }

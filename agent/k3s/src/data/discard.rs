@@ -19,7 +19,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use muster_core::types::{Known, Unread};
+use muster_core::types::{Instant, Known, Unread};
 use muster_sys::edge::fs::mounts::Mounts;
 use muster_sys::edge::fs::{self, FsError};
 
@@ -322,17 +322,17 @@ pub struct Discarder {
 struct Failed {
     cause: String,
     pause: Duration,
-    again: Duration,
+    again: Instant,
 }
 
 impl Discarder {
     /// The reason for not trying now, if there is one.
-    pub fn waits(&self, now: Duration) -> Option<String> {
+    pub fn waits(&self, now: Instant) -> Option<String> {
         self.failed.as_ref().filter(|failed| now < failed.again).map(|failed| failed.cause.clone())
     }
 
     /// Moves aside everything that ties this machine to a cluster, and returns the number of moves.
-    pub fn run(&mut self, paths: &Paths, now: Duration) -> anyhow::Result<usize> {
+    pub fn run(&mut self, paths: &Paths, now: Instant) -> anyhow::Result<usize> {
         let result = match Mounts::now() {
             Known::Yes(mounts) => {
                 plan(paths, &mounts).and_then(|moves| perform(&moves).map_err(DiscardError::from))
@@ -343,7 +343,7 @@ impl Discarder {
         self.note(result.map_err(|error| anyhow::anyhow!(cause(&error))), now)
     }
 
-    fn note(&mut self, result: anyhow::Result<usize>, now: Duration) -> anyhow::Result<usize> {
+    fn note(&mut self, result: anyhow::Result<usize>, now: Instant) -> anyhow::Result<usize> {
         let last = self.failed.take();
         if let Some(cause) = result.as_ref().err().map(ToString::to_string) {
             if last.as_ref().is_none_or(|last| last.cause != cause) {

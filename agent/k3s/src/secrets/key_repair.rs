@@ -95,7 +95,7 @@ impl KeyRepair<'_> {
         let key = format!("{}kube-system/{name}", SECRETS.0);
         let secret =
             json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": name } }).to_string();
-        let until = clock::since_boot() + RELOAD_TIMEOUT;
+        let until = clock::now() + RELOAD_TIMEOUT;
         loop {
             let answer =
                 self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
@@ -110,7 +110,7 @@ impl KeyRepair<'_> {
             if !plain.is_empty() && answer.status == 201 {
                 return Ok(());
             }
-            ensure!(clock::since_boot() < until, "k3s does not load its key file. See journalctl -u k3s");
+            ensure!(clock::now() < until, "k3s does not load its key file. See journalctl -u k3s");
             tokio::time::sleep(RELOAD_POLL).await;
         }
     }

@@ -69,7 +69,7 @@ impl GracePeriods {
 /// Asks each container to stop, and kills what outlasts its grace period.
 pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPodsError> {
     let mut tracker = Tracker::new(Path::new("/"), pods);
-    let began = clock::since_boot();
+    let began = clock::now();
     let mut running = tracker.list_running()?;
     let longest = running.iter().map(|process| grace.period_of(process)).max().unwrap_or_default();
 
@@ -78,7 +78,7 @@ pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPo
     }
 
     while let Some(first) = running.first() {
-        let waited = clock::since_boot().saturating_sub(began);
+        let waited = clock::now() - began;
         let workload = running.iter().find(|process| process.part != Part::Support);
         if waited > longest + KILL_TIMEOUT {
             return Err(EndPodsError::StillRuns(workload.unwrap_or(first).clone()));

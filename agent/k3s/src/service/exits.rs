@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 /// A run that lasts this long ends the series.
 const STEADY_AFTER: Duration = Duration::from_secs(90);
 const FEWEST_EXITS: u32 = 2;
@@ -15,15 +17,15 @@ const ENDED: [&str; 4] =
 pub struct Exits {
     restarts: Option<u32>,
     in_series: u32,
-    last: Duration,
+    last: Instant,
 }
 
 impl Exits {
     /// Takes the unit's count of automatic restarts, and returns whether k3s keeps exiting.
-    pub fn observe(&mut self, now: Duration, restarts: u32) -> bool {
+    pub fn observe(&mut self, now: Instant, restarts: u32) -> bool {
         let before = self.restarts.replace(restarts).unwrap_or(restarts);
         // A start by hand resets the count.
-        if restarts < before || now.saturating_sub(self.last) >= STEADY_AFTER {
+        if restarts < before || now - self.last >= STEADY_AFTER {
             self.in_series = 0;
         }
         if restarts > before {
@@ -70,7 +72,7 @@ mod tests {
             (630, 45, true),
             (631, 0, false),
         ] {
-            assert_eq!(exits.observe(Duration::from_secs(second), restarts), keeps_exiting, "{second}");
+            assert_eq!(exits.observe(Instant::from_secs(second), restarts), keeps_exiting, "{second}");
         }
     }
 

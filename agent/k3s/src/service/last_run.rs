@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::k3s::K3sRole;
-use muster_core::types::{Known, chain};
+use muster_core::types::{Instant, Known, chain};
 use muster_sys::edge::fs;
 use muster_sys::edge::systemd::UnitState;
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ pub struct LastRun {
     path: PathBuf,
     note: Option<Note>,
     saved: Option<Note>,
-    down_since: Option<Duration>,
+    down_since: Option<Instant>,
     data_replaced: bool,
 }
 
@@ -80,7 +80,7 @@ impl LastRun {
     }
 
     /// `reading` is `None` on a machine that has no role.
-    pub fn update(&mut self, now: Duration, reading: Option<Reading<'_>>) {
+    pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
         let Some(Reading { role, unit, votes, log }) = reading else { return self.clear() };
         let unit = match unit {
             Known::Yes(unit) if !(unit.was_gated() && unit.is_down()) => unit,
@@ -100,7 +100,7 @@ impl LastRun {
             let Some(note) = self.note.as_mut().filter(|note| note.state != State::Unwatched) else {
                 return self.clear();
             };
-            if now.saturating_sub(*self.down_since.get_or_insert(now)) >= CONFIRM_DELAY {
+            if now - *self.down_since.get_or_insert(now) >= CONFIRM_DELAY {
                 note.state = State::Stopped;
             }
             self.data_replaced = false;
@@ -161,7 +161,7 @@ mod tests {
 
     fn see(run: &mut LastRun, second: u64, unit: &Known<UnitState>, log: Known<LogIdentity>) {
         run.update(
-            Duration::from_secs(second),
+            Instant::from_secs(second),
             Some(Reading { role: K3sRole::Server, unit, votes: true, log }),
         );
         run.save();

@@ -8,7 +8,7 @@ use muster_core::decide::{Act, Outcome, Report};
 use muster_core::founding::{Ballot, Certificate};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{NodeId, Phase, Rule};
+use muster_core::types::{Instant, NodeId, Phase, Rule};
 
 use super::{Decision, Kind};
 
@@ -169,10 +169,10 @@ pub struct DecisionFilter {
     /// The rules by which nothing was done about other machines in the last tick.
     undone: BTreeSet<Cow<'static, str>>,
     /// When each pair of phase and reason was last logged.
-    lately: BTreeMap<(Phase, Cow<'static, str>), Duration>,
+    lately: BTreeMap<(Phase, Cow<'static, str>), Instant>,
     /// The repeated changes that count against the limit below, and when the count starts again.
     logged: u32,
-    forgets_at: Duration,
+    forgets_at: Instant,
     /// Changes that were left out since the last logged one.
     left_out: u64,
 }
@@ -210,7 +210,7 @@ impl DecisionFilter {
 
     /// The lines after a tick: a new phase, a new first reason, results of irreversible steps, refused
     /// guards.
-    pub fn after(&mut self, now: Duration, node: &str, report: &Report) -> Vec<Decision> {
+    pub fn after(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
         let mut made = Vec::new();
         let outcomes = std::mem::take(&mut self.outcomes);
         for (act, outcome) in &report.done {
@@ -268,7 +268,7 @@ impl DecisionFilter {
         });
         line.evidence.extend(plan.why.iter().skip(1).map(|why| format!("{}: {}", why.rule, why.detail)));
         let standing = (plan.phase, Cow::Owned(line.rule.clone()));
-        self.lately.retain(|_, at| now.saturating_sub(*at) < DAY);
+        self.lately.retain(|_, at| now - *at < DAY);
         if self.lately.contains_key(&standing) && !self.may_repeat(now) {
             self.left_out += 1;
             return made;
@@ -282,7 +282,7 @@ impl DecisionFilter {
         made
     }
 
-    fn has_room(&mut self, now: Duration) -> bool {
+    fn has_room(&mut self, now: Instant) -> bool {
         while self.logged > 0 && now >= self.forgets_at {
             self.logged -= 1;
             self.forgets_at += REPEAT_INTERVAL;
@@ -290,7 +290,7 @@ impl DecisionFilter {
         self.logged < MOST_CHANGES
     }
 
-    fn may_repeat(&mut self, now: Duration) -> bool {
+    fn may_repeat(&mut self, now: Instant) -> bool {
         let may = self.has_room(now);
         if may {
             if self.logged == 0 {

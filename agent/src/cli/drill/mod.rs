@@ -279,7 +279,7 @@ impl Drill<'_> {
     }
 
     fn hold(&self, off: Off, lasts: Duration) -> anyhow::Result<Hold> {
-        let hold = Hold::begin(off, clock::since_boot(), lasts);
+        let hold = Hold::begin(off, clock::now(), lasts);
         requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
     }
@@ -331,7 +331,7 @@ impl Drill<'_> {
             bail!("{}", blocker.detail);
         }
 
-        let left = hold.left(clock::since_boot());
+        let left = hold.left(clock::now());
         self.say(format!("k3s is stopped for {} s. To end it sooner: Ctrl-C", left.as_secs()));
         if stop.within(left).await {
             fs::remove(&path)?;
@@ -378,7 +378,7 @@ impl Drill<'_> {
 
     /// Waits until the cluster is healthy again.
     async fn well(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
-        let began = clock::since_boot();
+        let began = clock::now();
         self.say("Waiting until the cluster is healthy again.");
 
         let read_state = async || {
@@ -392,7 +392,7 @@ impl Drill<'_> {
         let state =
             state.context("nobody waited until the cluster was healthy. See muster health --all")??;
 
-        let waited = clock::since_boot().saturating_sub(began).as_secs();
+        let waited = (clock::now() - began).as_secs();
         if let Some(blocker) = state.blocker() {
             bail!("the cluster is not healthy {waited} s later. {blocker}");
         }
@@ -409,7 +409,7 @@ impl Drill<'_> {
         stop: &mut Stop,
     ) -> anyhow::Result<()> {
         let (name, needed) = (&status.node.name, shortfall(status.k3s.voters.len()));
-        let began = clock::since_boot();
+        let began = clock::now();
         let mut printed = 0;
         client.join(name, needed).await?;
         loop {
@@ -430,7 +430,7 @@ impl Drill<'_> {
                     GATHER_TIMEOUT.as_secs() / 60
                 ));
             }
-            let late = clock::since_boot().saturating_sub(began) >= GATHER_TIMEOUT;
+            let late = clock::now() - began >= GATHER_TIMEOUT;
             if late || stop.within(POLL_INTERVAL).await {
                 joined.nodes.remove(name);
                 let left = if joined.nodes.is_empty() { String::new() } else { joined.text() };

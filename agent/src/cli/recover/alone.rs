@@ -259,9 +259,9 @@ fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedR
 
 /// Returns whether it has happened in time.
 fn wait_until(limit: Duration, is_so: impl Fn() -> bool) -> anyhow::Result<bool> {
-    let deadline = clock::since_boot() + limit;
+    let deadline = clock::now() + limit;
     runtime()?.block_on(async {
-        while !is_so() && clock::since_boot() < deadline {
+        while !is_so() && clock::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });

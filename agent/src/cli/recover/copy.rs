@@ -31,14 +31,14 @@ fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
     let left = HEARTBEAT_SILENCE.saturating_sub(last.age);
     paragraph!("\nMuster waits for up to {} s to see whether that cluster still runs.", left.as_secs());
 
-    let deadline = clock::since_boot() + left;
+    let deadline = clock::now() + left;
     runtime()?.block_on(async {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             if store.read_heartbeat().await?.is_some_and(|now| now.written_unix > last.written_unix) {
                 return Ok(true);
             }
-            if clock::since_boot() >= deadline {
+            if clock::now() >= deadline {
                 return Ok(false);
             }
         }

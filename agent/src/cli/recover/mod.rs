@@ -342,9 +342,9 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
 /// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
 /// before that machine is heard directly.
 fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
-    let (runtime, began) = (runtime()?, clock::since_boot());
+    let (runtime, began) = (runtime()?, clock::now());
     loop {
-        let waited = clock::since_boot().saturating_sub(began);
+        let waited = clock::now() - began;
         let named = |peer: &StatusPeer| peer.name == into || peer.address.to_string() == into;
         if let Some(peer) = status.peers.into_iter().find(|peer| peer.live && named(peer)) {
             return Ok(Some(peer));

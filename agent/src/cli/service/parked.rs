@@ -1,11 +1,10 @@
 //! Reports the service's state while it cannot start its loop.
 
 use std::path::Path;
-use std::time::Duration;
 
 use muster_config::Flags;
 use muster_core::status::stuck;
-use muster_core::types::Why;
+use muster_core::types::{Instant, Why};
 use muster_sys::edge::clock;
 
 use crate::engine::report::console::Console;
@@ -17,7 +16,7 @@ pub(crate) struct Parking<'a> {
     cluster: &'a str,
     name: Option<&'a str>,
     /// When the failure began, as time since boot.
-    since: Option<Duration>,
+    since: Option<Instant>,
     logged: Option<Why>,
     console: Option<Console>,
 }
@@ -34,7 +33,7 @@ impl<'a> Parking<'a> {
     }
 
     pub(crate) fn report(&mut self, why: Why, metrics: &Metrics) {
-        let now = clock::since_boot();
+        let now = clock::now();
         if self.logged.as_ref() != Some(&why) {
             tracing::error!(rule = %why.rule, next = %why.next, "{}", why.detail);
         }
@@ -44,7 +43,7 @@ impl<'a> Parking<'a> {
             nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
         let mut status = stuck(self.cluster, self.name.unwrap_or(&host), vec![why], clock::wall_seconds());
         status.commit = crate::COMMIT.map(str::to_owned);
-        status.since_seconds = now.saturating_sub(*self.since.get_or_insert(now)).as_secs_f64();
+        status.since_seconds = (now - *self.since.get_or_insert(now)).as_secs_f64();
         status.notes.extend(metrics.why());
         muster_report::file::write_status(&muster_report::file::status_path(self.run_dir), &status);
         if let Some(console) = &mut self.console {
@@ -63,6 +62,8 @@ pub(crate) fn ready_and_alive() {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use muster_core::types::Rule;
     use muster_sys::edge::fs;
 
@@ -72,7 +73,7 @@ mod tests {
     fn a_node_that_cannot_tick_says_for_how_long() {
         let run_dir = tempfile::tempdir().unwrap();
         let minute = Duration::from_secs(60);
-        let since = |since: Option<Duration>| {
+        let since = |since: Option<Instant>| {
             let mut parking = Parking { since, ..Parking::new(run_dir.path(), "lab", Some("node1")) };
             parking.report(Why::new(Rule::ConfigurationRefused, "a slip", ""), &Metrics::begin(None));
             let text = fs::read_text(&muster_report::file::status_path(run_dir.path())).unwrap().unwrap();
@@ -80,7 +81,7 @@ mod tests {
             status["since_seconds"].as_f64().unwrap()
         };
         assert!(since(None) < 1.0);
-        let before = clock::since_boot().saturating_sub(minute);
+        let before = clock::now() - minute;
         assert!(since(Some(before)) >= 60.0);
     }
 }

@@ -13,7 +13,7 @@ use muster_core::order::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Ste
 use muster_core::status::Status;
 use muster_core::status::findings::{FindingContext, FixedBy, findings};
 use muster_core::status::headline::awaited_founders;
-use muster_core::types::{Phase, Rule, Why, columns};
+use muster_core::types::{Instant, Phase, Rule, Why, columns};
 use muster_sys::edge::clock;
 
 use crate::engine::requests;
@@ -42,7 +42,7 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
         if status.written_unix < began {
             Receipt::new(id(status), State::Running)
         } else {
-            arrival.progress(status, clock::since_boot())
+            arrival.progress(status, clock::now())
         }
     })?;
     if code == DONE {
@@ -68,7 +68,7 @@ pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait:
             let blocker = Blocker::new(Cause::Cancelled, "the request has expired, and there is no cluster");
             return Receipt::new(id.clone(), State::Refused(blocker.with_advice("see muster why")));
         }
-        Receipt { id: id.clone(), ..arrival.progress(status, clock::since_boot()) }
+        Receipt { id: id.clone(), ..arrival.progress(status, clock::now()) }
     })?;
 
     if answer.is_done() {
@@ -98,11 +98,11 @@ pub(super) fn find_final_blocker(status: &Status) -> Option<Blocker> {
 #[derive(Default)]
 struct Arrival {
     step: usize,
-    since: Duration,
+    since: Instant,
 }
 
 impl Arrival {
-    fn progress(&mut self, status: &Status, now: Duration) -> Receipt {
+    fn progress(&mut self, status: &Status, now: Instant) -> Receipt {
         let pod_test = find_pod_test(status);
         let step = match status.phase {
             Phase::Preparing | Phase::Parked | Phase::Unknown => 1,
@@ -126,9 +126,7 @@ impl Arrival {
         let first = pod_test.or(status.why.first());
         let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
         let note = awaited_founders(status).or(fetching);
-        let is_late = USUAL_SECONDS
-            .get(self.step)
-            .is_none_or(|usual| now.saturating_sub(self.since).as_secs() >= *usual);
+        let is_late = USUAL_SECONDS.get(self.step).is_none_or(|usual| (now - self.since).as_secs() >= *usual);
         let found = findings(status, &FindingContext::default());
         let needs_person = found.iter().any(|one| Some(&one.why) == first && one.fixed_by == FixedBy::You);
         let shown = first
@@ -174,16 +172,16 @@ mod tests {
     #[test]
     fn an_ordinary_reason_is_shown_only_when_its_step_is_late() {
         let (mut arrival, status) = (Arrival::default(), in_phase(Phase::Founding, Rule::FounderUnproven));
-        assert_eq!(arrival.progress(&status, Duration::from_secs(100)).state, State::Running);
-        let late = arrival.progress(&status, Duration::from_secs(145)).state;
+        assert_eq!(arrival.progress(&status, Instant::from_secs(100)).state, State::Running);
+        let late = arrival.progress(&status, Instant::from_secs(145)).state;
         assert_eq!(late.blocker().unwrap().to_string(), "founder-unproven: a detail. Next: a step");
     }
 
     #[test]
     fn a_finished_step_stays_finished() {
         let mut arrival = Arrival::default();
-        arrival.progress(&in_phase(Phase::Electing, Rule::FounderUnproven), Duration::ZERO);
-        let steps = arrival.progress(&in_phase(Phase::Preparing, Rule::FetchingK3s), Duration::ZERO).steps;
+        arrival.progress(&in_phase(Phase::Electing, Rule::FounderUnproven), Instant::ZERO);
+        let steps = arrival.progress(&in_phase(Phase::Preparing, Rule::FetchingK3s), Instant::ZERO).steps;
         assert_eq!(
             (steps[2].stage, steps[3].stage, &*steps[3].note),
             (Stage::Done, Stage::Running, "a detail")
@@ -195,7 +193,7 @@ mod tests {
         let state = |rule, machine: &str| {
             let status =
                 Status { why: vec![Why::new(rule, "a detail", "a step").about(machine)], ..cluster() };
-            Arrival::default().progress(&status, Duration::ZERO).state
+            Arrival::default().progress(&status, Instant::ZERO).state
         };
         let own = cluster().node.name;
 
@@ -206,7 +204,7 @@ mod tests {
 
     #[test]
     fn it_ends_when_the_machine_serves_or_is_parked() {
-        let state = |status: &Status| Arrival::default().progress(status, Duration::ZERO).state;
+        let state = |status: &Status| Arrival::default().progress(status, Instant::ZERO).state;
         assert_eq!(state(&cluster()), State::Done);
         assert_eq!(
             state(&in_phase(Phase::Parked, Rule::DuplicateName)).blocker().unwrap().cause,

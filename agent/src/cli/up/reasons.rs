@@ -21,12 +21,12 @@ const ADVICE_DELAY: Duration = Duration::from_secs(10);
 /// Follows this machine until it serves and runs pods, or needs an operator.
 pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
     let id = OrderId::new(OrderKind::Join, "");
-    let began = clock::since_boot();
+    let began = clock::now();
     let mut log = ReasonLog::default();
 
     let answer = Watcher::new(Follow::default(), id.clone(), Display::Hidden).watch(&mut || {
         let status = read_at(status_file).map_err(|_| anyhow!("see systemctl status muster"))?;
-        log.print_news(&status, clock::since_boot().saturating_sub(began));
+        log.print_news(&status, clock::now() - began);
 
         let has_arrived = status.phase == Phase::Serving && find_pod_test(&status).is_none();
         let step = Step::new(has_arrived, "Join the cluster", "");

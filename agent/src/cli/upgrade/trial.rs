@@ -66,7 +66,7 @@ async fn attempt(
     let installed = read(&status);
     fs::remove(&status)?;
     let mut child = start(candidate)?;
-    let mut trial = MusterTrial::new(clock::since_boot(), trial_status(&installed));
+    let mut trial = MusterTrial::new(clock::now(), trial_status(&installed));
     let result = loop {
         alive();
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -77,7 +77,7 @@ async fn attempt(
             Some(exit) => bail!("it ended with {exit}"),
             None => {}
         }
-        if let Some(verdict) = trial.observe(clock::since_boot(), trial_status(&status)) {
+        if let Some(verdict) = trial.observe(clock::now(), trial_status(&status)) {
             break verdict.map_err(anyhow::Error::msg);
         }
     };

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use muster_core::config::discovery::Cidr;
 use muster_core::decide::heal::{Census, Held, NodeSeen, Order};
-use muster_core::types::KeyState;
 use muster_core::types::labels::{CORDONED, DESTROYED, IDENTITY, INSTANCE, ORDER};
+use muster_core::types::{Instant, KeyState};
 use muster_k3s::secrets::key_file;
 use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::clock;
@@ -21,12 +21,12 @@ pub(super) async fn take_census(
     nodes: &[NodeInfo],
     forgets_agents: bool,
     pod_networks: &str,
-    taken: Duration,
+    taken: Instant,
 ) -> Census {
-    let deadline = clock::since_boot() + POD_CHECK_BUDGET;
+    let deadline = clock::now() + POD_CHECK_BUDGET;
     let mut silent = Vec::new();
     for node in nodes.iter().filter(|node| node_seen(node).is_left_behind() && !node.deleting) {
-        let reads_pods = forgets_agents && clock::since_boot() < deadline;
+        let reads_pods = forgets_agents && clock::now() < deadline;
         silent.push(if reads_pods { inspect_node(api, node).await } else { node_seen(node) });
     }
 
@@ -49,11 +49,11 @@ pub(super) async fn inspect_node(api: &KubeReader<'_>, node: &NodeInfo) -> NodeS
 
 /// When the pods of each silent server were read, and whether they may hold volumes. The key is the Node's uid.
 #[derive(Default)]
-pub(super) struct SilentServers(BTreeMap<String, (Duration, bool)>);
+pub(super) struct SilentServers(BTreeMap<String, (Instant, bool)>);
 
 impl SilentServers {
     pub(super) async fn inspect(&mut self, api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
-        let now = clock::since_boot();
+        let now = clock::now();
         self.0.retain(|_, (read, _)| now < *read + POD_CHECK_INTERVAL);
 
         let mut seen = node_seen(node);

@@ -42,7 +42,7 @@ impl Real {
             }
         }
         // After the questions, which may have taken seconds: the Lease may have run out meanwhile.
-        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::since_boot());
+        facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::now());
         facts
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::discovery::CloudSettings;
-use muster_core::types::{Instance, InstancesSeen};
+use muster_core::types::{Instance, InstancesSeen, Instant};
 use muster_discovery::cloud::InstanceLookup;
 use tokio::sync::{Notify, watch};
 
@@ -29,7 +29,7 @@ impl Instances {
         });
     }
 
-    pub(crate) fn read(&self, now: Duration) -> InstancesSeen {
+    pub(crate) fn read(&self, now: Instant) -> InstancesSeen {
         self.probe.get(now)
     }
 }

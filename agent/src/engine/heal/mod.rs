@@ -10,7 +10,6 @@ mod protection;
 pub(super) mod survey;
 
 use std::path::Path;
-use std::time::Duration;
 
 use muster_core::decide::heal::{Order, Requests};
 use muster_core::decide::{HealReadings, K3sSeen, OwnNode};
@@ -18,8 +17,8 @@ use muster_core::gossip::PeerView;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::status::StatusVitals;
-use muster_core::types::Known;
 use muster_core::types::labels::{IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
+use muster_core::types::{Instant, Known};
 use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
 
@@ -42,7 +41,7 @@ impl Real {
 
     pub(super) async fn read_healing(
         &mut self,
-        now: Duration,
+        now: Instant,
         record: &Record,
         peers: &PeerView,
         k3s: &K3sSeen,
@@ -82,7 +81,7 @@ impl Real {
     }
 
     /// The health of the local k3s, for the status.
-    pub(super) fn vitals(&self, now: Duration) -> StatusVitals {
+    pub(super) fn vitals(&self, now: Instant) -> StatusVitals {
         let live = self.k3s.facts().and_then(|facts| facts.live.yes());
         let members = live.and_then(|live| live.members.yes()).map_or(&[][..], Vec::as_slice);
         let mut vitals = self.health.vitals.get(now).status(now, members);

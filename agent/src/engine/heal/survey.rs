@@ -13,7 +13,7 @@ use muster_core::engine::DrainFor;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::lease::{self, LeaseAction, LeaseTracker};
 use muster_core::types::labels::{CORDONED, DESTROYED};
-use muster_core::types::{Known, brief, chain, server_url, try_known, try_yes};
+use muster_core::types::{Instant, Known, brief, chain, server_url, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_kube::drain::{holds_reboot, refused_evictions, stopping_pods};
 use muster_kube::{KubeApi, KubeReader};
@@ -53,7 +53,7 @@ pub(crate) struct Survey {
     /// The claims whose pods keep running meanwhile, because they could start nowhere else.
     kept: Vec<String>,
     /// When this server last changed a Node or a member.
-    remedied: Option<Duration>,
+    remedied: Option<Instant>,
 }
 
 /// How a drain ended.
@@ -73,7 +73,7 @@ enum Drained {
 #[derive(Clone, Default)]
 struct Findings {
     /// When the last round began.
-    began: Duration,
+    began: Instant,
     found: SurveyReading,
 }
 
@@ -121,13 +121,13 @@ impl Survey {
         });
     }
 
-    pub(crate) fn read(&self, now: Duration) -> SurveyReading {
+    pub(crate) fn read(&self, now: Instant) -> SurveyReading {
         let Findings { began, found, .. } = self.probe.get(now);
-        let is_fresh = !began.is_zero();
+        let is_fresh = began != Instant::ZERO;
         SurveyReading { predates_remedy: is_fresh && self.remedied.is_some_and(|at| began <= at), ..found }
     }
 
-    pub(crate) fn read_drains(&mut self, now: Duration) -> Drains {
+    pub(crate) fn read_drains(&mut self, now: Instant) -> Drains {
         let stops = self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
         let drains = &mut self.drains;
         let ended = self.drain.poll().map(|ended| match ended {
@@ -168,7 +168,7 @@ impl Survey {
     }
 
     pub(crate) fn record_remedy(&mut self) {
-        self.remedied = Some(clock::since_boot());
+        self.remedied = Some(clock::now());
     }
 
     /// Keeps a remedy from being repeated because of a census that predates it.
@@ -236,7 +236,7 @@ impl Sensor for Round {
     const MAX_AGE: Duration = Duration::from_secs(12);
 
     async fn read(&mut self, output: &Output<Findings>) -> Duration {
-        let (surveyor, began) = (&self.surveyor, clock::since_boot());
+        let (surveyor, began) = (&self.surveyor, clock::now());
         let questions = self.questions.borrow().clone();
         let mut names = questions.names.clone();
         // Only machines that still have a Node: the others are remembered for a day.
@@ -427,14 +427,14 @@ impl Surveyor {
                 return Known::Unknown(unread);
             }
         };
-        let over = match memory.next_action(clock::since_boot(), &self.id, seen) {
+        let over = match memory.next_action(clock::now(), &self.id, seen) {
             LeaseAction::Wait => None,
             LeaseAction::Renew(seen) | LeaseAction::Take(seen) => Some(Some(seen)),
             LeaseAction::Create => Some(None),
         };
         if let Some(over) = over {
             // Count from before the write, so that this machine never overestimates its Lease.
-            let sent = clock::since_boot();
+            let sent = clock::now();
             match api.write_lease(name, over.as_ref(), &self.id, &clock::wall_text(), lease::DURATION).await {
                 Ok(()) => {
                     if over.as_ref().is_none_or(|seen| !seen.is_held_by(&self.id)) {
@@ -486,7 +486,7 @@ impl Surveyor {
 
     /// Takes the census, if that is due. The list is long in a large cluster.
     async fn list_all_nodes(&self, output: &Output<Findings>, questions: &Questions) {
-        let now = clock::since_boot();
+        let now = clock::now();
         let is_needed = questions.misses_machines || questions.forgets_agents;
         let interval = if is_needed { CENSUS_INTERVAL } else { IDLE_CENSUS_INTERVAL };
         let is_due =

@@ -14,7 +14,7 @@ use muster_core::config::{Limits, Settings};
 use muster_core::decide::HostSeen;
 use muster_core::gossip::PeerView;
 use muster_core::profile::{Blocks, row};
-use muster_core::types::{Known, Rule, Why, chain};
+use muster_core::types::{Instant, Known, Rule, Why, chain};
 use muster_host::{Examined, HostPlan, HostWanted, LocalMachine, Machine};
 use muster_k3s::config::render::GRACE;
 use muster_sys::edge::clock;
@@ -60,7 +60,7 @@ struct Pass {
     wanted: HostWanted,
     /// The k3s release for which the host was checked, if it was known.
     release: Option<String>,
-    ended: Duration,
+    ended: Instant,
 }
 
 impl Pass {
@@ -90,7 +90,7 @@ impl Host {
     }
 
     /// Collects a finished pass and the latest measurements. Logs the warnings when they change.
-    pub(super) fn refresh(&mut self, now: Duration) {
+    pub(super) fn refresh(&mut self, now: Instant) {
         if let Some((pass, examined)) = self.job.poll() {
             self.last = pass;
             self.examined = examined.or(self.examined.take());
@@ -181,10 +181,10 @@ impl Host {
     }
 
     /// Whether a pass is due: something is wrong or outdated, or k3s starts with another release next.
-    pub(super) fn is_due(&self, now: Duration, release: Option<&str>) -> bool {
+    pub(super) fn is_due(&self, now: Instant, release: Option<&str>) -> bool {
         let Pass { seen, tolerated, ended, wanted, .. } = &self.last;
         let is_blocked = !seen.blocks_all.is_empty() || !seen.blocks_server.is_empty();
-        let age = now.saturating_sub(*ended);
+        let age = now - *ended;
         let due = is_blocked && age >= HOST_INTERVAL
             || wanted.open_firewall && age >= FIREWALL_INTERVAL
             || !tolerated.is_empty() && age >= HOST_SLOW_INTERVAL
@@ -204,7 +204,7 @@ impl Host {
         self.job.begin(&self.wake, async move {
             let pass = prepare(&state_dir, &wanted).await;
             let examined = if unmeasured { measure(data_dir, limits).await } else { None };
-            (Pass { wanted, release, ended: clock::since_boot(), ..pass }, examined)
+            (Pass { wanted, release, ended: clock::now(), ..pass }, examined)
         })
     }
 }
@@ -320,7 +320,7 @@ mod tests {
         host.examined = Some(examined);
         let mut with_clock = |reading| {
             host.clock.output.publish(Some(reading));
-            host.refresh(Duration::ZERO);
+            host.refresh(Instant::ZERO);
             (host.class(), host.warnings().first().map(|why| why.rule.to_string()))
         };
         assert_eq!(with_clock(clock(300)), (3, None));
@@ -345,7 +345,7 @@ mod tests {
         (host.last.seen.prepared, host.last.release) = (true, Some(old.to_owned()));
         let prepared = |release| host.seen(release).prepared;
         assert_eq!((prepared(Some(old)), prepared(None), prepared(Some(new))), (true, true, false));
-        let due = |release| host.is_due(Duration::ZERO, release);
+        let due = |release| host.is_due(Instant::ZERO, release);
         assert_eq!((due(Some(old)), due(None), due(Some(new))), (false, false, true));
     }
 

@@ -107,7 +107,7 @@ impl Sensor for PathSensor {
 #[cfg(test)]
 mod tests {
     use muster_core::gossip::testing::peer;
-    use muster_core::types::Known;
+    use muster_core::types::{Instant, Known};
     use muster_sys::edge::net::path::PathMtu;
 
     use super::*;
@@ -177,7 +177,7 @@ mod tests {
         show.send(Arc::new(there)).unwrap();
         for second in [180, 480] {
             wake.notified().await;
-            let measured: BTreeSet<_> = probe.get(Duration::ZERO).narrow.into_keys().collect();
+            let measured: BTreeSet<_> = probe.get(Instant::ZERO).narrow.into_keys().collect();
             assert_eq!((begun.elapsed().as_secs(), measured), (second, addresses([2])));
             // The same result would not wake the loop again.
             probe.output.amend(|paths| paths.narrow.clear());

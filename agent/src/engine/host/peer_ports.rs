@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use muster_core::decide::ClosedPort;
 use muster_core::gossip::{PeerView, Role};
-use muster_core::types::Phase;
+use muster_core::types::{Instant, Phase};
 use muster_host::PortAnswer;
 
 /// The pause between two tests of a port that has not been reached.
@@ -48,7 +48,7 @@ enum PortState {
     /// It is not tested again, because k3s logs every connection that ends without a handshake.
     Reached,
     Failing {
-        since: Duration,
+        since: Instant,
         error: String,
     },
 }
@@ -65,7 +65,7 @@ impl PeerPorts {
         wanted
     }
 
-    pub(crate) fn record(&mut self, port: ServerPort, answer: &PortAnswer, now: Duration) {
+    pub(crate) fn record(&mut self, port: ServerPort, answer: &PortAnswer, now: Instant) {
         let error = match answer {
             PortAnswer::Open => {
                 self.0.insert(port, PortState::Reached);
@@ -83,11 +83,11 @@ impl PeerPorts {
     }
 
     /// One server for each port number that has stayed unreachable. `to_open` lists all ports of a machine.
-    pub(crate) fn closed(&self, now: Duration, to_open: &str) -> Vec<ClosedPort> {
+    pub(crate) fn closed(&self, now: Instant, to_open: &str) -> Vec<ClosedPort> {
         let mut closed = Vec::new();
         for (ServerPort { port, name, address }, state) in &self.0 {
             if let PortState::Failing { since, error } = state
-                && now.saturating_sub(*since) >= REPORT_DELAY
+                && now - *since >= REPORT_DELAY
             {
                 let (server, error, to_open) = (name.clone(), error.clone(), to_open.to_owned());
                 closed.push(ClosedPort { server, address: *address, port: *port, error, to_open });
@@ -110,7 +110,7 @@ mod tests {
 
     fn failing() -> PeerPorts {
         let mut ports = PeerPorts::default();
-        for now in [Duration::ZERO, PROBE_INTERVAL] {
+        for now in [Instant::ZERO, Instant::ZERO + PROBE_INTERVAL] {
             ports.record(api(), &PortAnswer::Unreachable("No route to host".into()), now);
         }
         ports
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn a_port_is_reported_only_once_it_has_stayed_unreachable() {
-        assert!(failing().closed(PROBE_INTERVAL, "").is_empty());
-        let why = failing().closed(REPORT_DELAY, "TCP 6443, UDP 8472").remove(0).why();
+        assert!(failing().closed(Instant::ZERO + PROBE_INTERVAL, "").is_empty());
+        let why = failing().closed(Instant::ZERO + REPORT_DELAY, "TCP 6443, UDP 8472").remove(0).why();
         assert_eq!(why.rule, "host.peer.6443");
         assert!(
             why.detail.ends_with("TCP port 6443 of 10.0.0.2 is unreachable: No route to host"),
@@ -132,15 +132,18 @@ mod tests {
     fn a_port_that_was_reached_is_neither_reported_nor_tested_again() {
         let mut ports = failing();
         assert_eq!(ports.pending(vec![api()]), [api()]);
-        ports.record(api(), &PortAnswer::Open, REPORT_DELAY);
-        assert!(ports.closed(REPORT_DELAY, "").is_empty() && ports.pending(vec![api()]).is_empty());
+        ports.record(api(), &PortAnswer::Open, Instant::ZERO + REPORT_DELAY);
+        assert!(
+            ports.closed(Instant::ZERO + REPORT_DELAY, "").is_empty()
+                && ports.pending(vec![api()]).is_empty()
+        );
     }
 
     #[test]
     fn a_server_that_fell_silent_is_forgotten() {
         let mut ports = failing();
         ports.pending(Vec::new());
-        assert!(ports.closed(REPORT_DELAY, "").is_empty());
+        assert!(ports.closed(Instant::ZERO + REPORT_DELAY, "").is_empty());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use muster_core::decide::ClosedPort;
 use muster_core::decide::shortcoming::{latency, offset};
 use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::Data;
-use muster_core::types::{Known, Why};
+use muster_core::types::{Instant, Known, Why};
 use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
 use muster_sys::edge::clock::{self, Discipline};
 use muster_sys::ledger;
@@ -108,9 +108,9 @@ impl Sensor for PortSensor {
             .map(|one| ProbeTarget { host: one.address.to_string(), port: Some(one.port) })
             .collect();
         for (port, result) in pending.into_iter().zip(muster_host::check_ports(&targets).await) {
-            self.ports.record(port, &result.answer, clock::since_boot());
+            self.ports.record(port, &result.answer, clock::now());
         }
-        let closed = self.ports.closed(clock::since_boot(), &self.to_open);
+        let closed = self.ports.closed(clock::now(), &self.to_open);
         if output.peek(|last| *last != closed) {
             warn(&closed.iter().map(ClosedPort::why).collect::<Vec<_>>());
         }
@@ -155,7 +155,7 @@ pub(super) struct DiskSensor {
     data_dir: PathBuf,
     limits: Limits,
     examined: Examined,
-    checked: Duration,
+    checked: Instant,
 }
 
 impl DiskSensor {
@@ -164,7 +164,7 @@ impl DiskSensor {
             data_dir: settings.k3s.data_dir.clone(),
             limits: settings.host.limits,
             examined: examined.clone(),
-            checked: clock::since_boot(),
+            checked: clock::now(),
         }
     }
 
@@ -172,10 +172,10 @@ impl DiskSensor {
         free_mib.yes().is_some_and(|free| *free < self.limits.min_disk_free_mib)
     }
 
-    fn is_due(&self, now: Duration) -> bool {
+    fn is_due(&self, now: Instant) -> bool {
         let is_cured = self.is_short(&self.examined.disk_free_mib)
             && !self.is_short(&muster_host::disk_free(&self.data_dir));
-        is_cured || now.saturating_sub(self.checked) >= DISK_INTERVAL
+        is_cured || now - self.checked >= DISK_INTERVAL
     }
 
     fn check(mut self) -> Examined {
@@ -196,7 +196,7 @@ impl Sensor for DiskSensor {
     const DELAY: Duration = SPACE_INTERVAL;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let (sensor, now) = (self.clone(), clock::since_boot());
+        let (sensor, now) = (self.clone(), clock::now());
         let check = move || sensor.is_due(now).then(|| sensor.check());
         if let Ok(Some(examined)) = tokio::task::spawn_blocking(check).await {
             (self.examined, self.checked) = (examined.clone(), now);
@@ -215,15 +215,15 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let mut examined = muster_host::examine(data.path());
         examined.disk_free_mib = Known::Yes(0);
-        let is_due = |min_disk_free_mib, now| {
+        let is_due = |min_disk_free_mib, elapsed| {
             let limits = Limits { min_disk_free_mib, ..Limits::default() };
             DiskSensor {
                 data_dir: data.path().into(),
                 limits,
                 examined: examined.clone(),
-                checked: Duration::ZERO,
+                checked: Instant::ZERO,
             }
-            .is_due(now)
+            .is_due(Instant::ZERO + elapsed)
         };
         assert!(is_due(1, SPACE_INTERVAL) && is_due(0, DISK_INTERVAL));
         assert!(!is_due(u64::MAX, SPACE_INTERVAL) && !is_due(0, SPACE_INTERVAL));

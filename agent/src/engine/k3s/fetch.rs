@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow};
 use muster_core::config::{BinarySource, K3sSettings};
 use muster_core::decide::Binary;
 use muster_core::decide::release::Aim;
-use muster_core::types::{Upgrade, Why};
+use muster_core::types::{Instant, Upgrade, Why};
 use muster_k3s::Paths;
 use muster_k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
 use muster_k3s::release::peers::Peers;
@@ -47,7 +47,7 @@ pub(crate) struct Fetch {
     failures: u32,
     /// Why the last attempt failed.
     cause: String,
-    again: Duration,
+    again: Instant,
     /// Whether a k3s that could not run has been replaced, until that is recorded as a repair.
     pub(crate) has_replaced_broken: Arc<AtomicBool>,
 }
@@ -66,7 +66,7 @@ impl Fetch {
             requested: None,
             failures: 0,
             cause: String::new(),
-            again: Duration::ZERO,
+            again: Instant::ZERO,
             has_replaced_broken: Arc::default(),
         }
     }
@@ -97,7 +97,7 @@ impl Fetch {
     /// Ends the back-off if the condition holds for the release that was tried.
     pub(crate) fn retry_if(&mut self, condition: impl Fn(&str) -> bool) {
         if condition(&self.version) {
-            self.again = Duration::ZERO;
+            self.again = Instant::ZERO;
         }
     }
 
@@ -157,7 +157,7 @@ impl Fetch {
     }
 
     /// The state of the binary. A failed fetch is retried after its back-off.
-    pub(crate) fn binary(&mut self, now: Duration) -> Binary {
+    pub(crate) fn binary(&mut self, now: Instant) -> Binary {
         self.collect_result();
         match &self.aim {
             Some(Aim::Keep(_)) => return Binary::Ready,
@@ -191,7 +191,7 @@ impl Fetch {
             Some(Err(cause)) => {
                 let pause = BACK_OFF.0.saturating_mul(1 << self.failures.min(8)).min(BACK_OFF.1);
                 self.failures += 1;
-                self.again = clock::since_boot() + pause;
+                self.again = clock::now() + pause;
                 (self.binary, self.cause) = (Binary::Wanted, format!("{cause:#}"));
             }
             None => {}
@@ -367,13 +367,13 @@ mod tests {
         fetch.binary = fetching();
         fetch.job.begin(&wake, async { Err(anyhow!("no source")) });
         wake.notified().await;
-        assert_eq!(fetch.binary(Duration::ZERO), failed(false));
-        assert_eq!(fetch.binary(Duration::MAX), failed(true));
+        assert_eq!(fetch.binary(Instant::ZERO), failed(false));
+        assert_eq!(fetch.binary(Instant::MAX), failed(true));
         fetch.binary = fetching();
         fetch.job.begin(&wake, std::future::pending());
-        assert_eq!(fetch.binary(Duration::MAX), failed(false));
+        assert_eq!(fetch.binary(Instant::MAX), failed(false));
         fetch.progress.send_modify(|progress| progress.done = 1);
-        assert!(matches!(fetch.binary(Duration::MAX), Binary::Fetching { .. }));
+        assert!(matches!(fetch.binary(Instant::MAX), Binary::Fetching { .. }));
     }
 
     #[test]
@@ -381,20 +381,20 @@ mod tests {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
         let have = |version: &str| Aim::Have(version.to_owned());
         fetch.aim(have("v1.36.3+k3s1"));
-        assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
+        assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         (fetch.binary, fetch.version) = (Binary::Ready, "v1.36.3+k3s1".into());
         fetch.aim(have("v1.36.3+k3s1"));
-        assert_eq!(fetch.binary(Duration::ZERO), Binary::Ready);
+        assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         // Before there is a cluster, whatever this machine brings is good.
         fetch.aim(Aim::First("v1.37.0+k3s1".into()));
-        assert_eq!(fetch.binary(Duration::ZERO), Binary::Ready);
+        assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
         // The machine finds a cluster whose servers have another release.
         fetch.aim(have("v1.35.6+k3s1"));
-        assert_eq!(fetch.binary(Duration::ZERO), Binary::Wanted);
+        assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
         fetch.aim(Aim::Keep(Some(why())));
-        assert_eq!((fetch.binary(Duration::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
+        assert_eq!((fetch.binary(Instant::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use muster_core::k3s::balancer::listed;
 use muster_core::k3s::facts::MissingMount;
 use muster_core::k3s::step::Release;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Known, Rule, Why};
+use muster_core::types::{Instant, Known, Rule, Why};
 use muster_host::CertificateSeen;
 use muster_k3s::Paths;
 use muster_k3s::config::last_good::LastGood;
@@ -81,27 +81,27 @@ pub(crate) struct K3s {
     file_sync: tasks::Probe<sync::FileSync>,
     file_check: tasks::Probe<repair::FileCheck>,
     /// Since when that check has run, and what it reads.
-    checked: Option<(Duration, Scope)>,
+    checked: Option<(Instant, Scope)>,
     runtime_repair: repair::RuntimeRepair,
     only_reports: bool,
     shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
-    facts: Option<(Duration, K3sFacts)>,
+    facts: Option<(Instant, K3sFacts)>,
     /// How long the last plan waited.
     pub(super) tick: Duration,
-    certificates: Option<(Duration, Known<Vec<CertificateSeen>>)>,
+    certificates: Option<(Instant, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
     /// When the start of k3s was last ordered.
-    ordered: Option<Duration>,
+    ordered: Option<Instant>,
     /// When Muster restarted it last.
-    pub(super) restarted: Option<Duration>,
+    pub(super) restarted: Option<Instant>,
     /// The running release and the staged one.
     pub(crate) running: ReleaseSeen,
     /// The settings that were changed since it was started.
     pub(super) changed: Vec<String>,
     /// The binary and files that k3s would start with, and when they last changed.
-    pub(crate) on_disk: (Option<Started>, Duration),
+    pub(crate) on_disk: (Option<Started>, Instant),
     /// The binary of the last probe and its release, until that is saved.
     probed_binary: Option<(Started, String)>,
     pub(super) last_run: LastRun,
@@ -156,7 +156,7 @@ impl K3s {
             restarted: None,
             running: ReleaseSeen::default(),
             changed: Vec::new(),
-            on_disk: (None, Duration::ZERO),
+            on_disk: (None, Instant::ZERO),
             probed_binary: None,
             last_run: LastRun::load(&settings.run_dir),
             missing_mount: None,
@@ -173,7 +173,7 @@ impl K3s {
     }
 
     /// When the last probe finished.
-    pub(crate) fn probed_at(&self) -> Option<Duration> {
+    pub(crate) fn probed_at(&self) -> Option<Instant> {
         self.facts.as_ref().map(|(at, _)| *at)
     }
 
@@ -203,7 +203,7 @@ impl K3s {
     }
 
     /// Probes when due: several times a second while k3s comes up, and then at each tick that the plan asks for.
-    pub(super) async fn refresh(&mut self, now: Duration, record: &Record) {
+    pub(super) async fn refresh(&mut self, now: Instant, record: &Record) {
         let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let pace = match &record.data {
             Data::None => Duration::from_secs(2),
@@ -212,7 +212,7 @@ impl K3s {
             }
             _ => Duration::from_millis(400),
         };
-        if self.facts.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < pace) {
+        if self.facts.as_ref().is_some_and(|(at, _)| now - *at < pace) {
             return;
         }
         let before = Started::now(&self.paths);
@@ -232,13 +232,13 @@ impl K3s {
         let (votes, log) = (facts.voter() == Known::Yes(true), log_identity(&self.paths.data_dir));
         self.last_run.update(now, role.map(|role| Reading { role, unit: facts.unit(role), votes, log }));
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
-        self.facts = Some((clock::since_boot(), facts));
+        self.facts = Some((clock::now(), facts));
         let on_disk = Started::now(&self.paths);
         // Unless the binary was replaced during the probe.
         self.probed_binary =
             on_disk.clone().filter(|_| before == on_disk).zip(self.installed().map(str::to_owned));
         if on_disk != self.on_disk.0 {
-            self.on_disk = (on_disk, clock::since_boot());
+            self.on_disk = (on_disk, clock::now());
         }
         (self.running, self.changed) = self.compared();
     }
@@ -415,13 +415,13 @@ impl K3s {
     }
 
     /// Reads the certificates now and then: they change only when k3s restarts.
-    pub(super) fn check_certificates(&mut self, now: Duration) {
+    pub(super) fn check_certificates(&mut self, now: Instant) {
         let ending = self.leaf_ends().yes().is_none_or(|left| *left < RENEW_BEFORE);
         let is_ready = self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let ca_ends = self.certificates().iter().any(|one| one.is_ca_ending(clock::wall_seconds()));
         let often =
             if ending || ca_ends || !is_ready { EXPIRING_CERTIFICATE_INTERVAL } else { CERTIFICATE_INTERVAL };
-        if self.certificates.as_ref().is_some_and(|(at, _)| now.saturating_sub(*at) < often) {
+        if self.certificates.as_ref().is_some_and(|(at, _)| now - *at < often) {
             return;
         }
         self.certificates = Some((now, muster_host::certificates(&self.paths.data_dir)));

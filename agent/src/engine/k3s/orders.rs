@@ -75,8 +75,8 @@ impl K3s {
             return Outcome::Refused("a repair is still ending this machine's pods".to_owned());
         }
         // The effect of an order shows only after a moment.
-        let now = clock::since_boot();
-        if self.ordered.is_some_and(|at| now.saturating_sub(at) < START_RETRY_DELAY) {
+        let now = clock::now();
+        if self.ordered.is_some_and(|at| now - at < START_RETRY_DELAY) {
             return Outcome::AlreadySo;
         }
         self.ordered = Some(now);
@@ -116,7 +116,7 @@ impl K3s {
 
     /// Restarts k3s. The gate checks the new start, too.
     pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
-        self.restarted = Some(clock::since_boot());
+        self.restarted = Some(clock::now());
         self.certificates = None;
         // A crash may have come between the write of the unit and its reload.
         self.init.reload().await?;
@@ -139,7 +139,7 @@ impl K3s {
     /// Removes k3s's configuration before anything else is discarded, so that an accidental start creates no
     /// cluster.
     pub(in crate::engine) fn disarm(&self) -> anyhow::Result<()> {
-        match self.aside.waits(clock::since_boot()) {
+        match self.aside.waits(clock::now()) {
             Some(cause) => anyhow::bail!(cause),
             None => Ok(own::disarm(&self.paths)?),
         }
@@ -160,7 +160,7 @@ impl K3s {
             }
         }
         self.forget();
-        match self.aside.run(&self.paths, clock::since_boot()) {
+        match self.aside.run(&self.paths, clock::now()) {
             Ok(moved) => {
                 tracing::info!(number, moved, "data and settings of the old cluster were moved aside");
                 Outcome::Done

@@ -10,7 +10,7 @@ use muster_core::engine::Outcome;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::damage::{DamageSeen, DamagedFile};
 use muster_core::ledger::Record;
-use muster_core::types::{Known, chain};
+use muster_core::types::{Instant, Known, chain};
 use muster_k3s::data::damage::{self, Scope};
 use muster_k3s::service::end_pods::EndPods;
 use muster_k3s::{Paths, is_read_only};
@@ -76,9 +76,9 @@ impl Sensor for FileCheck {
     type Reading = DamageSeen;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let began = clock::since_boot();
+        let began = clock::now();
         let found = find(&self.paths, self.scope).await;
-        let took = clock::since_boot().saturating_sub(began);
+        let took = clock::now() - began;
 
         if output.peek(|published| self.confirm_reading(&found, published, took)) {
             output.publish(found);
@@ -142,7 +142,7 @@ impl RuntimeRepair {
 
 impl K3s {
     /// Runs the check while this machine's k3s should work. A healthy start reads only small files.
-    pub(crate) fn check_files(&mut self, now: Duration, record: &Record) {
+    pub(crate) fn check_files(&mut self, now: Instant, record: &Record) {
         let Some(facts) = self.facts() else { return };
         let is_ready = facts.node_ready() == Known::Yes(true);
         let role = record.role().and_then(K3sRole::of).filter(|_| record.adopting().is_none());
@@ -160,7 +160,7 @@ impl K3s {
             self.fetch.gone();
         }
         let start_time = START_TIME + muster_core::k3s::damage::time_to_load(damage::etcd_bytes(&self.paths));
-        let large = before.large || crashed || now.saturating_sub(since) >= start_time;
+        let large = before.large || crashed || now - since >= start_time;
         let scope = Scope { server: record.is_member_server(), large, ready: is_ready, crashed };
         let last = std::mem::replace(&mut self.checked, checks.then_some((since, scope)));
         let is_new = last != self.checked;
@@ -184,7 +184,7 @@ impl K3s {
         }
     }
 
-    pub(super) fn damage(&self, now: Duration, record: &Record) -> DamageSeen {
+    pub(super) fn damage(&self, now: Instant, record: &Record) -> DamageSeen {
         // A removed server has no role while its next one is chosen.
         let has_had_data = record.role().is_some() || record.discarded > 0;
         let now_unix = clock::wall_seconds();

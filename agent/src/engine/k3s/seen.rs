@@ -1,14 +1,12 @@
 //! Converts the facts about k3s into the input of a decision.
 
-use std::time::Duration;
-
 use muster_core::decide::gate::{last_refusal, may_start};
 use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use muster_core::k3s::facts::{ForeignKind, UNREADABLE};
 use muster_core::k3s::gate::GateLedger;
 use muster_core::k3s::trouble::Trouble;
 use muster_core::ledger::{Data, Record};
-use muster_core::types::{Datastore, Known, MemberSeen, Rule, Why, url_host};
+use muster_core::types::{Datastore, Instant, Known, MemberSeen, Rule, Why, url_host};
 use muster_k3s::Paths;
 use muster_k3s::config::started::Started;
 use muster_k3s::config::unreadable;
@@ -22,7 +20,7 @@ use muster_sys::edge::systemd::UnitState;
 use super::K3s;
 
 impl K3s {
-    pub(crate) fn seen(&mut self, now: Duration, record: &Record) -> K3sSeen {
+    pub(crate) fn seen(&mut self, now: Instant, record: &Record) -> K3sSeen {
         self.runtime_repair.collect_result();
         let binary = self.fetch.binary(now);
         let Some(facts) = self.facts() else { return K3sSeen { binary, ..K3sSeen::default() } };

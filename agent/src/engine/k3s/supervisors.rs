@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::ledger::Record;
-use muster_core::types::{CaHash, Known, MemberSeen, Secret, server_url};
+use muster_core::types::{CaHash, Instant, Known, MemberSeen, Secret, server_url};
 use muster_k3s::CaBundle;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::supervisor::SupervisorApi;
@@ -32,16 +32,16 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 #[derive(Clone, Copy)]
 struct Pause {
     server: IpAddr,
-    until: Duration,
+    until: Instant,
 }
 
 impl Pause {
     /// Leaves the server nine tenths of its time.
-    fn after_request(server: IpAddr, began: Duration, now: Duration) -> Self {
-        Self { server, until: now + (now.saturating_sub(began) * 9).min(LONGEST_PAUSE) }
+    fn after_request(server: IpAddr, began: Instant, now: Instant) -> Self {
+        Self { server, until: now + ((now - began) * 9).min(LONGEST_PAUSE) }
     }
 
-    fn holds_request(self, server: IpAddr, now: Duration) -> bool {
+    fn holds_request(self, server: IpAddr, now: Instant) -> bool {
         server == self.server && now < self.until
     }
 }
@@ -50,11 +50,11 @@ impl Pause {
 #[derive(Default)]
 pub(crate) struct Supervisors {
     http: Arc<Http>,
-    checks: BTreeMap<IpAddr, (Duration, Known<CaBundle>)>,
-    members: Option<(Duration, Known<Vec<MemberSeen>>)>,
+    checks: BTreeMap<IpAddr, (Instant, Known<CaBundle>)>,
+    members: Option<(Instant, Known<Vec<MemberSeen>>)>,
     members_are_fresh: bool,
     pause: Option<Pause>,
-    api: BTreeMap<String, (Duration, Known<CaHash>)>,
+    api: BTreeMap<String, (Instant, Known<CaHash>)>,
 }
 
 impl Supervisors {
@@ -69,12 +69,12 @@ impl Supervisors {
         } else {
             SupervisorApi::new(&self.http).cacerts(&server_url(address)).await
         };
-        self.checks.insert(address, (clock::since_boot(), served));
+        self.checks.insert(address, (clock::now(), served));
     }
 
     /// Asks an address for its CA, unless it was asked recently.
-    pub(crate) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Duration) {
-        if self.checks.get(&address).is_none_or(|(at, _)| now.saturating_sub(*at) >= ANSWER_LIFETIME) {
+    pub(crate) async fn check_again(&mut self, address: IpAddr, own: IpAddr, now: Instant) {
+        if self.checks.get(&address).is_none_or(|(at, _)| now - *at >= ANSWER_LIFETIME) {
             self.check(address, own).await;
         }
     }
@@ -92,7 +92,7 @@ impl Supervisors {
         is_ours: impl Fn(&CaHash) -> bool,
         password: &Secret,
     ) -> Known<Vec<MemberSeen>> {
-        let began = clock::since_boot();
+        let began = clock::now();
         if self.pause.is_some_and(|pause| pause.holds_request(address, began)) {
             return self.members(began);
         }
@@ -111,7 +111,7 @@ impl Supervisors {
             Known::Unknown(unread) => Known::Unknown(unread),
         };
 
-        let now = clock::since_boot();
+        let now = clock::now();
         self.pause = Some(Pause::after_request(address, began, now));
         self.members = Some((now, members.clone()));
         self.members_are_fresh = true;
@@ -119,13 +119,13 @@ impl Supervisors {
     }
 
     /// Probes the configured API addresses. No cluster may be created while one answers there.
-    pub(crate) async fn ask_api(&mut self, settings: &Settings, own: IpAddr, now: Duration, record: &Record) {
+    pub(crate) async fn ask_api(&mut self, settings: &Settings, own: IpAddr, now: Instant, record: &Record) {
         if record.certificate.is_some() {
             self.api.clear();
             return;
         }
         for address in &settings.api_addresses {
-            if self.api.get(address).is_some_and(|(at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME) {
+            if self.api.get(address).is_some_and(|(at, _)| now - *at < ANSWER_LIFETIME) {
                 continue;
             }
             // Where nobody else on the LAN has the floating address, no cluster answers there.
@@ -141,10 +141,10 @@ impl Supervisors {
     /// The CAs that checked machines serve, as the certificate knows them.
     pub(crate) fn checks(
         &mut self,
-        now: Duration,
+        now: Instant,
         kept: Option<&Permanent>,
     ) -> BTreeMap<IpAddr, Known<CaHash>> {
-        self.checks.retain(|_, (at, _)| now.saturating_sub(*at) < ANSWER_LIFETIME);
+        self.checks.retain(|_, (at, _)| now - *at < ANSWER_LIFETIME);
         let hash = |bundle: &CaBundle| {
             let hash = bundle.hash().clone();
             kept.map_or_else(|| hash.clone(), |kept| kept.certified(hash.clone()))
@@ -153,9 +153,9 @@ impl Supervisors {
     }
 
     /// The members of the cluster, as a server listed them.
-    pub(crate) fn members(&self, now: Duration) -> Known<Vec<MemberSeen>> {
+    pub(crate) fn members(&self, now: Instant) -> Known<Vec<MemberSeen>> {
         match &self.members {
-            Some((at, members)) if now.saturating_sub(*at) < ANSWER_LIFETIME => members.clone(),
+            Some((at, members)) if now - *at < ANSWER_LIFETIME => members.clone(),
             _ => Known::unknown("the members of the cluster", "not asked lately"),
         }
     }
@@ -184,7 +184,7 @@ mod tests {
     #[test]
     fn a_slow_server_is_asked_less_often_but_before_its_answer_expires() {
         let server = IpAddr::from([10, 0, 0, 1]);
-        let at = Duration::from_millis;
+        let at = Instant::from_millis;
 
         let usual = Pause::after_request(server, at(0), at(100));
         assert!(usual.holds_request(server, at(999)));

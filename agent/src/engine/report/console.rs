@@ -4,10 +4,10 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use muster_core::status::Status;
 use muster_core::status::console::ConsoleHistory;
+use muster_core::types::Instant;
 use muster_sys::edge::fs;
 
 /// A console that takes nothing must not fill the memory.
@@ -89,7 +89,7 @@ impl Console {
         Self { devices, history_path, history, saved_history }
     }
 
-    pub(crate) fn show(&mut self, now: Duration, status: &Status) {
+    pub(crate) fn show(&mut self, now: Instant, status: &Status) {
         // A login prompt may have switched off the translation of line ends.
         let text: String =
             self.history.update(now, status).iter().flat_map(|line| ["muster: ", line, "\r\n"]).collect();
@@ -121,7 +121,7 @@ mod tests {
 
         for second in [1, 60] {
             let devices = vec![run_dir.path().join("missing"), device.clone()];
-            Console::open(devices, run_dir.path()).show(Duration::from_secs(second), &cluster());
+            Console::open(devices, run_dir.path()).show(Instant::from_secs(second), &cluster());
         }
         let shown = std::fs::read_to_string(&device).unwrap();
         assert_eq!(shown, "muster: node1 at 10.0.0.1 serves as server of cluster muster\r\n");

@@ -10,7 +10,7 @@ use muster_core::decide::Act;
 use muster_core::decide::heal::{Judged, Verdict};
 use muster_core::engine::Report;
 use muster_core::status::{Status, StatusDecisions, StatusEvent};
-use muster_core::types::{Rule, Why, chain};
+use muster_core::types::{Instant, Rule, Why, chain};
 use muster_report::decisions::chain::Entry;
 use muster_report::decisions::derive::DecisionFilter;
 use muster_report::decisions::{Decision, DecisionError, DecisionLog, Kind, files};
@@ -27,7 +27,7 @@ pub(crate) struct Decisions {
     log: Option<DecisionLog>,
     filter: DecisionFilter,
     failing: Option<String>,
-    retry_at: Duration,
+    retry_at: Instant,
     /// Decisions that were not written since the last one that was.
     missed: u64,
     lost: u64,
@@ -82,7 +82,7 @@ impl Decisions {
     }
 
     /// Tries a failing log again, because a quiet machine may decide nothing for weeks.
-    fn retry(&mut self, now: Duration) {
+    fn retry(&mut self, now: Instant) {
         if self.failing.is_some() && now >= self.retry_at {
             self.retry_at = now + RETRY_DELAY;
             if self.open_and_note_gap().is_ok() {
@@ -114,7 +114,7 @@ impl Decisions {
     }
 
     /// Logs the decisions of a tick.
-    pub(crate) fn after(&mut self, now: Duration, node: &str, report: &Report) {
+    pub(crate) fn after(&mut self, now: Instant, node: &str, report: &Report) {
         self.retry(now);
         for decision in self.filter.after(now, node, report) {
             self.note(&decision);
@@ -140,7 +140,7 @@ impl Decisions {
     }
 
     /// Logs what has happened to the cluster since the last status, and puts the last events into this one.
-    pub(crate) fn note_events(&mut self, now: Duration, status: &mut Status) {
+    pub(crate) fn note_events(&mut self, now: Instant, status: &mut Status) {
         let mut events = self.events.take().unwrap_or_else(|| {
             let logged = self.log.as_ref().and_then(|log| log.last_events(SHOWN).ok());
             logged.iter().flatten().rev().map(event_of).collect()
@@ -213,13 +213,13 @@ mod tests {
     fn the_events_outlast_a_restart() {
         let (state, mut status) = (tempfile::tempdir().unwrap(), muster_core::status::testing::cluster());
         let mut decisions = Decisions::new(state.path());
-        decisions.note_events(Duration::ZERO, &mut status);
+        decisions.note_events(Instant::ZERO, &mut status);
         (status.peers[1].live, status.peers[1].silent_seconds) = (false, Some(60));
-        decisions.note_events(Duration::ZERO, &mut status);
+        decisions.note_events(Instant::ZERO, &mut status);
 
         let mut restarted = Decisions::new(state.path());
         restarted.note(&Decision::new(Kind::Phase, "node1", "agent-started", ""));
-        restarted.note_events(Duration::ZERO, &mut status);
+        restarted.note_events(Instant::ZERO, &mut status);
         assert_eq!(
             status.history.iter().map(|event| &*event.text).collect::<Vec<_>>(),
             ["node3 stopped answering"]
@@ -233,11 +233,11 @@ mod tests {
         std::os::unix::fs::symlink("/dev/full", &path).unwrap();
         let mut decisions = Decisions::new(state.path());
         decisions.note(&Decision::new(Kind::Remedy, "node1", "one", "x"));
-        decisions.retry(Duration::ZERO);
+        decisions.retry(Instant::ZERO);
         assert!(decisions.why().is_some());
         fs::remove(&path).unwrap();
         decisions.log = None;
-        decisions.retry(RETRY_DELAY);
+        decisions.retry(Instant::ZERO + RETRY_DELAY);
         assert!(decisions.why().is_none());
         assert!(fs::read_text(&path).unwrap().unwrap().contains("log-gap"));
     }

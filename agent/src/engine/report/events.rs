@@ -7,7 +7,7 @@ use std::time::Duration;
 use muster_core::engine::Report;
 use muster_core::status::Status;
 use muster_core::status::findings::person_needed;
-use muster_core::types::{Known, Why, chain};
+use muster_core::types::{Instant, Known, Why, chain};
 use muster_kube::KubeError;
 use muster_report::events::{Event, EventQueue};
 use muster_sys::edge::clock;
@@ -34,8 +34,8 @@ pub(crate) struct EventWriter {
     condition: Option<String>,
     /// The write, and whether it is finished.
     job: Job<(Write, bool)>,
-    retry_at: Duration,
-    condition_at: Duration,
+    retry_at: Instant,
+    condition_at: Instant,
 }
 
 impl EventWriter {
@@ -43,7 +43,7 @@ impl EventWriter {
     /// member.
     pub(crate) fn update(
         &mut self,
-        now: Duration,
+        now: Instant,
         report: &Report,
         status: &Status,
         kube_client: Option<Surveyor>,

@@ -10,7 +10,7 @@ use muster_core::config::Settings;
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 use muster_core::status::monitor::{FindingAges, MonitorReport, is_sender};
-use muster_core::types::{Rule, Why, url_encoded};
+use muster_core::types::{Instant, Rule, Why, url_encoded};
 use muster_sys::edge::http::HttpError;
 use muster_sys::edge::http::web::{Web, WebRequest};
 use reqwest::{Method, Url};
@@ -29,8 +29,8 @@ const MAX_FAILURES: u32 = 3;
 #[derive(Default)]
 pub(super) struct Monitor {
     ages: FindingAges,
-    look_at: Duration,
-    report_at: Duration,
+    look_at: Instant,
+    report_at: Instant,
     job: Job<anyhow::Result<()>>,
     failures_left: u32,
     pub(super) fault: Option<Why>,
@@ -38,7 +38,7 @@ pub(super) struct Monitor {
 
 impl Monitor {
     /// Starts a report if one is due.
-    pub(super) fn update(&mut self, now: Duration, status: &Status, settings: &Settings, wake: &Arc<Notify>) {
+    pub(super) fn update(&mut self, now: Instant, status: &Status, settings: &Settings, wake: &Arc<Notify>) {
         if let Some(result) = self.job.poll() {
             self.note_result(result);
         }
@@ -212,7 +212,7 @@ mod tests {
 
         let mut has_fault_after = async |seconds: std::ops::Range<u64>| {
             for second in seconds {
-                monitor.update(Duration::from_secs(second), &cluster(), &settings, &wake);
+                monitor.update(Instant::from_secs(second), &cluster(), &settings, &wake);
                 if monitor.job.runs() {
                     wake.notified().await;
                 }

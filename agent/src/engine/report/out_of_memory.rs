@@ -7,6 +7,7 @@ use muster_core::decide::Observed;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
 use muster_core::status::StatusOutOfMemory;
+use muster_core::types::Instant;
 use muster_sys::edge::systemd::{InitKind, UnitState};
 use muster_sys::edge::{clock, exec, fs};
 
@@ -25,9 +26,9 @@ const STALL_PERCENT: f64 = 25.0;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Shortage {
     /// When it last ended a process for lack of memory, and that process's name.
-    kill: Option<(Duration, String)>,
+    kill: Option<(Instant, String)>,
     /// The last weaker sign: the machine stalled, or a process was ended and the kernel's log does not say why.
-    hint: Option<Duration>,
+    hint: Option<Instant>,
 }
 
 pub(crate) struct ShortageCheck {
@@ -60,7 +61,7 @@ impl Sensor for ShortageCheck {
             |path| fs::known_text(Path::new(path)).assume_absent("it only gives a note").unwrap_or_default();
         let mut shortage = output.peek(Clone::clone);
         if is_stalled(&read("/proc/pressure/memory")) {
-            shortage.hint = Some(clock::since_boot());
+            shortage.hint = Some(clock::now());
         }
 
         let kills =
@@ -72,11 +73,11 @@ impl Sensor for ShortageCheck {
             let log = self.read_kernel_log().await;
             // A container's kernel is older than the container.
             let uptime = clock::process_seconds(1).map(|seconds| Duration::from_secs(seconds.unsigned_abs()));
-            let booted = clock::since_boot().saturating_sub(uptime.unwrap_or(Duration::MAX));
+            let booted = clock::now() - uptime.unwrap_or(Duration::MAX);
             let kill = log.lines().rev().find_map(parse_kill).filter(|(at, _)| *at >= booted);
             shortage.kill = kill.or(shortage.kill);
             if before.is_some() && !log.contains("oom-kill:") {
-                shortage.hint = Some(clock::since_boot());
+                shortage.hint = Some(clock::now());
             }
         }
 
@@ -91,7 +92,7 @@ fn is_stalled(pressure: &str) -> bool {
 }
 
 /// Reads the kernel's summary of a kill. A container or a service that exceeds its own limit does not count.
-fn parse_kill(line: &str) -> Option<(Duration, String)> {
+fn parse_kill(line: &str) -> Option<(Instant, String)> {
     let (head, fields) = line.split_once("oom-kill:")?;
     let field = |name: &str| fields.split(',').find_map(|field| field.strip_prefix(name));
     let is_shared = |cgroup: &str| matches!(cgroup.rsplit('/').next(), Some("kubepods" | "kubepods.slice"));
@@ -101,7 +102,7 @@ fn parse_kill(line: &str) -> Option<(Duration, String)> {
 
     let seconds = head.split_once('[')?.1.split_once('.')?.0.trim().parse().ok()?;
     Some((
-        Duration::from_secs(seconds),
+        Instant::from_secs(seconds),
         field("task=")?.chars().filter(|letter| !letter.is_control()).collect(),
     ))
 }
@@ -110,12 +111,12 @@ fn parse_kill(line: &str) -> Option<(Duration, String)> {
 #[derive(Debug, Default)]
 pub(crate) struct K3sDeaths {
     restarts: Option<u32>,
-    last: Option<Duration>,
-    last_of_shortage: Option<Duration>,
+    last: Option<Instant>,
+    last_of_shortage: Option<Instant>,
 }
 
 impl K3sDeaths {
-    pub(crate) fn record(&mut self, now: Duration, unit: Option<&UnitState>, shortage: &Shortage) {
+    pub(crate) fn record(&mut self, now: Instant, unit: Option<&UnitState>, shortage: &Shortage) {
         if let Some(unit) = unit {
             if self.restarts.replace(unit.restarts).is_some_and(|before| unit.restarts > before) {
                 self.last = Some(now);
@@ -126,16 +127,16 @@ impl K3sDeaths {
         }
 
         let signs = [shortage.kill.as_ref().map(|(at, _)| *at), shortage.hint];
-        let is_result = |died: &Duration| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
+        let is_result = |died: &Instant| signs.iter().flatten().any(|at| at.abs_diff(*died) <= CAUSE_WINDOW);
         self.last_of_shortage = self.last_of_shortage.max(self.last.filter(is_result));
     }
 
-    pub(crate) fn status(&self, now: Duration, shortage: &Shortage) -> Option<StatusOutOfMemory> {
-        let is_recent = |at: &Duration| now.saturating_sub(*at) < REPORT_PERIOD;
+    pub(crate) fn status(&self, now: Instant, shortage: &Shortage) -> Option<StatusOutOfMemory> {
+        let is_recent = |at: &Instant| now - *at < REPORT_PERIOD;
         let (killed_at, victim) = shortage.kill.clone().filter(|(at, _)| is_recent(at)).unzip();
         let died_at = self.last_of_shortage.filter(is_recent);
 
-        let seconds = now.saturating_sub(killed_at.max(died_at)?).as_secs();
+        let seconds = (now - killed_at.max(died_at)?).as_secs();
         Some(StatusOutOfMemory { seconds, victim, has_k3s_died: died_at.is_some() })
     }
 }
@@ -155,8 +156,8 @@ impl Real {
 mod tests {
     use super::*;
 
-    const fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    const fn at(seconds: u64) -> Instant {
+        Instant::from_secs(seconds)
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::time::Duration;
 use muster_config::compare::PublishedSettings;
 use muster_core::gossip::Role;
 use muster_core::status::{Status, StatusPeer};
+use muster_core::types::Instant;
 use muster_kube::reports::ReportKind;
 use muster_report::decisions::files;
 use muster_sys::edge::fs;
@@ -28,21 +29,21 @@ const LOG_BYTES: u64 = 128 * 1024;
 pub(super) struct Publisher {
     status: Option<Published>,
     log: Option<Published>,
-    settings_at: Option<Duration>,
+    settings_at: Option<Instant>,
     job: Job<anyhow::Result<()>>,
 }
 
 #[derive(Clone, Copy)]
 struct Published {
-    at: Duration,
+    at: Instant,
     /// Changes whenever the content does.
     version: u64,
 }
 
 impl Published {
-    fn is_outdated(self, now: Duration, version: u64, max_age: Duration) -> bool {
+    fn is_outdated(self, now: Instant, version: u64, max_age: Duration) -> bool {
         let interval = if version == self.version { max_age } else { MIN_INTERVAL };
-        now.saturating_sub(self.at) >= interval
+        now - self.at >= interval
     }
 }
 
@@ -50,7 +51,7 @@ impl Publisher {
     /// Starts a write if one is due. `shape` is a hash of what should be shown at once.
     pub(super) fn update(
         &mut self,
-        now: Duration,
+        now: Instant,
         status: &Status,
         shape: u64,
         state_dir: &Path,

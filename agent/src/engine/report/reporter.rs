@@ -17,7 +17,7 @@ use muster_core::order::Receipt;
 use muster_core::status::{
     Discarded, Status, Timeline, {self},
 };
-use muster_core::types::{Phase, Rule, Why, lock};
+use muster_core::types::{Instant, Phase, Rule, Why, lock};
 use muster_report::discarded::{self, DiscardedDir};
 use muster_report::file::{status_path, write_status};
 use muster_sys::edge::{clock, fs};
@@ -39,7 +39,7 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Reporter {
     path: PathBuf,
-    last: Option<(Duration, Phase, Vec<Why>, u64)>,
+    last: Option<(Instant, Phase, Vec<Why>, u64)>,
     ready: bool,
     /// It lasts as long as this process, which runs in the sandbox of that unit.
     unit: Option<Why>,
@@ -65,7 +65,7 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn new(
         run_dir: &Path,
-        started: Duration,
+        started: Instant,
         status_endpoint: Arc<StatusEndpoint>,
         decisions: Decisions,
     ) -> Self {
@@ -94,11 +94,11 @@ impl Reporter {
     }
 
     /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
-    fn show(&mut self, now: Duration, status: Status, report: &Report, entered: bool) {
+    fn show(&mut self, now: Instant, status: Status, report: &Report, entered: bool) {
         let plan = &report.plan;
         let key = shape(&status);
         let due = self.last.as_ref().is_none_or(|(at, _, why, shape)| {
-            *shape != key || *why != plan.why || now.saturating_sub(*at) >= STATUS_INTERVAL
+            *shape != key || *why != plan.why || now - *at >= STATUS_INTERVAL
         });
         let first_rule = |why: &[Why]| {
             pick_logged_reason(why).map(|why| (why.rule.clone(), without_durations(&why.detail)))
@@ -173,18 +173,18 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1_800);
 struct DiscardedSize {
     counted: Arc<Mutex<Discarded>>,
     /// When the last measurement began, the ledger's count of discards then, and the directories.
-    last: Option<(Duration, u64, Vec<DiscardedDir>)>,
+    last: Option<(Instant, u64, Vec<DiscardedDir>)>,
 }
 
 impl DiscardedSize {
     /// The last measurement of the directories that are there now. Starts another one if it is old.
-    fn seen(&mut self, now: Duration, data: &Path, number: u64) -> Discarded {
+    fn seen(&mut self, now: Instant, data: &Path, number: u64) -> Discarded {
         let Ok(found) = discarded::find(data) else { return Discarded::default() };
         let same = self.last.as_ref().filter(|(_, before, listed)| *before == number && *listed == found);
         if same.is_none() {
             self.counted = Arc::new(Mutex::new(Discarded { count: found.len(), ..Discarded::default() }));
         }
-        if same.is_none_or(|(at, ..)| now.saturating_sub(*at) >= MEASURE_INTERVAL) {
+        if same.is_none_or(|(at, ..)| now - *at >= MEASURE_INTERVAL) {
             self.last = Some((now, number, found));
             let (counted, data) = (Arc::clone(&self.counted), data.to_owned());
             tokio::task::spawn_blocking(move || match discarded::sum(&data) {
@@ -218,7 +218,7 @@ impl Real {
 
     /// Reports the result of a tick.
     pub(crate) fn show(&mut self, seen: &Observed, report: &Report) {
-        let now = clock::since_boot();
+        let now = clock::now();
         let entered = self.reporter.timeline.note(now, report.plan.phase);
         self.reporter.decisions.after(now, &self.node.name, report);
         self.reporter.receipts = issue_receipts(seen, &self.settings, report, &self.reporter.warnings);
@@ -233,7 +233,7 @@ impl Real {
     }
 
     /// Keeps up what the commands with `--token-file` or `--kubeconfig` read.
-    fn serve_workstations(&mut self, now: Duration, status: &Status, record: &Record) {
+    fn serve_workstations(&mut self, now: Instant, status: &Status, record: &Record) {
         let is_server =
             matches!(record.data, Data::Member { role: Role::Server, .. }) && !status.only_watches();
         let settings = &self.settings;
@@ -265,7 +265,7 @@ impl Real {
     }
 
     /// The status of a tick, with the parts that come from neither the observation nor the plan.
-    fn status(&mut self, now: Duration, seen: &Observed, report: &Report, record: &Record) -> Status {
+    fn status(&mut self, now: Instant, seen: &Observed, report: &Report, record: &Record) -> Status {
         let reporter = &mut self.reporter;
         let discarded = reporter.aside.seen(now, &self.settings.k3s.data_dir, record.discarded);
         let notes = [
@@ -389,9 +389,9 @@ mod tests {
         fs::create_directory(&aside, 0o700).unwrap();
         let mut size = DiscardedSize {
             counted: Arc::new(Mutex::new(Discarded { count: 1, bytes: 2 << 30, in_use: 0 })),
-            last: Some((Duration::ZERO, 1, discarded::find(&data).unwrap())),
+            last: Some((Instant::ZERO, 1, discarded::find(&data).unwrap())),
         };
-        let mut warns = || discarded_warning(&size.seen(Duration::from_secs(1), &data, 1)).is_some();
+        let mut warns = || discarded_warning(&size.seen(Instant::from_secs(1), &data, 1)).is_some();
         assert!(warns());
         fs::remove_tree(&aside).unwrap();
         assert!(!warns());

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use muster_core::status::{StatusEtcd, StatusLacking, StatusVitals, UpgradePlans};
-use muster_core::types::{Known, NodeReady};
+use muster_core::types::{Instant, Known, NodeReady};
 use muster_k3s::facts::ListedMember;
 use muster_k3s::vitals::{EtcdMetrics, EtcdState, Lacking, etcd_metrics, system};
 use muster_sys::edge::{clock, fs};
@@ -25,14 +25,14 @@ const COMPONENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
-    lacking: BTreeMap<Lacking, Duration>,
+    lacking: BTreeMap<Lacking, Instant>,
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
     upgrade_plans: Option<UpgradePlans>,
     /// When the Nodes are listed again.
-    nodes_due: Duration,
+    nodes_due: Instant,
     /// The latest renewal of each component's Lease, and when it was first seen.
-    beats: BTreeMap<&'static str, (String, Duration)>,
+    beats: BTreeMap<&'static str, (String, Instant)>,
 }
 
 impl VitalsSeen {
@@ -49,7 +49,7 @@ impl VitalsSeen {
     }
 
     /// A workload that still lacks pods keeps its start time, even if the number changes.
-    fn record_system(&mut self, now: Duration, found: Known<Vec<Lacking>>) {
+    fn record_system(&mut self, now: Instant, found: Known<Vec<Lacking>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
         let since = |name: &str| before.iter().find(|(one, _)| one.name == name).map_or(now, |(_, at)| *at);
@@ -57,7 +57,7 @@ impl VitalsSeen {
             found.into_iter().map(|one| (since(&one.name), one)).map(|(at, one)| (one, at)).collect();
     }
 
-    fn record_beat(&mut self, now: Duration, part: &'static str, renewed: Option<String>) {
+    fn record_beat(&mut self, now: Instant, part: &'static str, renewed: Option<String>) {
         let Some(renewed) = renewed else {
             self.beats.remove(part);
             return;
@@ -72,7 +72,7 @@ impl VitalsSeen {
         self.metrics.back()?.cluster_version
     }
 
-    pub(crate) fn status(&self, now: Duration, members: &[ListedMember]) -> StatusVitals {
+    pub(crate) fn status(&self, now: Instant, members: &[ListedMember]) -> StatusVitals {
         let last = self.metrics.back();
         let slowest = self.metrics.front().zip(last).and_then(|(first, last)| last.slowest_since(first));
         let state = self.state.as_ref();
@@ -94,7 +94,7 @@ impl VitalsSeen {
             write_p99_seconds: slowest.map(|took| took.as_secs_f64()),
             ..StatusEtcd::default()
         });
-        let for_seconds = |since: &Duration| now.saturating_sub(*since).as_secs();
+        let for_seconds = |since: &Instant| (now - *since).as_secs();
         let lacking = self.lacking.iter().map(|(one, since)| StatusLacking {
             name: one.name.clone(),
             pods: one.pods,
@@ -138,7 +138,7 @@ impl Sensor for Vitals {
         };
         let (state, metrics, (system, beats)) =
             tokio::join!(state, etcd_metrics(&reader.http, reader.loopback), cluster);
-        let now = clock::since_boot();
+        let now = clock::now();
         let certificate = fs::known_metadata(&reader.paths.data_dir.join("server/tls/dynamic-cert.json"));
         // No plan waits for these figures, so the loop is not woken.
         output.amend(|seen| {
@@ -172,8 +172,8 @@ impl Sensor for Vitals {
 mod tests {
     use super::*;
 
-    const fn at(seconds: u64) -> Duration {
-        Duration::from_secs(seconds)
+    const fn at(seconds: u64) -> Instant {
+        Instant::from_secs(seconds)
     }
 
     #[test]

@@ -13,7 +13,7 @@ use muster_core::engine::{self, OwnFacts, World};
 use muster_core::feature::Features;
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Record;
-use muster_core::types::{Phase, Why};
+use muster_core::types::{Instant, Phase, Why};
 use muster_sys::edge::{clock, seam};
 use tokio::runtime::Runtime;
 
@@ -25,13 +25,13 @@ use crate::engine::{DriverList, Real};
 const MOST_TICKS: usize = 400;
 /// Longer than the shortest tick of the product, so that a story takes fewer of them.
 const SHORTEST_TICK: Duration = Duration::from_secs(2);
-const FIRST_START: Duration = Duration::from_secs(3_600);
+const FIRST_START: Instant = Instant::from_secs(3_600);
 
 /// A thread can have one at a time.
 pub struct Server {
     script: Arc<Script<Host>>,
     process: Option<Process>,
-    now: Duration,
+    now: Instant,
     last: Option<Report>,
     /// Names the run after a failed assertion.
     label: String,
@@ -132,7 +132,7 @@ impl Server {
                 let settings = engine.0.settings.clone();
                 let report = Box::pin(engine::tick(engine, &settings)).await;
                 tokio::time::sleep(report.plan.wake.max(SHORTEST_TICK)).await;
-                self.now = clock::since_boot();
+                self.now = clock::now();
                 self.script.set_clock(self.now);
                 self.last = Some(report);
             });

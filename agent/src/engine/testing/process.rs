@@ -18,7 +18,7 @@ use muster_core::gossip::testing::signer;
 use muster_core::gossip::{Claim, PeerView, Role};
 use muster_core::ledger::Record;
 use muster_core::status::{self, Status, Timeline};
-use muster_core::types::{Known, Pause, Why};
+use muster_core::types::{Instant, Known, Pause, Why};
 use muster_gossip::{Gossip, GossipConfig, Mailbox, MemoryNetwork};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
@@ -56,7 +56,7 @@ pub(super) struct Process<S> {
     pub status: Option<Status>,
     script: Arc<Script<S>>,
     memory: Memory,
-    restarted: Option<Duration>,
+    restarted: Option<Instant>,
     published: Option<Claim>,
     drivers: Drivers,
     node: Node,
@@ -358,10 +358,10 @@ impl<S: Story> World for Process<S> {
 
     /// Sensors and jobs run until the next tick, which comes at a fixed time.
     async fn wait(&mut self, _: Duration) {
-        while self.scene.now <= clock::since_boot() {
+        while self.scene.now <= clock::now() {
             self.scene.now += TICK;
         }
-        tokio::time::sleep(self.scene.now - clock::since_boot()).await;
+        tokio::time::sleep(self.scene.now - clock::now()).await;
         self.script.set_clock(self.scene.now);
     }
 

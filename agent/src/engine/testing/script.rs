@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use muster_sys::edge::seam::Seam;
-use tokio::time::Instant;
 
 use super::api::Request;
 use super::outside::Outside;
@@ -71,23 +71,23 @@ pub struct Script<S> {
     world: Mutex<(S, Outside)>,
     faults: Mutex<Faults>,
     /// A moment by the clock of the runtime, and as the time since boot.
-    origin: Mutex<(Instant, Duration)>,
+    origin: Mutex<(tokio::time::Instant, Instant)>,
 }
 
 impl<S: Story> Script<S> {
-    pub fn new(story: S, now: Duration) -> Self {
+    pub fn new(story: S, now: Instant) -> Self {
         let outside = Outside::new();
         Self {
             root: outside.paths.root.clone(),
             world: Mutex::new((story, outside)),
             faults: Mutex::default(),
-            origin: Mutex::new((Instant::now(), now)),
+            origin: Mutex::new((tokio::time::Instant::now(), now)),
         }
     }
 
     /// Must be called within the runtime.
-    pub fn set_clock(&self, now: Duration) {
-        *self.origin.lock().unwrap() = (Instant::now(), now);
+    pub fn set_clock(&self, now: Instant) {
+        *self.origin.lock().unwrap() = (tokio::time::Instant::now(), now);
     }
 
     pub fn faults(&self) -> MutexGuard<'_, Faults> {
@@ -133,10 +133,10 @@ fn hide_random_names(call: &str) -> String {
 
 impl<S: Story> Seam for Script<S> {
     fn since_boot(&self) -> Duration {
-        let (instant, since_boot) = *self.origin.lock().unwrap();
+        let (set_at, set_to) = *self.origin.lock().unwrap();
         match tokio::runtime::Handle::try_current() {
-            Ok(_) => since_boot + instant.elapsed(),
-            Err(_) => since_boot,
+            Ok(_) => set_to.since_origin() + set_at.elapsed(),
+            Err(_) => set_to.since_origin(),
         }
     }
 

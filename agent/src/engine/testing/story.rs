@@ -108,7 +108,7 @@ impl Expected {
 
 /// The other machines are slow, so that a step that does not wait for them comes too early.
 pub fn peers_act(seen: &Observed) -> bool {
-    seen.now.as_secs() % 30 == 20
+    seen.now.since_origin().as_secs() % 30 == 20
 }
 
 pub fn claims_of(readings: &mut Readings) -> impl Iterator<Item = &mut Claim> {

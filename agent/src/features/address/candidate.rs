@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::config::Engine;
-use muster_core::types::{Rule, Why, lock};
+use muster_core::types::{Instant, Rule, Why, lock};
 use muster_features::address::election::{
     ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
 };
@@ -56,7 +56,7 @@ pub(super) enum Ending {
 pub(super) struct Reading {
     pub(super) card: Option<MacAddress>,
     /// The holder, and since when it is known.
-    pub(super) holder: Option<(Holder, Duration)>,
+    pub(super) holder: Option<(Holder, Instant)>,
     pub(super) fault: Option<Why>,
 }
 
@@ -77,8 +77,8 @@ pub(super) struct Candidate {
 /// The address while it is on the card.
 struct Assigned {
     /// When the kernel removes the address.
-    ends: Duration,
-    renew_at: Duration,
+    ends: Instant,
+    renew_at: Instant,
     /// None where HAProxy listens at every address.
     proxy: Option<ApiProxy>,
 }
@@ -145,7 +145,7 @@ impl Candidate {
     ) -> io::Result<()> {
         let at = SocketAddr::new(self.address, self.checker.page);
         let mut link = Link::open(card.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
-        let (began, is_on_card) = (clock::since_boot(), leftover::is_on_card(self.address));
+        let (began, is_on_card) = (clock::now(), leftover::is_on_card(self.address));
         if !is_on_card {
             *assigned = None;
         } else if !self.is_delegated() {
@@ -154,10 +154,10 @@ impl Candidate {
         let own =
             Identity { node: self.checker.who.own, card: card.hardware, is_delegated: self.is_delegated() };
         let mut election = Election::new(began, own, is_on_card);
-        let mut paused_until = Duration::ZERO;
+        let mut paused_until = Instant::ZERO;
 
         loop {
-            let now = clock::since_boot();
+            let now = clock::now();
             let mandate = *mandates.borrow_and_update();
             assigned.take_if(|assigned| now >= assigned.ends);
             let is_held = self.is_held(assigned);
@@ -186,7 +186,7 @@ impl Candidate {
                 self.report(Some(describe_unassigned(self.address, &error)));
             }
 
-            let now = clock::since_boot();
+            let now = clock::now();
             let output = election.speak(now, self.is_held(assigned));
             link.send(output, &election).await?;
             if now >= paused_until {
@@ -204,7 +204,7 @@ impl Candidate {
             tokio::select! {
                 waited = link.wait() => waited?,
                 changed = mandates.changed() => if changed.is_err() { return Ok(()) },
-                () = tokio::time::sleep(election.next_round().saturating_sub(clock::since_boot())) => {}
+                () = tokio::time::sleep(election.next_round() - clock::now()) => {}
             }
         }
     }
@@ -262,7 +262,7 @@ impl Candidate {
         let lifetime =
             if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
         leftover::record(&self.run_dir, self.address);
-        let now = clock::since_boot();
+        let now = clock::now();
         card.add_address(self.address, lifetime.as_secs() as u32)?;
 
         if is_new {
@@ -299,7 +299,7 @@ impl Candidate {
         self.update(|reading| {
             let since = match (reading.holder, holder) {
                 (Some((old, since)), Some(new)) if old.card() == new.card() => since,
-                _ => clock::since_boot(),
+                _ => clock::now(),
             };
             (reading.card, reading.holder) = (Some(card), holder.map(|holder| (holder, since)));
         });

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::{Engine, Settings};
-use muster_core::types::{Rule, Why, lock};
+use muster_core::types::{Instant, Rule, Why, lock};
 use muster_features::address::AddressSeen;
 use muster_features::address::election::Holder;
 use muster_gossip::Mailbox;
@@ -122,7 +122,7 @@ impl Floating {
     }
 
     /// The holder and since when it is known, as far as this machine knows.
-    pub(super) fn holder(&self) -> Option<(Holder, Duration)> {
+    pub(super) fn holder(&self) -> Option<(Holder, Instant)> {
         self.read().holder
     }
 

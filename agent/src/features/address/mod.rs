@@ -26,7 +26,7 @@ use muster_core::gossip::{Ask, Claim, Role, WantedRole};
 use muster_core::identity::{Fingerprint, IdentityHashKey, IdentityHashes};
 use muster_core::ledger::Data;
 use muster_core::status::{Status, StatusFloating};
-use muster_core::types::{Rule, Why};
+use muster_core::types::{Instant, Rule, Why};
 use muster_features::address::election::{Holder, MacAddress};
 use muster_features::address::traffic::judge_web_traffic;
 use muster_features::address::{
@@ -56,7 +56,7 @@ pub(super) struct AddressDriver {
     open_duties: BTreeSet<Duty>,
     given_duties: BTreeSet<Duty>,
     /// When a load balancer last checked this machine, or else when Muster started.
-    last_checked: Duration,
+    last_checked: Instant,
 }
 
 impl Driver for AddressDriver {
@@ -72,7 +72,7 @@ impl Driver for AddressDriver {
             network: NetworkCheck::default(),
             open_duties: Duty::ALL.into(),
             given_duties: Duty::ALL.into_iter().filter(|duty| fallback::is_given(*duty, context)).collect(),
-            last_checked: clock::since_boot(),
+            last_checked: clock::now(),
         }
     }
 
@@ -95,7 +95,7 @@ impl Driver for AddressDriver {
             open_duties: self.open_duties.clone(),
             given_duties: self.given_duties.clone(),
             taken_programs: programs::list_taken(),
-            unchecked_for: tick.now.saturating_sub(self.last_checked),
+            unchecked_for: tick.now - self.last_checked,
         }
     }
 
@@ -142,7 +142,7 @@ impl Driver for AddressDriver {
     }
 
     fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
-        let (now, settings, role) = (clock::since_boot(), context.settings, status.node.role);
+        let (now, settings, role) = (clock::now(), context.settings, status.node.role);
         // A cluster that has left the election does not know the holder, and will not take a free address.
         if (role == Role::Server || settings.balances) && !is_outranked(seen.record, seen.peers) {
             status.floating_address = self.address_status(now, seen, settings);
@@ -207,7 +207,7 @@ impl AddressDriver {
 
     fn address_status(
         &self,
-        now: Duration,
+        now: Instant,
         seen: View<'_, Address>,
         settings: &Settings,
     ) -> Option<StatusFloating> {
@@ -218,15 +218,11 @@ impl AddressDriver {
             .and_then(|(holder, since)| Some((name_holder(holder, seen, settings)?, since)));
         let (holder, since) = named.unzip();
 
-        Some(StatusFloating {
-            address,
-            holder,
-            since_seconds: since.map(|at| now.saturating_sub(at).as_secs()),
-        })
+        Some(StatusFloating { address, holder, since_seconds: since.map(|at| (now - at).as_secs()) })
     }
 
     /// Reports a holder that does not belong to this cluster.
-    fn find_stranger(&self, now: Duration, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
+    fn find_stranger(&self, now: Instant, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
         let (holder @ Holder::Mute(hardware), since) = self.floating.holder()? else { return None };
         if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
             return None;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::config::discovery::Cidr;
-use muster_core::types::{Rule, Why, server_url};
+use muster_core::types::{Instant, Rule, Why, server_url};
 use muster_sys::edge::net::netif::{self, Address};
 
 /// Interfaces may come up after Muster has started.
@@ -13,12 +13,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(crate) struct NetworkCheck {
-    check_at: Duration,
+    check_at: Instant,
     fault: Option<Why>,
 }
 
 impl NetworkCheck {
-    pub(crate) fn find_fault(&mut self, now: Duration, settings: &Settings, node: IpAddr) -> Option<&Why> {
+    pub(crate) fn find_fault(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
         let floating = settings.floating_address?;
         // The first entry is the floating address itself.
         if settings.api_addresses.iter().skip(1).any(|url| *url == server_url(floating)) {

@@ -16,7 +16,7 @@ use hyper::{Request, Response, StatusCode};
 use muster_core::config::Settings;
 use muster_core::gossip::{Signer, signed};
 use muster_core::identity::keys::ProofKey;
-use muster_core::types::{NodeId, lock};
+use muster_core::types::{Instant, NodeId, lock};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::challenge::{Challenges, challenge};
 use muster_sys::edge::http::serve::{Body, response};
@@ -122,7 +122,7 @@ pub(crate) struct ServerListClient {
     port: u16,
     signer: Arc<Signer>,
     /// The last list of machines from a server, and when it came.
-    last_list: Arc<Mutex<Option<(Duration, ApiMachines)>>>,
+    last_list: Arc<Mutex<Option<(Instant, ApiMachines)>>>,
 }
 
 impl ServerListClient {
@@ -142,9 +142,7 @@ impl ServerListClient {
     /// The servers from a recent reply, or else from gossip.
     pub(crate) fn servers(&self, heard: BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         match &*lock(&self.last_list) {
-            Some((at, listed)) if clock::since_boot().saturating_sub(*at) < LIST_LIFETIME => {
-                listed.servers.clone()
-            }
+            Some((at, listed)) if clock::now() - *at < LIST_LIFETIME => listed.servers.clone(),
             Some((_, listed)) => heard.union(&listed.servers).copied().collect(),
             None => heard,
         }
@@ -157,7 +155,7 @@ impl ServerListClient {
 
     /// Asks for the servers unless the list is fresh.
     pub(crate) async fn refresh(&self, servers: &BTreeSet<IpAddr>) {
-        let is_fresh = |at: Duration| clock::since_boot().saturating_sub(at) < LIST_LIFETIME / 5;
+        let is_fresh = |at: Instant| clock::now() - at < LIST_LIFETIME / 5;
         if lock(&self.last_list).as_ref().is_some_and(|(at, _)| is_fresh(*at)) {
             return;
         }
@@ -178,7 +176,7 @@ impl ServerListClient {
         let credentials = Credentials::Proof(&proof);
         let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, REPLY_TIMEOUT, 4_096) };
 
-        let sent = clock::since_boot();
+        let sent = clock::now();
         let answer = self.http.get(&ask).await?;
         ensure!(answer.status == 200, "{server} answers {}: {}", answer.status, answer.excerpt());
         let text = String::from_utf8_lossy(&answer.body);

@@ -34,7 +34,7 @@ impl Sensor for WebPortCheck {
         let [http, https] = WEB_PORTS.map(|port| SocketAddr::new(self.address, port));
         let is_open = accepts_connections(http).await || accepts_connections(https).await;
 
-        let reading = self.history.record(clock::since_boot(), is_open);
+        let reading = self.history.record(clock::now(), is_open);
         output.publish(reading);
         if reading == Some(true) { OPEN_INTERVAL } else { CLOSED_INTERVAL }
     }

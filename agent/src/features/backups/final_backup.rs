@@ -42,8 +42,7 @@ impl FinalBackup {
             }
             Attempt::Failed { cause, unstored } => {
                 tracing::warn!(rule = %Rule::FinalBackup, "{cause:#}");
-                self.seen.failure =
-                    Some(FailedAttempt { at: clock::since_boot(), cause: format!("{cause:#}") });
+                self.seen.failure = Some(FailedAttempt { at: clock::now(), cause: format!("{cause:#}") });
                 self.unstored = unstored;
             }
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_core::backup::{HEARTBEAT_SILENCE, Roster, Standing};
 use muster_core::founding::Certificate;
-use muster_core::types::{ClusterId, Rule, Why};
+use muster_core::types::{ClusterId, Instant, Rule, Why};
 use muster_k3s::backup::store::{DescriptionCache, Store};
 use muster_sys::edge::clock;
 use muster_sys::edge::store::{StoreError, failed};
@@ -37,7 +37,7 @@ pub(super) struct HeartbeatWriter {
     /// Whether new machines restore a silent cluster automatically.
     pub(super) restores: bool,
     pub(super) serving: watch::Receiver<Serving>,
-    pub(super) started: Duration,
+    pub(super) started: Instant,
     pub(super) cache: DescriptionCache,
     /// The machine that has restored a copy, from which this server has taken the folder back.
     pub(super) copied_by: Option<String>,
@@ -74,7 +74,7 @@ impl HeartbeatWriter {
             Standing::Copy { owner } => (owner, true),
         };
 
-        let watched = clock::since_boot().saturating_sub(self.started);
+        let watched = clock::now() - self.started;
         if !is_copy && folder.heartbeat.is_some_and(|last| (watched..HEARTBEAT_SILENCE).contains(&last.age)) {
             return Ok(Attempt::Undecided);
         }

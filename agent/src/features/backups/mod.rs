@@ -180,7 +180,7 @@ impl BackupDriver {
             former: self.former_stores.clone(),
             restores: worker.settings.backups.restores_automatically(),
             serving: self.serving.subscribe(),
-            started: clock::since_boot(),
+            started: clock::now(),
             cache: Default::default(),
             copied_by: None,
         });
@@ -212,7 +212,7 @@ impl BackupDriver {
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
         let recovery = recovery::number(controls.record().recovery.as_ref());
         let k3s = controls.k3s().version();
-        self.seen.began = clock::since_boot();
+        self.seen.began = clock::now();
         controls.begin_job(
             async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
             Self::keep_result,
@@ -220,7 +220,7 @@ impl BackupDriver {
     }
 
     fn keep_result(&mut self, result: Finished) {
-        let (seen, now) = (&mut self.seen, clock::since_boot());
+        let (seen, now) = (&mut self.seen, clock::now());
         match result {
             Finished::Pruned(names) => self.pruned = names,
             Finished::MadeOrCopied(failed) => {

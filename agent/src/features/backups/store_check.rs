@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use muster_core::backup::StoreCheck;
 use muster_core::config::StoreSettings;
+use muster_core::types::Instant;
 use muster_features::backups::BackupsSeen;
 use muster_k3s::backup::store::Store;
 use muster_sys::edge::clock;
@@ -29,12 +30,12 @@ impl StoreChecker {
 
 impl Sensor for StoreChecker {
     /// The last result, and when it was found.
-    type Reading = Option<(Duration, StoreCheck)>;
+    type Reading = Option<(Instant, StoreCheck)>;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let check = self.store.check().await;
         let warning = check.warning(&self.settings);
-        output.publish(Some((clock::since_boot(), check)));
+        output.publish(Some((clock::now(), check)));
 
         let Some(why) = warning else {
             self.retry_delay = FIRST_RETRY_DELAY;

@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
+use muster_core::types::Instant;
 use muster_features::failover::{Failover, FailoverStep, Origin, Targets, is_on, list_targets};
 use muster_kube::failover::BackendObjects;
 use muster_sys::edge::net::sockets;
@@ -43,7 +44,7 @@ pub(super) struct FailoverDriver {
     /// The objects from which this tick's marks follow.
     found: Option<Arc<BackendObjects>>,
     /// A reading that began earlier does not show the last marks.
-    valid_from: Duration,
+    valid_from: Instant,
 }
 
 impl Driver for FailoverDriver {
@@ -58,7 +59,7 @@ impl Driver for FailoverDriver {
             backends: Probe::new(context.wake),
             unreachable: BTreeMap::new(),
             found: None,
-            valid_from: Duration::ZERO,
+            valid_from: Instant::ZERO,
         }
     }
 
@@ -132,7 +133,7 @@ impl Driver for FailoverDriver {
                 let writer = controls.reader().into_writer(&step)?;
                 let mark = async move {
                     writer.kube().required(NO_ADMIN)?.mark_not_ready(&found, &marks, &cause).await?;
-                    Ok(clock::since_boot())
+                    Ok(clock::now())
                 };
                 Ok(controls.begin_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))
             }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use muster_features::failover::Targets;
 use muster_sys::edge::clock;
 use muster_sys::edge::net::presence::{Presence, probe_all};
@@ -29,7 +30,7 @@ pub(super) struct Probed {
 #[derive(Clone, Copy, PartialEq)]
 enum History {
     HasAnswered,
-    Hidden { probed: Duration },
+    Hidden { probed: Instant },
 }
 
 pub(super) struct Prober {
@@ -47,7 +48,7 @@ impl Prober {
     fn needs_first_probe(&self, address: &IpAddr) -> bool {
         match self.histories.get(address) {
             None => true,
-            Some(History::Hidden { probed }) => clock::since_boot() >= *probed + HIDDEN_INTERVAL,
+            Some(History::Hidden { probed }) => clock::now() >= *probed + HIDDEN_INTERVAL,
             Some(History::HasAnswered) => false,
         }
     }
@@ -58,7 +59,7 @@ impl Prober {
             if presence == Presence::Answers {
                 self.histories.insert(address, History::HasAnswered);
             } else if self.histories.get(&address) != Some(&History::HasAnswered) {
-                self.histories.insert(address, History::Hidden { probed: clock::since_boot() });
+                self.histories.insert(address, History::Hidden { probed: clock::now() });
             } else if presence == Presence::Silent {
                 unreachable.insert(address);
             }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::types::{Known, chain};
+use muster_core::types::{Instant, Known, chain};
 use muster_features::failover::Origin;
 use muster_kube::failover::BackendObjects;
 use muster_sys::edge::clock;
@@ -60,7 +60,7 @@ impl Sensor for OverdueSensor {
 
 #[derive(Clone)]
 pub(super) struct BackendReading {
-    pub began: Duration,
+    pub began: Instant,
     pub objects: Arc<BackendObjects>,
 }
 
@@ -74,7 +74,7 @@ impl Sensor for BackendSensor {
     const MAX_AGE: Duration = Duration::from_secs(3);
 
     async fn read(&mut self, output: &Output<Option<BackendReading>>) -> Duration {
-        let began = clock::since_boot();
+        let began = clock::now();
         let Known::Yes(api) = self.reader.kube() else { return RETRY_INTERVAL };
         let objects = match api.read_backends(&self.machines).await {
             Ok(objects) => Arc::new(objects),

@@ -145,9 +145,9 @@ impl PodTestDriver {
             runtime: containerd::read_runtime(&context.k3s().paths),
             answer,
             suspect: taint.cloned().or_else(|| context.health.stuck_pod()),
-            log: self.log.get(clock::since_boot()),
+            log: self.log.get(clock::now()),
             flannel_backend: (backend != "none").then(|| backend.clone()),
-            round: self.network.get(clock::since_boot()),
+            round: self.network.get(clock::now()),
             now_unix: clock::wall_seconds(),
         }
     }

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use muster_features::pod_tests::network::{ProbeResult, Round, Target};
 use muster_k3s::service::network_probe::{self, NetworkProbe};
 use muster_k3s::service::pod_network::find_namespace;
@@ -36,19 +37,19 @@ pub(super) struct Prober {
     pub(super) node: String,
     pub(super) address: IpAddr,
     pub(super) cluster_domain: String,
-    pub(super) began: Duration,
+    pub(super) began: Instant,
     pub(super) peers: watch::Receiver<Peers>,
-    pub(super) targets: Option<(Duration, NetworkTargets)>,
+    pub(super) targets: Option<(Instant, NetworkTargets)>,
     pub(super) failed_rounds: u32,
 }
 
 impl Prober {
-    async fn find_targets(&mut self, now: Duration) -> anyhow::Result<NetworkTargets> {
+    async fn find_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
         // A new cluster gets its ingress a little later than its first pods.
         if let Some((read, targets)) = &self.targets
             && has_same_peers
-            && now < *read + TARGETS_LIFETIME.min(read.saturating_sub(self.began))
+            && now < *read + TARGETS_LIFETIME.min(*read - self.began)
         {
             return Ok(targets.clone());
         }
@@ -93,7 +94,7 @@ impl Prober {
     }
 
     async fn play_round(&mut self) -> anyhow::Result<Round> {
-        let began = clock::since_boot();
+        let began = clock::now();
         let NetworkTargets { sources, mut addresses, policies } = self.find_targets(began).await?;
         let dns = addresses.iter().find(|(target, _)| *target == Target::Dns).map(|(_, address)| *address);
         addresses.extend(dns.map(|address| (Target::HostDns, address)));

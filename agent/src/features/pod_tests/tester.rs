@@ -75,15 +75,15 @@ impl Tester {
         }
         let _slot = if self.is_own { None } else { Some(self.slots.acquire().await?) };
         let pod = self.connect()?;
-        let began = clock::since_boot();
+        let began = clock::now();
         let mut reported = None;
         let mut answered = began;
 
         let result = loop {
             let progress = pod.advance().await;
-            let lasted = clock::since_boot().saturating_sub(began);
+            let lasted = clock::now() - began;
             if progress.is_ok() {
-                answered = clock::since_boot();
+                answered = clock::now();
             }
             let failure = match progress {
                 Ok(Progress::Passed) => break Some(PodResult::Passed),
@@ -97,7 +97,7 @@ impl Tester {
                 Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
                     Some((Part::Start, step.to_owned()))
                 }
-                Err(error) if clock::since_boot() >= answered + BLOCKED_TIMEOUT => return Err(error.into()),
+                Err(error) if clock::now() >= answered + BLOCKED_TIMEOUT => return Err(error.into()),
                 Ok(_) | Err(_) => None,
             };
 

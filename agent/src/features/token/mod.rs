@@ -17,7 +17,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::gossip::{Signer, TokenClaim};
 use muster_core::identity::{GroupToken, successor};
-use muster_core::types::{NodeId, Secret};
+use muster_core::types::{Instant, NodeId, Secret};
 use muster_features::token::{Token, TokenChange, TokenSeen, TokenStep, trusted};
 use muster_sys::edge::fs::state::AnyStateFile;
 use muster_sys::edge::http::Http;
@@ -51,7 +51,7 @@ pub(super) struct TokenDriver {
     handover: Arc<Handover>,
     received: Option<NextToken>,
     /// When this agent restarts to derive everything from the new token.
-    restarts: Option<Duration>,
+    restarts: Option<Instant>,
 }
 
 impl Driver for TokenDriver {
@@ -105,13 +105,13 @@ impl Driver for TokenDriver {
         let next = match step.into_inner() {
             TokenStep::Ask(servers) => return self.ask(&servers, &seen.peers.removed, controls),
             TokenStep::RestartAfter(wait) => {
-                self.restarts = Some(clock::since_boot() + wait);
+                self.restarts = Some(clock::now() + wait);
                 None
             }
             TokenStep::Accept => {
                 if let Some(worker) = &mut self.worker {
                     worker.save(&self.state_dir)?;
-                    self.restarts = Some(clock::since_boot());
+                    self.restarts = Some(clock::now());
                     return Ok(Outcome::Done);
                 }
                 self.received.clone()
@@ -139,7 +139,7 @@ impl Driver for TokenDriver {
     }
 
     fn is_outdated(&self) -> bool {
-        self.restarts.is_some_and(|at| clock::since_boot() >= at)
+        self.restarts.is_some_and(|at| clock::now() >= at)
     }
 }
 

@@ -1,12 +1,18 @@
 //! The only source of time and randomness.
 
+use muster_core::types::Instant;
 #[cfg(target_os = "linux")]
 use nix::time::{ClockId, clock_gettime};
 use time::OffsetDateTime;
 
 pub use super::os::random;
 
-/// Time since boot, suspended time included. It never jumps, whatever the wall clock does.
+/// The present instant. It never jumps, whatever the wall clock does.
+pub fn now() -> Instant {
+    Instant::from_origin(since_boot())
+}
+
+/// The time since boot, suspended time included.
 pub fn since_boot() -> std::time::Duration {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {

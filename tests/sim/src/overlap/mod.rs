@@ -13,7 +13,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use muster_core::gossip::WantedRole;
-use muster_core::types::Rule;
+use muster_core::types::{Instant, Rule};
 use procedure::{Procedure, Run};
 use unknown::Fact;
 
@@ -42,9 +42,9 @@ const OPERATOR_DELAY: Duration = Duration::from_secs(300);
 pub struct Overlap {
     fact: Option<Fact>,
     /// When the fact is unknown, and a bit for every machine on which it is.
-    hidden: (Range<Duration>, u32),
+    hidden: (Range<Instant>, u32),
     /// When every machine must know of a pause.
-    paused: Range<Duration>,
+    paused: Range<Instant>,
     outcome: outcome::Outcome,
     orders: orders::Orders,
 }
@@ -140,7 +140,7 @@ impl World {
             until(self, FORMATION_TIMEOUT, |_| {}, has_way_back)?;
         }
         let second_at = self.now + Duration::from_millis(dice.below(takes * 1_000));
-        let hidden_from = second_at.saturating_sub(Duration::from_millis(dice.below(5_000)));
+        let hidden_from = second_at - Duration::from_millis(dice.below(5_000));
         let hidden_until = second_at + Duration::from_secs(10 + dice.below(110));
         let hidden_on = if dice.chance(500) { u32::MAX } else { dice.next() as u32 };
         self.overlap =
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// The work of the programs around the agents, and of an operator who follows their advice.
-    fn look_after(&mut self, clears_from: Duration) {
+    fn look_after(&mut self, clears_from: Instant) {
         for number in 1..=self.machines.len() as u8 {
             self.restart_for_token(number);
             self.judge_muster(number);

@@ -14,7 +14,7 @@ use muster_core::order::reboot::{self, RebootNode};
 use muster_core::order::rollout::{self, Rotation};
 use muster_core::order::{Cause, OrderKind, Receipt, State, recover};
 use muster_core::status::{Status, Timeline, status};
-use muster_core::types::{KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
+use muster_core::types::{Instant, KeyState, MusterRelease, MusterStage, Pause, Phase, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 use muster_features::secrets_key::SecretsKey;
 use muster_features::token::Token;
@@ -68,7 +68,7 @@ struct Followed {
     last: Option<Receipt>,
     /// For how long the command has read `last`.
     unchanged: Duration,
-    next_read: Duration,
+    next_read: Instant,
 }
 
 impl Orders {
@@ -82,7 +82,7 @@ impl Orders {
                 target,
                 last: None,
                 unchanged: Duration::ZERO,
-                next_read: Duration::ZERO,
+                next_read: Instant::ZERO,
             });
         }
     }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_core::ledger::Data as Kept;
-use muster_core::types::Rule;
+use muster_core::types::{Instant, Rule};
 
 use crate::machine::{Data, Machine};
 use crate::maintenance::OWN_KEY;
@@ -22,9 +22,9 @@ pub struct Outcome {
     acknowledged: u64,
     had_only_key: bool,
     /// When the last fault, recovery or restore was seen.
-    upset: Option<Duration>,
+    upset: Option<Instant>,
     /// When a machine last said what it does or waits for.
-    explained: Duration,
+    explained: Instant,
 }
 
 impl World {

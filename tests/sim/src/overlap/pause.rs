@@ -20,8 +20,14 @@ impl World {
         let known = machine.record.pause.as_ref().map_or(0, |known| known.number);
         let cluster = machine.record.certificate.as_ref()?.cluster_id.clone();
         let seconds = if resumes { 0 } else { LENGTH.as_secs() };
-        machine.maintenance.pause =
-            Some(Pause::after(known, now.as_secs() as i64, cluster, &machine.name, "", seconds));
+        machine.maintenance.pause = Some(Pause::after(
+            known,
+            now.since_origin().as_secs() as i64,
+            cluster,
+            &machine.name,
+            "",
+            seconds,
+        ));
         machine.next = now;
         if let Some(overlap) = &mut self.overlap {
             overlap.paused = if resumes { now..now } else { now + SPREAD..now + LENGTH - SPREAD };
@@ -40,7 +46,7 @@ impl World {
         let request = &mut self.machine(number).maintenance.pause;
         request.take_if(|order| seen.record.pause.as_ref().is_some_and(|saved| saved.rank() >= order.rank()));
         seen.heal.requests.pause.clone_from(request);
-        seen.heal.now_unix = self.now.as_secs() as i64;
+        seen.heal.now_unix = self.now.since_origin().as_secs() as i64;
     }
 
     /// A machine that does not work may still go back, and an operator's own commands still count.

@@ -7,7 +7,7 @@ use muster_core::decide::admission::adoption::{OldFiles, admit_undo};
 use muster_core::decide::admission::wipe::Wipe;
 use muster_core::decide::recover::RecoverRequest;
 use muster_core::types::recovery::number as number_of;
-use muster_core::types::{Known, MusterRelease, MusterStage, Phase, Rule, Secret};
+use muster_core::types::{Instant, Known, MusterRelease, MusterStage, Phase, Rule, Secret};
 
 use crate::machine::{Crash, Data, Machine};
 use crate::maintenance::{FIRST_KEY, OWN_KEY};
@@ -86,7 +86,7 @@ impl Procedure {
 pub struct Run {
     pub procedure: Procedure,
     /// When its command was accepted.
-    pub began: Option<Duration>,
+    pub began: Option<Instant>,
     pub has_ended: bool,
     /// The machine that it is about, if it is about one.
     target: u8,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use muster_core::order::{Blocker, Cause, OrderId, Receipt, State};
 use muster_core::status::{Status, stuck};
+use muster_core::types::Instant;
 use muster_sys::edge::clock;
 
 use super::status::{self, explain};
@@ -130,8 +131,8 @@ pub struct Watcher {
     receipt: Receipt,
     display: Display,
     timer: ExitTimer,
-    began: Duration,
-    last_heard: Duration,
+    began: Instant,
+    last_heard: Instant,
 }
 
 impl Watcher {
@@ -141,8 +142,8 @@ impl Watcher {
             receipt: describe_unanswered(id),
             display,
             timer: ExitTimer::default(),
-            began: clock::since_boot(),
-            last_heard: Duration::ZERO,
+            began: clock::now(),
+            last_heard: clock::now(),
         }
     }
 
@@ -176,14 +177,15 @@ impl Watcher {
 
     fn take_receipt(&mut self, fresh: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
         let follow = self.follow;
-        let elapsed = clock::since_boot().saturating_sub(self.began);
+        let now = clock::now();
+        let elapsed = now - self.began;
         let code = match fresh {
             Ok(fresh) => {
                 self.receipt = fresh;
-                self.last_heard = elapsed;
-                self.timer.choose_code(follow, &self.receipt.state, elapsed)
+                self.last_heard = now;
+                self.timer.choose_code(follow, &self.receipt.state, now)
             }
-            Err(cause) if !follow.is_unattended && elapsed > self.last_heard + SILENCE_LIMIT => {
+            Err(cause) if !follow.is_unattended && now > self.last_heard + SILENCE_LIMIT => {
                 return Err(cause.context("Muster has reported nothing for a minute"));
             }
             Err(_) => None,
@@ -206,11 +208,11 @@ pub fn describe(blocker: &Blocker) -> String {
 #[derive(Default)]
 struct ExitTimer {
     code: Option<u8>,
-    since: Duration,
+    since: Instant,
 }
 
 impl ExitTimer {
-    fn choose_code(&mut self, follow: Follow, state: &State, now: Duration) -> Option<u8> {
+    fn choose_code(&mut self, follow: Follow, state: &State, now: Instant) -> Option<u8> {
         let code = match state {
             State::Refused(_) => return Some(FAILED),
             State::Done => Some(DONE),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_config::{Env, Flags};
 use muster_core::status::Status;
-use muster_core::types::{Phase, lock, span};
+use muster_core::types::{Instant, Phase, lock, span};
 use muster_kube::reports::{PublishedReport, ReportKind};
 use muster_kube::{KubeApi, KubeError};
 use muster_sys::edge::clock;
@@ -115,7 +115,7 @@ pub struct Remote {
 }
 
 struct CachedStatus {
-    at: Duration,
+    at: Instant,
     status: Status,
 }
 
@@ -143,14 +143,14 @@ impl Remote {
     /// The last published status, however old. Its time is converted to this machine's clock.
     pub fn read_status(&self) -> anyhow::Result<Status> {
         if let Some(cached) = &*lock(&self.cached)
-            && clock::since_boot() < cached.at + CACHE_LIFETIME
+            && clock::now() < cached.at + CACHE_LIFETIME
         {
             return Ok(cached.status.clone());
         }
 
         let report = self.read_report(ReportKind::Status)?;
         let status = parse_status(&report, clock::wall_seconds())?;
-        *lock(&self.cached) = Some(CachedStatus { at: clock::since_boot(), status: status.clone() });
+        *lock(&self.cached) = Some(CachedStatus { at: clock::now(), status: status.clone() });
         Ok(status)
     }
 
@@ -178,8 +178,8 @@ impl Remote {
         }
 
         eprintln!("Waiting for a server to publish its status.");
-        let deadline = clock::since_boot() + FIRST_REPORT_TIMEOUT;
-        while clock::since_boot() < deadline {
+        let deadline = clock::now() + FIRST_REPORT_TIMEOUT;
+        while clock::now() < deadline {
             self.sleep(CACHE_LIFETIME);
             if let Some(report) = read()? {
                 return Ok(report);

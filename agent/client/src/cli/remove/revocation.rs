@@ -139,9 +139,9 @@ fn change_record(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> anyho
 }
 
 fn wait_for_status(ctx: &Invocation, cluster: &Cluster<'_>, condition: impl Fn(&Status) -> bool) -> bool {
-    let deadline = clock::since_boot() + CONFIRMATION_TIMEOUT;
+    let deadline = clock::now() + CONFIRMATION_TIMEOUT;
     while !ctx.status().is_ok_and(|status| condition(&status)) {
-        if clock::since_boot() >= deadline {
+        if clock::now() >= deadline {
             return false;
         }
         cluster.runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });

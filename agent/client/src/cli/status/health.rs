@@ -68,7 +68,7 @@ pub fn health(ctx: &Invocation, asked: HealthQuery) -> anyhow::Result<u8> {
 
 /// Polls until the machine is healthy or the wait is over.
 async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
-    let began = clock::since_boot();
+    let began = clock::now();
     let mut parked_since = None;
     loop {
         let seen = seen(path).await;
@@ -77,10 +77,10 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
             health.code = WAITING;
         }
 
-        let now = clock::since_boot();
+        let now = clock::now();
         parked_since = (health.code == PARKED).then(|| parked_since.unwrap_or(now));
-        let parked = parked_since.map(|since| now.saturating_sub(since));
-        if health.code == DONE || !keeps_waiting(asked.wait, now.saturating_sub(began), parked) {
+        let parked = parked_since.map(|since| now - since);
+        if health.code == DONE || !keeps_waiting(asked.wait, now - began, parked) {
             return (seen, health);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use crate::decide::features;
 use crate::decide::observed::Observed;
-use crate::types::{Known, Planned, QueueEntry, QueueState, Why};
+use crate::types::{Instant, Known, Planned, QueueEntry, QueueState, Why};
 
 /// An operation gives up the lock after this time without progress. A trial of k3s takes half as long at most.
 pub const STALL_LIMIT: Duration = Duration::from_secs(600);
@@ -59,7 +59,7 @@ pub(super) fn find_holder(seen: &Observed, asking: Option<Planned>) -> Known<Why
 #[derive(Debug, Default)]
 pub struct StallTimer {
     /// The holder as it was at its last progress, and when that was.
-    holder: Option<(QueueEntry, Duration)>,
+    holder: Option<(QueueEntry, Instant)>,
     stalled: Vec<QueueEntry>,
 }
 

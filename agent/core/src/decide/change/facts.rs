@@ -1,10 +1,8 @@
 //! The release and the settings that k3s runs with, and how well it works with them.
 
-use std::time::Duration;
-
 use crate::feature::PodResult;
 use crate::gossip::Unwell;
-use crate::types::{Known, Planned, Unread};
+use crate::types::{Instant, Known, Planned, Unread};
 
 /// The release of k3s on this machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,7 +21,7 @@ pub struct RestartSeen {
     /// Seconds until the first of k3s's certificates expires.
     pub leaf_ends: Known<i64>,
     /// When this agent last restarted k3s.
-    pub restarted: Option<Duration>,
+    pub restarted: Option<Instant>,
     /// Whether this server leads etcd.
     pub leads: bool,
     pub release: ReleaseSeen,
@@ -31,7 +29,7 @@ pub struct RestartSeen {
     pub changed: Vec<String>,
     pub hazards: Vec<crate::k3s::StartHazard>,
     /// When k3s's binary or files last changed; none if that was long ago.
-    pub ready_since: Option<Duration>,
+    pub ready_since: Option<Instant>,
     /// How many servers the cluster should have.
     pub servers: usize,
     pub wellness: Wellness,
@@ -43,7 +41,7 @@ pub struct RestartSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingsSeen {
     /// Since when changed settings have been on trial.
-    pub tried: Option<Duration>,
+    pub tried: Option<Instant>,
     /// Why the operator's settings did not work, for as long as k3s gets earlier ones instead.
     pub failed: Option<String>,
     /// Whether k3s still runs with the settings that failed.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::gossip::Unwell;
+use crate::types::Instant;
 
 /// How the names of jobs begin in the list of workloads.
 pub const PREFIX: &str = "job ";
@@ -30,8 +31,8 @@ pub(super) struct Releases {
 pub(super) struct HelmJobs {
     pub(super) releases: Releases,
     unfinished: Option<String>,
-    missing_since: Option<Duration>,
-    waiting_since: Option<Duration>,
+    missing_since: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
 impl HelmJobs {
@@ -39,7 +40,7 @@ impl HelmJobs {
     /// nothing back.
     pub(super) fn record(
         &mut self,
-        now: Duration,
+        now: Instant,
         mut jobs: BTreeMap<String, bool>,
         saved: &BTreeSet<String>,
     ) -> Vec<String> {
@@ -64,12 +65,12 @@ impl HelmJobs {
 
     fn add_replaced_jobs(
         &mut self,
-        now: Duration,
+        now: Instant,
         jobs: &mut BTreeMap<String, bool>,
         saved: &BTreeSet<String>,
     ) {
         let since = self.missing_since.take().unwrap_or(now);
-        if now.saturating_sub(since) >= REPLACE_TIME {
+        if now - since >= REPLACE_TIME {
             return;
         }
 
@@ -81,8 +82,8 @@ impl HelmJobs {
         }
     }
 
-    pub(super) fn find_obstacle(&self, now: Duration) -> Option<Unwell> {
-        let waited = now.saturating_sub(self.waiting_since?);
+    pub(super) fn find_obstacle(&self, now: Instant) -> Option<Unwell> {
+        let waited = now - self.waiting_since?;
         let cause = format!("{} has not finished since the upgrade", self.unfinished.as_ref()?);
 
         Some(Unwell { cause, lasts: waited >= REPORT_AFTER })
@@ -96,12 +97,12 @@ mod tests {
     struct Server {
         helm: HelmJobs,
         saved: BTreeSet<String>,
-        now: Duration,
+        now: Instant,
     }
 
     impl Server {
         fn before_upgrade() -> Self {
-            let mut server = Self { helm: HelmJobs::default(), saved: BTreeSet::new(), now: Duration::ZERO };
+            let mut server = Self { helm: HelmJobs::default(), saved: BTreeSet::new(), now: Instant::ZERO };
             assert!(!server.holds("old", true, Some(true)));
             server
         }

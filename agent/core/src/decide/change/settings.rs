@@ -13,7 +13,7 @@ use crate::decide::rules::{Case, RuleResult};
 use crate::feature::View;
 use crate::gossip::{Role, Unwell};
 use crate::ledger::Data;
-use crate::types::{Rule, Why, brief};
+use crate::types::{Instant, Rule, Why, brief};
 
 pub use crate::decide::change::facts::SettingsSeen;
 
@@ -40,14 +40,14 @@ pub enum SettingsVerdict {
 /// The memory of one set of settings.
 #[derive(Debug, Default)]
 pub struct SettingsTrial {
-    began: Option<Duration>,
-    well_since: Option<Duration>,
+    began: Option<Instant>,
+    well_since: Option<Instant>,
     /// Whether a release has failed here since the settings did.
     release_failed: bool,
 }
 
 impl SettingsTrial {
-    pub fn began(&self) -> Option<Duration> {
+    pub fn began(&self) -> Option<Instant> {
         self.began
     }
 

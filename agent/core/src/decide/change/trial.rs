@@ -16,7 +16,7 @@ use crate::feature::PodResult;
 use crate::gossip::{AgentsWait, Claim, Role, Unwell};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
-use crate::types::{Known, Rule, Unread, Why, brief};
+use crate::types::{Instant, Known, Rule, Unread, Why, brief};
 
 pub use crate::decide::change::facts::Wellness;
 
@@ -42,7 +42,7 @@ const TEST_POD: &str = "a test pod";
 /// One check through the local k3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Check {
-    pub began: Duration,
+    pub began: Instant,
     /// Whether each workload of the system runs, or why the API did not serve the reads.
     pub found: Result<BTreeMap<String, bool>, Unread>,
 }
@@ -51,20 +51,20 @@ pub struct Check {
 #[derive(Debug, Default)]
 pub struct Trial {
     /// The release that runs, and when Muster last restarted k3s. A change means another start.
-    start: (Option<String>, Option<Duration>),
+    start: (Option<String>, Option<Instant>),
     /// When that start became ready.
-    ready: Option<Duration>,
+    ready: Option<Instant>,
     /// Whether that start has another release or other settings than the last one that passed.
     is_changed: bool,
     in_turn: bool,
     passed: bool,
-    checked: Option<Duration>,
-    good_since: Option<Duration>,
-    fault: Option<(String, Duration)>,
+    checked: Option<Instant>,
+    good_since: Option<Instant>,
+    fault: Option<(String, Instant)>,
     /// When each workload that ran before went down.
-    down: BTreeMap<String, Duration>,
+    down: BTreeMap<String, Instant>,
     /// Since when each workload has not run.
-    idle: BTreeMap<String, Duration>,
+    idle: BTreeMap<String, Instant>,
     pods: PodResult,
     helm_jobs: HelmJobs,
 }
@@ -89,7 +89,7 @@ impl Trial {
         };
     }
 
-    fn follow(&mut self, now: Duration, start: (Option<String>, Option<Duration>), is_ready: bool) {
+    fn follow(&mut self, now: Instant, start: (Option<String>, Option<Instant>), is_ready: bool) {
         if !is_ready || start != self.start {
             let in_turn = self.in_turn || start.1 != self.start.1;
             let helm_jobs = std::mem::take(&mut self.helm_jobs);
@@ -98,10 +98,10 @@ impl Trial {
         self.ready = self.ready.or(Some(now)).filter(|_| is_ready);
     }
 
-    pub fn wants_check(&self, now: Duration) -> bool {
+    pub fn wants_check(&self, now: Instant) -> bool {
         let is_open = !self.passed || self.fault.is_some() || self.helm_jobs.find_obstacle(now).is_some();
         let interval = if is_open { CHECK_INTERVALS.0 } else { CHECK_INTERVALS.1 };
-        self.ready.is_some() && self.checked.is_none_or(|at| now.saturating_sub(at) >= interval)
+        self.ready.is_some() && self.checked.is_none_or(|at| now - at >= interval)
     }
 
     /// Takes a check, and returns the list of running workloads if it must be saved. If the saved list cannot
@@ -151,10 +151,10 @@ impl Trial {
         let good_since = *self.good_since.get_or_insert(now);
         let awaits_nothing = working.iter().all(|name| name == TEST_POD);
         let needed = if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
-        self.passed |= now.saturating_sub(good_since) >= needed && self.pods != PodResult::Pending;
+        self.passed |= now - good_since >= needed && self.pods != PodResult::Pending;
         if self.passed {
             self.in_turn = false;
-            self.down.retain(|_, since| now.saturating_sub(*since) < FORGET_AFTER);
+            self.down.retain(|_, since| now - *since < FORGET_AFTER);
             let jobs = self.helm_jobs.record(now, jobs, working);
             let counts = |(name, runs): &(String, bool)| *runs || self.down.contains_key(name);
             *working = workloads.into_iter().filter(counts).map(|(name, _)| name).chain(jobs).collect();
@@ -170,20 +170,20 @@ impl Trial {
         }
     }
 
-    fn fails(&mut self, cause: String, now: Duration) {
+    fn fails(&mut self, cause: String, now: Instant) {
         self.good_since = None;
         self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
     }
 
-    pub fn wellness(&self, now: Duration) -> Wellness {
-        let lasts = |time| self.fault.as_ref().is_some_and(|(_, since)| now.saturating_sub(*since) >= time);
+    pub fn wellness(&self, now: Instant) -> Wellness {
+        let lasts = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
         let unwell = (!self.passed || lasts(READ_GRACE)).then(|| {
             let open = if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
             let cause = self.fault.as_ref().map_or(open, |(cause, _)| cause).to_owned();
             Unwell { cause, lasts: lasts(REPORT_AFTER) }
         });
         let stopped = self.down.keys().next().filter(|_| self.passed).cloned();
-        let broken = self.idle.iter().filter(|(_, since)| now.saturating_sub(**since) >= BROKEN_AFTER);
+        let broken = self.idle.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
         Wellness {
             unwell,
             in_turn: self.in_turn,
@@ -263,14 +263,14 @@ mod tests {
     impl Machine {
         fn started(working: &[&str]) -> Self {
             let mut trial = Trial::default();
-            trial.follow(Duration::ZERO, (None, None), true);
+            trial.follow(Instant::ZERO, (None, None), true);
             Self(trial, working.iter().map(|name| (*name).to_owned()).collect())
         }
 
         fn finds(&mut self, second: u64, found: Result<&[(&str, bool)], &str>) -> Wellness {
             let owned =
                 |all: &[(&str, bool)]| all.iter().map(|(name, runs)| ((*name).to_owned(), *runs)).collect();
-            let began = Duration::from_secs(second);
+            let began = Instant::from_secs(second);
             let unread =
                 |cause: &str| Unread { what: "the workloads".into(), cause: cause.to_owned().into() };
             self.0.record(Check { began, found: found.map(owned).map_err(unread) }, &mut self.1);
@@ -292,7 +292,7 @@ mod tests {
         let Machine(mut trial, _) = Machine::started(&[]);
         let mut finds = |second, runs| {
             let check =
-                Check { began: Duration::from_secs(second), found: Ok([(DNS.to_owned(), runs)].into()) };
+                Check { began: Instant::from_secs(second), found: Ok([(DNS.to_owned(), runs)].into()) };
             let unsaved = trial.record_against(check, Known::unknown("the list", "it is damaged"));
             (trial.passed, unsaved)
         };
@@ -363,7 +363,7 @@ mod tests {
     fn a_check_from_before_a_restart_proves_nothing() {
         let mut machine = Machine::started(&[]);
         machine.passes(&[]);
-        let at = Duration::from_secs(50);
+        let at = Instant::from_secs(50);
         machine.0.follow(at, (None, Some(at)), true);
         let wellness = machine.finds(49, Ok(&[]));
         assert!(wellness.unwell.is_some() && wellness.in_turn);
@@ -375,9 +375,9 @@ mod tests {
     fn a_k3s_that_is_ready_only_for_moments_is_never_well() {
         let mut machine = Machine::started(&[]);
         for start in [10, 20, 30] {
-            machine.0.follow(Duration::from_secs(start), (None, None), true);
+            machine.0.follow(Instant::from_secs(start), (None, None), true);
             assert!(!machine.is_well(start, &[]) && !machine.is_well(start + 2, &[]));
-            machine.0.follow(Duration::from_secs(start + 3), (None, None), false);
+            machine.0.follow(Instant::from_secs(start + 3), (None, None), false);
         }
     }
 
@@ -387,7 +387,7 @@ mod tests {
         let (mut machine, mut heal) = (Machine::started(&[]), HealSeen::default());
         machine.passes(&[]);
         heal.restart.changed = vec!["10-kubelet.yaml".into()];
-        seen.now = Duration::from_secs(100);
+        seen.now = Instant::from_secs(100);
         machine.0.observe(&seen, &heal, None);
         (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
         machine.0.observe(&seen, &heal, None);

@@ -107,7 +107,7 @@ pub(super) fn place(id: &NodeId) -> i64 {
 pub fn outside_its_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
     let moments = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
-    let now = i64::try_from(seen.now.as_secs()).unwrap_or(0) / SLOT_SECONDS;
+    let now = i64::try_from(seen.now.since_origin().as_secs()).unwrap_or(0) / SLOT_SECONDS;
     let waits = role == Role::Agent && (now + place(&seen.node.id)) % moments != 0;
     waits.then(|| {
         format!("agents restart one after the other: this one within {} s", moments * SLOT_SECONDS).into()

@@ -10,6 +10,7 @@ use crate::founding::Certificate;
 use crate::founding::testing::id;
 use crate::gossip::BackupClaim;
 use crate::ledger::Data;
+use crate::types::Instant;
 
 /// Node 1 of this many servers. The others serve, and its own k3s does not come up.
 fn unwell(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
@@ -21,7 +22,7 @@ fn unwell(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
     own.voters = (1..=servers).map(|n| (format!("node{n}"), address(n))).collect();
     (seen.k3s.server_unit, seen.k3s.server_data) = (Known::Yes(UnitSeen::Starting), Known::Yes(()));
     seen.members = Known::Yes((1..=servers).map(etcd_voter).collect());
-    seen.now = Duration::from_secs(10_000);
+    seen.now = Instant::from_secs(10_000);
     (seen, born)
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::{find_failed_successor, find_successor};
 use crate::decide::heal::Requests;
 use crate::decide::observed::Observed;
+use crate::types::Instant;
 
 pub use crate::decide::since::ages::DepartureTimer;
 
@@ -36,10 +37,10 @@ impl DepartureTimer {
         self.is_powering_off = is_powering_off(requests);
     }
 
-    pub(super) fn time_left(&self, now: Duration) -> Option<Duration> {
+    pub(super) fn time_left(&self, now: Instant) -> Option<Duration> {
         let end_of_hook = self.began.filter(|_| self.is_held).map(|began| began + HOOK_PERIOD);
 
-        self.deadline.or(end_of_hook).map(|at| at.saturating_sub(now))
+        self.deadline.or(end_of_hook).map(|at| at - now)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::decide::view::is_to_be_a_server;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, Departure, Peer, WantedRole};
 use crate::types::zones::Zones;
-use crate::types::{MemberSeen, NodeId, Phase};
+use crate::types::{Instant, MemberSeen, NodeId, Phase};
 
 /// How long a fact without a grace period must have lasted, because claims and lists are read seconds apart.
 pub const SETTLE_PERIOD: Duration = Duration::from_secs(8);
@@ -132,11 +132,11 @@ impl Healer<'_> {
 
 /// Whether a joining machine keeps its place. A silent one may be rebooting, so it gets the same grace period
 /// as a member. One that had finished its join is missing from the members because it was removed.
-pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Duration>, now: Duration, grace: Duration) -> bool {
+pub fn keeps_place(peer: &Peer, silent: &BTreeMap<NodeId, Instant>, now: Instant, grace: Duration) -> bool {
     let since = silent.get(&peer.claim.owner).copied().unwrap_or(now);
     let had_joined = peer.claim.votes() || peer.claim.phase == Phase::Degraded;
 
-    peer.live || (!had_joined && now.saturating_sub(since) < grace)
+    peer.live || (!had_joined && now - since < grace)
 }
 
 /// Machines that are joining as servers, or about to, and that etcd does not list. `there` filters them.

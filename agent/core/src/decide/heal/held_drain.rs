@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::types::Instant;
+
 /// The first and the longest wait after pods have blocked a drain. An attempt to leave evicts the machine's
 /// other pods.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(3_600));
@@ -11,15 +13,16 @@ const RETRY_AFTER: (Duration, Duration) = (Duration::from_secs(300), Duration::f
 pub struct HeldDrain {
     /// The pods that stayed, and why.
     pub cause: String,
-    pub at: Duration,
+    pub at: Instant,
     /// How many attempts were given up before this one.
     pub earlier: u32,
 }
 
 impl HeldDrain {
     /// The time until the next attempt; `None` once that is due.
-    pub fn wait(&self, now: Duration) -> Option<Duration> {
+    pub fn wait(&self, now: Instant) -> Option<Duration> {
         let pause = RETRY_AFTER.0.saturating_mul(1 << self.earlier.min(8)).min(RETRY_AFTER.1);
-        (self.at + pause).checked_sub(now).filter(|left| !left.is_zero())
+        let retry_at = self.at + pause;
+        (now < retry_at).then(|| retry_at - now)
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::Known;
+use crate::types::{Instant, Known};
 
 /// Maximum time that k3s stays off. Kubernetes moves pods away from a silent Node after five minutes.
 const K3S: Duration = Duration::from_secs(150);
@@ -43,20 +43,20 @@ pub struct Hold {
 
 impl Hold {
     /// Creates a hold that starts now.
-    pub fn begin(off: Off, now: Duration, lasts: Duration) -> Self {
-        Self { off, until_ms: (now + lasts).as_millis() as u64 }
+    pub fn begin(off: Off, now: Instant, lasts: Duration) -> Self {
+        Self { off, until_ms: (now + lasts).since_origin().as_millis() as u64 }
     }
 
     /// Returns `None` for a drill that is over, unreadable or implausibly long, so that k3s runs.
-    pub fn read(text: &Known<String>, now: Duration, grace: Duration) -> Option<Self> {
+    pub fn read(text: &Known<String>, now: Instant, grace: Duration) -> Option<Self> {
         let hold: Self = serde_json::from_str(text.yes()?).ok()?;
         let left = hold.left(now);
         (!left.is_zero() && left <= hold.off.longest(grace)).then_some(hold)
     }
 
     /// The remaining time.
-    pub fn left(&self, now: Duration) -> Duration {
-        Duration::from_millis(self.until_ms).saturating_sub(now)
+    pub fn left(&self, now: Instant) -> Duration {
+        Instant::from_millis(self.until_ms) - now
     }
 }
 
@@ -64,15 +64,19 @@ impl Hold {
 mod tests {
     use super::*;
 
-    const fn at(seconds: u64) -> Duration {
+    const fn at(seconds: u64) -> Instant {
+        Instant::from_secs(seconds)
+    }
+
+    const fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     #[test]
     fn a_drill_ends_by_itself_and_what_cannot_be_read_is_none() {
         let text = |hold: &Hold| Known::Yes(serde_json::to_string(hold).unwrap());
-        let hold = Hold::begin(Off::K3s, at(1_000), at(60));
-        let read = |text: &Known<String>, now| Hold::read(text, at(now), at(300));
+        let hold = Hold::begin(Off::K3s, at(1_000), seconds(60));
+        let read = |text: &Known<String>, now| Hold::read(text, at(now), seconds(300));
         assert_eq!(read(&text(&hold), 1_000), Some(hold));
         assert_eq!(read(&text(&hold), 1_059), Some(hold));
         assert_eq!(read(&text(&hold), 1_060), None, "it is over");
@@ -90,10 +94,10 @@ mod tests {
         for (off, grace, longest) in
             [(Off::K3s, 300, 150), (Off::Quorum, 60, 30), (Off::K3s, 86_400, 150), (Off::Address, 5, 60)]
         {
-            assert_eq!(off.longest(at(grace)), at(longest));
-            let long = Hold::begin(off, at(0), at(longest + 1));
+            assert_eq!(off.longest(seconds(grace)), seconds(longest));
+            let long = Hold::begin(off, at(0), seconds(longest + 1));
             let text = Known::Yes(serde_json::to_string(&long).unwrap());
-            assert_eq!(Hold::read(&text, at(0), at(grace)), None, "{off:?} {grace}");
+            assert_eq!(Hold::read(&text, at(0), seconds(grace)), None, "{off:?} {grace}");
         }
     }
 }

@@ -8,7 +8,7 @@ use super::quorum::majority;
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
-use crate::types::{Datastore, Known, Rule, Why};
+use crate::types::{Datastore, Instant, Known, Rule, Why};
 
 /// How long a starting agent needs to hear the servers that run.
 const FIRST_CONTACT: Duration = Duration::from_secs(10);
@@ -75,7 +75,7 @@ fn silence(seen: &Observed, name: &str, address: IpAddr) -> String {
     silent_for(seen, name, address, claim.and_then(|claim| seen.silent_since(claim)))
 }
 
-fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Duration>) -> String {
+fn silent_for(seen: &Observed, name: &str, address: IpAddr, since: Option<Instant>) -> String {
     match since {
         Some(since) => format!("{name} at {address}, silent for {} s", seen.age(since).as_secs()),
         None => format!("{name} at {address}, not heard since Muster started here"),

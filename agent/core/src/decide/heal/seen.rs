@@ -13,7 +13,7 @@ use crate::decide::since::Since;
 use crate::gossip::{Ask, Claim, Role};
 use crate::k3s::lease::{AUTHORITY_PERIOD, DURATION};
 use crate::types::receipt::{OrderId, OrderKind};
-use crate::types::{Instance, InstancesSeen, KeyState, Known, NodeId, NodeReady, Pause, Why};
+use crate::types::{Instance, InstancesSeen, Instant, KeyState, Known, NodeId, NodeReady, Pause, Why};
 
 pub use crate::decide::change::facts::{ReleaseSeen, RestartSeen};
 
@@ -25,7 +25,7 @@ pub struct Holder {
     /// The holder's identity, as written in the Lease.
     pub id: String,
     /// The time since boot until which this node may act as the holder; `None` if it is not the holder.
-    pub until: Option<Duration>,
+    pub until: Option<Instant>,
 }
 
 /// The healer's order to a machine, given as a label on its Node.
@@ -291,19 +291,19 @@ impl HealSeen {
     }
 
     /// How long a Node has been in deletion.
-    pub fn going_for(&self, node: &NodeSeen, now: Duration) -> Duration {
+    pub fn going_for(&self, node: &NodeSeen, now: Instant) -> Duration {
         let since = self.since.going.get(&node.uid).filter(|_| node.deleting);
-        since.map_or(Duration::ZERO, |since| now.saturating_sub(*since))
+        since.map_or(Duration::ZERO, |since| now - *since)
     }
 
     /// Whether this node may act as the healer now.
-    pub fn is_mine(&self, now: Duration) -> bool {
+    pub fn is_mine(&self, now: Instant) -> bool {
         self.lease.yes().and_then(|holder| holder.until).is_some_and(|until| now < until)
     }
 
     /// Whether this node may still act on a decision made from these facts. `lease` is the current Lease: it
     /// must be this node's, and no other node may have held it in between.
-    pub fn is_still_mine(&self, lease: &Known<Holder>, now: Duration) -> bool {
+    pub fn is_still_mine(&self, lease: &Known<Holder>, now: Instant) -> bool {
         let until = |lease: &Known<Holder>| lease.yes().and_then(|holder| holder.until);
         let unbroken =
             until(&self.lease).is_some_and(|until| now < until + DURATION.saturating_sub(AUTHORITY_PERIOD));
@@ -314,7 +314,7 @@ impl HealSeen {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Census {
     /// When the listing began.
-    pub taken: Duration,
+    pub taken: Instant,
     pub names: BTreeSet<String>,
     /// The Nodes whose kubelet is silent.
     pub silent: Vec<NodeSeen>,
@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     fn a_decision_outlasts_slow_questions_only_while_the_lease_is_renewed() {
-        let s = Duration::from_secs;
+        let s = Instant::from_secs;
         let renewed = |at: Option<u64>| {
             Known::Yes(Holder { id: "a".to_owned(), until: at.map(|at| s(at) + AUTHORITY_PERIOD) })
         };

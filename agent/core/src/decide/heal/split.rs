@@ -1,19 +1,17 @@
 //! Servers that disagree about the members of etcd.
 
-use std::time::Duration;
-
 use crate::decide::heal::verdict::SPLIT_DELAY;
 use crate::decide::observed::Observed;
 use crate::founding::Certificate;
 use crate::gossip::Ask;
-use crate::types::{Rule, Why};
+use crate::types::{Instant, Rule, Why};
 
 /// Detects two clusters under one certificate, from this server's own list or another server's report. During
 /// a split, nothing is removed, promoted, demoted or restarted on either side.
 pub(in crate::decide) fn split(seen: &Observed, certificate: &Certificate) -> Option<Why> {
     let next = "there may be two clusters, and nothing is changed. Run muster status on both sides, choose \
                 one, and on every machine of the other run muster fold --into NODE";
-    let age = |since: &Duration| seen.age(*since);
+    let age = |since: &Instant| seen.age(*since);
     if let Some((name, since)) = seen.heal.since.strangers.iter().find(|(_, since)| age(since) >= SPLIT_DELAY)
     {
         let detail = format!(

@@ -11,7 +11,7 @@ use crate::founding::PermissionClaim;
 use crate::founding::testing::{ballot, certificate};
 use crate::gossip::{BackupClaim, BackupData};
 use crate::ledger::Data;
-use crate::types::{Fate, Known, LogEnd};
+use crate::types::{Fate, Instant, Known, LogEnd};
 
 fn instance(n: u8) -> Instance {
     Instance::new("aws", &format!("i-{n}"))
@@ -43,7 +43,7 @@ fn store_of(seen: &mut Observed) -> &mut StoreContents {
 /// The cloud has given this answer for 20 seconds.
 fn answer(seen: &mut Observed, n: u8, fate: Fate) {
     for seconds in [0, 20] {
-        heal_of(seen).instances.record(instance(n), fate, Duration::from_secs(seconds));
+        heal_of(seen).instances.record(instance(n), fate, Instant::from_secs(seconds));
     }
 }
 

@@ -1,58 +1,57 @@
 //! When each fact about the cluster and its members began.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use crate::decide::heal::Verdict;
-use crate::types::NodeId;
+use crate::types::{Instant, NodeId};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Since {
     /// Each server's verdict, by name.
-    pub verdicts: BTreeMap<String, (Verdict, Duration)>,
+    pub verdicts: BTreeMap<String, (Verdict, Instant)>,
     /// Servers that run and do not serve, by name.
-    pub failing: BTreeMap<String, Duration>,
+    pub failing: BTreeMap<String, Instant>,
     /// Machines that are joining as servers, by name.
-    pub on_way: BTreeMap<String, Duration>,
-    pub silent: BTreeMap<NodeId, Duration>,
+    pub on_way: BTreeMap<String, Instant>,
+    pub silent: BTreeMap<NodeId, Instant>,
     /// Live servers that claim to vote and are missing in this server's member list.
-    pub strangers: BTreeMap<String, Duration>,
+    pub strangers: BTreeMap<String, Instant>,
     /// Nodes that are being deleted, by uid.
-    pub going: BTreeMap<String, Duration>,
+    pub going: BTreeMap<String, Instant>,
     /// Nodes whose pods and volumes are being freed, by uid.
-    pub freed: BTreeMap<String, Duration>,
+    pub freed: BTreeMap<String, Instant>,
     /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
-    pub abandoned: BTreeMap<String, Duration>,
+    pub abandoned: BTreeMap<String, Instant>,
     /// There are too many or too few servers.
-    pub uneven: Option<Duration>,
+    pub uneven: Option<Instant>,
     /// This machine should leave, and cannot read its own Node.
-    pub unheard: Option<Duration>,
+    pub unheard: Option<Instant>,
     /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
-    pub nodeless: Option<Duration>,
+    pub nodeless: Option<Instant>,
     /// k3s is not ready with a release that is new on this machine.
-    pub tried: Option<Duration>,
+    pub tried: Option<Instant>,
     /// Whether no server had unrelated keys when the Nodes were last read.
     pub keys_agreed: bool,
     /// k3s runs with an expired certificate, and is not Ready.
-    pub expired: Option<Duration>,
+    pub expired: Option<Instant>,
     pub departure: DepartureTimer,
-    pub(super) notice: Option<Duration>,
+    pub(super) notice: Option<Instant>,
     pub(super) too_many: bool,
-    pub(super) at: Duration,
+    pub(super) at: Instant,
 }
 
 /// Times since boot. All are `None` while the machine stays.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DepartureTimer {
-    pub began: Option<Duration>,
+    pub began: Option<Instant>,
     /// When the machine ends, whether or not it has left.
-    pub deadline: Option<Duration>,
+    pub deadline: Option<Instant>,
     /// Whether a hook keeps the machine running. It then has no deadline, and up to `HOOK_PERIOD`.
     pub is_held: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
     /// When a possible successor was last seen.
-    pub successor_seen: Option<Duration>,
+    pub successor_seen: Option<Instant>,
     /// When a machine was last seen that should be a successor, and cannot.
-    pub failure_seen: Option<Duration>,
+    pub failure_seen: Option<Instant>,
 }

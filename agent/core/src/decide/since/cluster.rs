@@ -15,7 +15,7 @@ use crate::decide::since::ages::Since;
 use crate::gossip::Peer;
 use crate::ledger::Data;
 use crate::types::recovery::number;
-use crate::types::{Datastore, Known};
+use crate::types::{Datastore, Instant, Known};
 
 /// A k3s that keeps crashing looks dead between its starts. After a longer silence, its machine was off.
 const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
@@ -53,7 +53,7 @@ impl Since {
             // A machine without data follows the notice at once.
             let lasts = match seen.record.data {
                 Data::None => Duration::MAX,
-                _ => now.saturating_sub(since),
+                _ => now - since,
             };
             let follows = match &seen.record.certificate {
                 // The cloud's API has confirmed the notice.
@@ -108,7 +108,7 @@ impl Since {
     /// Updates the ages of verdicts and newcomers. `uneven` compares the number of voters with the target.
     fn update_verdicts<'a>(
         &mut self,
-        now: Duration,
+        now: Instant,
         verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
         on_way: impl IntoIterator<Item = &'a str>,
         uneven: Option<std::cmp::Ordering>,
@@ -131,7 +131,7 @@ impl Since {
         }
     }
 
-    fn update_failing(&mut self, now: Duration) {
+    fn update_failing(&mut self, now: Instant) {
         let mut failing = Vec::new();
         for (name, (verdict, since)) in &self.verdicts {
             let is_between_starts = *verdict == Verdict::Dead
@@ -146,8 +146,8 @@ impl Since {
 
     /// Updates the ages of live voters that this server does not list. They do not grow while the list cannot
     /// be read: a server that joined just before the quorum was lost stays unlisted until it is back.
-    fn strangers<'a>(&mut self, now: Duration, strangers: Option<impl IntoIterator<Item = &'a str>>) {
-        let passed = now.saturating_sub(std::mem::replace(&mut self.at, now));
+    fn strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
+        let passed = now - std::mem::replace(&mut self.at, now);
         let Some(strangers) = strangers else {
             self.strangers.values_mut().for_each(|since| *since += passed);
             return;
@@ -166,8 +166,8 @@ mod tests {
     fn a_failure_outlasts_the_pauses_of_a_crash_loop_but_not_a_machine_that_was_off() {
         let mut since = Since::default();
         let mut look = |second, verdict| {
-            since.update_verdicts(Duration::from_secs(second), [("a", verdict)], [], None);
-            since.failing.get("a").map(Duration::as_secs)
+            since.update_verdicts(Instant::from_secs(second), [("a", verdict)], [], None);
+            since.failing.get("a").map(|since| since.since_origin().as_secs())
         };
         assert_eq!(look(1, Verdict::Dead), None);
         assert_eq!(look(2, Verdict::Failing), Some(2));
@@ -183,8 +183,8 @@ mod tests {
     fn a_stranger_gets_no_older_while_the_list_of_members_cannot_be_read() {
         let mut watch = Since::default();
         let mut age = |now: u64, strangers: Option<[&str; 1]>| {
-            watch.strangers(Duration::from_secs(now), strangers);
-            now - watch.strangers["d"].as_secs()
+            watch.strangers(Instant::from_secs(now), strangers);
+            now - watch.strangers["d"].since_origin().as_secs()
         };
         assert_eq!(age(100, Some(["d"])), 0);
         assert_eq!(age(104, Some(["d"])), 4);
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn an_age_begins_anew_with_every_other_verdict() {
         let mut watch = Since::default();
-        let at = Duration::from_secs;
+        let at = Instant::from_secs;
         let mut look = |now, verdict, uneven| {
             watch.update_verdicts(at(now), [("a", verdict)], [], uneven);
             let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };

@@ -60,14 +60,13 @@ impl Departures {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
 
     use super::*;
     use crate::decide::heal::Census;
     use crate::decide::tests::{certified, etcd_voter, hears, server, settings, view};
     use crate::founding::testing::id;
     use crate::gossip::{Claim, Role};
-    use crate::types::Known;
+    use crate::types::{Instant, Known};
 
     /// Agent 7 is silent, and server 2 announces these machines.
     fn with_silent_agent(departed: Vec<NodeId>) -> Observed {
@@ -84,9 +83,9 @@ mod tests {
     fn a_silent_machine_is_announced_once_a_later_list_lacks_its_node() {
         let announced = |taken: u64, listed: &str| {
             let names = [listed.to_owned()].into();
-            let census = Census { taken: Duration::from_secs(taken), names, ..Census::default() };
+            let census = Census { taken: Instant::from_secs(taken), names, ..Census::default() };
             let mut heal = HealSeen { census: Some(census.into()), ..HealSeen::default() };
-            heal.since.silent.insert(id(7), Duration::from_secs(50));
+            heal.since.silent.insert(id(7), Instant::from_secs(50));
             Departures::default().announce(&with_silent_agent(Vec::new()), &heal)
         };
 

@@ -8,7 +8,7 @@ use crate::decide::facts::{K3sSeen, UnitSeen, Watch};
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{Known, NodeId, Rule};
+use crate::types::{Instant, Known, NodeId, Rule};
 
 /// Follows the view from tick to tick.
 #[derive(Debug, Clone, Default)]
@@ -17,12 +17,12 @@ pub struct Watcher {
     live: BTreeSet<NodeId>,
     nominee: Option<Ballot>,
     own: Option<Ballot>,
-    last: Duration,
+    last: Instant,
     progress: super::progress::Progress,
 }
 
 impl Watcher {
-    pub fn new(now: Duration) -> Self {
+    pub fn new(now: Instant) -> Self {
         let watch = Watch { settled_since: now, nominee_since: now, started: now, ..Watch::default() };
         Self { watch, last: now, ..Self::default() }
     }
@@ -35,7 +35,7 @@ impl Watcher {
     /// Updates the timers. `dice` spreads the pause after an overtaken ballot.
     pub fn update(
         &mut self,
-        now: Duration,
+        now: Instant,
         view: &PeerView,
         record: &Record,
         k3s: &K3sSeen,
@@ -75,8 +75,8 @@ impl Watcher {
     }
 
     /// Counts the time spent trying to become a server, across discarded data such as a removed learner's.
-    fn tries(&mut self, now: Duration, view: &PeerView, record: &Record, k3s: &K3sSeen) {
-        let passed = now.saturating_sub(std::mem::replace(&mut self.last, now));
+    fn tries(&mut self, now: Instant, view: &PeerView, record: &Record, k3s: &K3sSeen) {
+        let passed = now - std::mem::replace(&mut self.last, now);
         let votes = k3s.votes();
         match &record.data {
             Data::Joining { role: Role::Server, .. } if !votes => {
@@ -112,14 +112,14 @@ mod tests {
         let (view, record) = (PeerView::default(), Record::new("lab"));
         let mut seen = crate::decide::tests::quiet();
         (seen.server_unit, seen.voter) = (Known::Yes(UnitSeen::Starting), Known::Yes(false));
-        let mut watcher = Watcher::new(Duration::ZERO);
+        let mut watcher = Watcher::new(Instant::ZERO);
         let mut at = |seconds, seen: &K3sSeen, wal: &Known<()>| {
-            watcher.update(Duration::from_secs(seconds), &view, &record, seen, wal, 0).voteless_since
+            watcher.update(Instant::from_secs(seconds), &view, &record, seen, wal, 0).voteless_since
         };
         assert_eq!(at(1, &seen, &Known::Absent), None, "it waits to be added");
         assert_eq!(at(40, &seen, &Known::unknown("etcd's log", "unread")), None);
-        assert_eq!(at(41, &seen, &Known::Yes(())), Some(Duration::from_secs(41)));
-        assert_eq!(at(50, &seen, &Known::Yes(())), Some(Duration::from_secs(41)));
+        assert_eq!(at(41, &seen, &Known::Yes(())), Some(Instant::from_secs(41)));
+        assert_eq!(at(50, &seen, &Known::Yes(())), Some(Instant::from_secs(41)));
         seen.voter = Known::Yes(true);
         assert_eq!(at(51, &seen, &Known::Yes(())), None);
     }
@@ -128,7 +128,7 @@ mod tests {
     fn the_last_vote_is_remembered_while_nothing_is_known_of_it() {
         let (view, record) = (PeerView::default(), Record::new("lab"));
         let mut seen = crate::decide::tests::quiet();
-        let mut watcher = Watcher::new(Duration::ZERO);
+        let mut watcher = Watcher::new(Instant::ZERO);
         for (voter, voted) in [
             (Known::unknown("etcd", "no answer"), false),
             (Known::Yes(true), true),
@@ -138,7 +138,7 @@ mod tests {
             (Known::unknown("etcd", "no answer"), false),
         ] {
             seen.voter = voter.clone();
-            let watch = watcher.update(Duration::from_secs(1), &view, &record, &seen, &Known::Yes(()), 0);
+            let watch = watcher.update(Instant::from_secs(1), &view, &record, &seen, &Known::Yes(()), 0);
             assert_eq!(watch.voted, voted, "{voter:?}");
         }
     }
@@ -168,7 +168,7 @@ mod tests {
             },
         );
         let mut seen = crate::decide::tests::quiet();
-        let mut watcher = Watcher::new(Duration::ZERO);
+        let mut watcher = Watcher::new(Instant::ZERO);
         let (up, off) = (UnitSeen::Starting, UnitSeen::Inactive);
         // One row every ten seconds: ledger state, unit, peers, and the expected seconds of trying.
         for (step, (data, unit, view, tried)) in [
@@ -192,15 +192,15 @@ mod tests {
             // The second time that data is moved aside, the machine has given up.
             (record.discarded, record.gave_up) = (u64::from(step > 4), Some(2));
             seen.server_unit = Known::Yes(unit);
-            let now = Duration::from_secs(10 * (step as u64 + 1));
+            let now = Instant::from_secs(10 * (step as u64 + 1));
             let watch = watcher.update(now, view, &record, &seen, &Known::Absent, 0);
             assert_eq!(watch.trying_for.as_secs(), tried, "step {step}");
-            let at = if step < 9 { None } else { Some(Duration::from_secs(100)) };
+            let at = if step < 9 { None } else { Some(Instant::from_secs(100)) };
             assert_eq!(watch.gave_up, at, "step {step}");
         }
         // This does not carry over to another era.
         record.certificate = None;
-        let watch = watcher.update(Duration::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
+        let watch = watcher.update(Instant::from_secs(120), &beside, &record, &seen, &Known::Absent, 0);
         assert_eq!((watch.trying_for, watch.gave_up), (Duration::ZERO, None));
     }
 
@@ -246,11 +246,12 @@ mod tests {
             (&[(4, true, true, None)], 13, 11),
         ];
         let (record, seen) = (Record::new("lab"), crate::decide::tests::quiet());
-        let mut watcher = Watcher::new(Duration::ZERO);
+        let mut watcher = Watcher::new(Instant::ZERO);
         for (step, (nodes, settled, nominee)) in steps.iter().enumerate() {
-            let now = Duration::from_secs(step as u64 + 1);
+            let now = Instant::from_secs(step as u64 + 1);
             let watch = watcher.update(now, &view(nodes), &record, &seen, &Known::Absent, 0);
-            let since = (watch.settled_since.as_secs(), watch.nominee_since.as_secs());
+            let since =
+                (watch.settled_since.since_origin().as_secs(), watch.nominee_since.since_origin().as_secs());
             assert_eq!(since, (*settled, *nominee), "second {}", step + 1);
         }
     }
@@ -262,18 +263,18 @@ mod tests {
         let own = |counter| Some(Proposal { ballot: ballot(counter, 1), certificate: None });
         let (view, seen) = (PeerView::default(), crate::decide::tests::quiet());
         let look = |watcher: &mut Watcher, seconds, record: &Record, dice| {
-            let now = Duration::from_secs(seconds);
+            let now = Instant::from_secs(seconds);
             watcher.update(now, &view, record, &seen, &Known::Absent, dice).retry_at
         };
         for (dice, pause) in [(0, 500), (1_999, 2_499), (2_000, 500)] {
-            let mut watcher = Watcher::new(Duration::ZERO);
+            let mut watcher = Watcher::new(Instant::ZERO);
             let mut record = Record::new("lab");
             record.proposal = own(1);
-            assert_eq!(look(&mut watcher, 1, &record, dice), Duration::ZERO);
+            assert_eq!(look(&mut watcher, 1, &record, dice), Instant::ZERO);
             record.proposal = own(2);
-            assert_eq!(look(&mut watcher, 2, &record, dice), Duration::ZERO);
+            assert_eq!(look(&mut watcher, 2, &record, dice), Instant::ZERO);
             record.proposal = None;
-            let until = Duration::from_millis(3_000 + pause);
+            let until = Instant::from_millis(3_000 + pause);
             assert_eq!(look(&mut watcher, 3, &record, dice), until);
             assert_eq!(look(&mut watcher, 4, &record, dice), until, "once");
             record.proposal = own(3);

@@ -8,7 +8,8 @@ mod progress;
 mod terminated;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+
+use crate::types::Instant;
 
 pub use ages::Since;
 pub use departures::Departures;
@@ -16,7 +17,7 @@ pub use joining::Watcher;
 pub use terminated::TerminatedPollers;
 
 /// Records when each key first appeared, and forgets the keys that are gone.
-fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl IntoIterator<Item = K>) {
+fn follow<K: Ord>(known: &mut BTreeMap<K, Instant>, now: Instant, there: impl IntoIterator<Item = K>) {
     let aged = there.into_iter().map(|key| {
         let since = known.get(&key).copied().unwrap_or(now);
         (key, since)
@@ -25,6 +26,6 @@ fn follow<K: Ord>(known: &mut BTreeMap<K, Duration>, now: Duration, there: impl 
 }
 
 /// Records since when a fact has held.
-pub fn lasts(since: &mut Option<Duration>, now: Duration, holds: bool) {
+pub fn lasts(since: &mut Option<Instant>, now: Instant, holds: bool) {
     *since = holds.then_some(since.unwrap_or(now));
 }

@@ -8,7 +8,7 @@ use crate::decide::facts::{Binary, K3sSeen, UnitSeen, Watch};
 use crate::gossip::PeerView;
 use crate::k3s::damage::DamageSeen;
 use crate::ledger::{Data, Record};
-use crate::types::Known;
+use crate::types::{Instant, Known};
 
 /// A machine that is Ready for less than this has not ended a series of failed joins.
 const SETTLE_PERIOD: Duration = Duration::from_secs(60);
@@ -17,7 +17,7 @@ const SETTLE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
     discarded: Option<u64>,
-    ready_since: Option<Duration>,
+    ready_since: Option<Instant>,
     /// The state of the data, and whether another server serves. A change of either begins a new wait.
     stage: Option<(Discriminant<Data>, bool)>,
     loading: Loading,
@@ -50,7 +50,7 @@ impl Progress {
     pub(super) fn update(
         &mut self,
         watch: &mut Watch,
-        now: Duration,
+        now: Instant,
         view: &PeerView,
         record: &Record,
         k3s: &K3sSeen,
@@ -100,7 +100,7 @@ mod tests {
         for (second, &(discarded, ready)) in (0..).zip(ticks) {
             let record = Record { certificate: Some(certificate(2)), discarded, ..Record::new("lab") };
             let k3s = K3sSeen { ready: Known::Yes(ready), ..quiet() };
-            progress.update(&mut watch, Duration::from_secs(second), &PeerView::default(), &record, &k3s);
+            progress.update(&mut watch, Instant::from_secs(second), &PeerView::default(), &record, &k3s);
         }
         watch
     }
@@ -109,7 +109,7 @@ mod tests {
     fn count_hung_minutes(etcd_mib: u64, copied_mib: impl Iterator<Item = u64>) -> u64 {
         let mut progress = Progress::default();
         let mut watch = Watch::default();
-        let mut now = Duration::ZERO;
+        let mut now = Instant::ZERO;
         let mut k3s = quiet();
         k3s.server_unit = Known::Yes(UnitSeen::Starting);
         k3s.served_ca = Known::unknown("the CA", "no answer");
@@ -136,13 +136,13 @@ mod tests {
     #[test]
     fn only_discards_since_the_agent_started_count() {
         let watch = watched(&[(7, false), (8, false), (9, false), (9, false)]);
-        assert_eq!((watch.failed_joins, watch.discarded_at), (2, Duration::from_secs(2)));
+        assert_eq!((watch.failed_joins, watch.discarded_at), (2, Instant::from_secs(2)));
     }
 
     #[test]
     fn a_moment_of_being_ready_ends_the_wait_but_not_the_series() {
         let watch = watched(&[(0, false), (1, false), (1, true), (1, false), (1, false)]);
-        assert_eq!((watch.failed_joins, watch.stalled_since), (1, Some(Duration::from_secs(3))));
+        assert_eq!((watch.failed_joins, watch.stalled_since), (1, Some(Instant::from_secs(3))));
     }
 
     #[test]

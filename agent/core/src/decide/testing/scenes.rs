@@ -15,7 +15,7 @@ use crate::founding::Certificate;
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Peer, PeerView, Role};
 use crate::ledger::{Data, Record};
-use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeReady, Phase};
+use crate::types::{ClusterId, Datastore, Instant, Known, MemberSeen, NodeReady, Phase};
 
 pub fn address(n: u8) -> IpAddr {
     [10, 0, 0, n].into()
@@ -54,7 +54,7 @@ pub fn quiet() -> K3sSeen {
 pub fn alone(settings: &Settings) -> Observed {
     Observed {
         database: Known::Absent,
-        now: Duration::from_secs(100),
+        now: Instant::from_secs(100),
         fresh_cluster: ClusterId::from_digest(&[9; 32]),
         node: NodeFacts {
             id: id(1),
@@ -71,8 +71,8 @@ pub fn alone(settings: &Settings) -> Observed {
         peers: PeerView::default().into(),
         shared: Arc::new(settings.parameters().into()),
         watch: Watch {
-            started: Duration::from_secs(40),
-            settled_since: Duration::from_secs(40),
+            started: Instant::from_secs(40),
+            settled_since: Instant::from_secs(40),
             ..Watch::default()
         },
         checks: BTreeMap::new(),

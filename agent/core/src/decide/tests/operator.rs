@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::gossip::WantedRole;
+use crate::types::Instant;
 
 /// Node 1, a server that has served, with its data. Its k3s does not run, and node 2 serves.
 fn stopped_server(ours: &Settings) -> Observed {
@@ -29,7 +30,7 @@ fn removed_server(ours: &Settings) -> Observed {
         Rule::K3sRemoved,
         "This node has been removed from the cluster".into(),
     )];
-    seen.watch.out_since = Some(Duration::from_secs(40));
+    seen.watch.out_since = Some(Instant::from_secs(40));
     let (node, datastore) = ("node2".to_owned(), Datastore::Etcd);
     seen.members =
         Known::Yes(vec![MemberSeen { node, learner: false, address: Some(address(2)), datastore }]);
@@ -61,8 +62,8 @@ fn joining_pauses_longer_after_each_failure_and_never_for_good() {
     for (failed_joins, seconds_since, pauses) in
         [(2, 0, false), (3, 14, true), (3, 15, false), (5, 59, true), (900, 599, true), (900, 600, false)]
     {
-        seen.now = Duration::from_secs(1_000 + seconds_since);
-        seen.watch = Watch { failed_joins, discarded_at: Duration::from_secs(1_000), ..seen.watch };
+        seen.now = Instant::from_secs(1_000 + seconds_since);
+        seen.watch = Watch { failed_joins, discarded_at: Instant::from_secs(1_000), ..seen.watch };
         let plan = decide(&seen, &ours);
         let paused = rule(&plan) == "no-progress" && plan.commit.is_none() && plan.acts.is_empty();
         assert_eq!(paused, pauses, "{failed_joins} {seconds_since}: {plan:?}");

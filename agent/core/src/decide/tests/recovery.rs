@@ -9,7 +9,7 @@ use crate::gossip::{NoVote, recovery_signature};
 use crate::identity::NodeKey;
 use crate::k3s::gate::GateLedger;
 use crate::ledger::{Fold, RecoveryStep, Remembered};
-use crate::types::{Datastore, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
+use crate::types::{Datastore, Instant, LogEnd, MemberSeen, NodeReady, Recovery, Rule};
 
 fn recovery(number: u64, survivor: u8) -> Recovery {
     Recovery {
@@ -106,7 +106,7 @@ fn a_request_is_carried_out_only_while_the_quorum_is_lost() {
             heal_of(seen).requests.recover.as_mut().unwrap().destroyed.remove("node2");
         }),
         ("recovery-refused", false, |seen, _| seen.k3s.server_data = Known::unknown("data", "I/O error")),
-        ("recovery-waits-for-gossip", false, |seen, _| seen.watch.started = Duration::from_secs(99)),
+        ("recovery-waits-for-gossip", false, |seen, _| seen.watch.started = Instant::from_secs(99)),
     ];
     for (wanted, done, change) in cases {
         let mut seen = stranded(&ours);
@@ -673,7 +673,7 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
     assert_eq!(alone(&|seen| seen.checks.clear()), "recovery-waits-for-gossip");
     assert_ne!(alone(&|seen| seen.node.address = address(1)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.trouble.clear()), "recovering");
-    assert_ne!(alone(&|seen| seen.watch.started = Duration::from_secs(99)), "recovering");
+    assert_ne!(alone(&|seen| seen.watch.started = Instant::from_secs(99)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.voter = Known::Yes(true)), "recovering");
     assert_ne!(alone(&|seen| hears(seen, server(2, &certificate(1), &ours), &ours)), "recovering");
 }
@@ -910,8 +910,8 @@ impl World {
     fn observed(&self) -> Observed {
         let ours = &self.ours;
         let mut seen = stranded(ours);
-        seen.now = Duration::from_secs(self.now);
-        seen.watch.started = Duration::from_secs(self.started);
+        seen.now = Instant::from_secs(self.now);
+        seen.watch.started = Instant::from_secs(self.started);
         *record(&mut seen) = self.record.clone();
         view(&mut seen).peers.retain(|owner, _| *owner != id(2));
         // The other server receives the decision, starts discarding, and finishes, one step at a time.

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::instant::Instant;
+use muster_core::types::Instant;
+
 use super::peers::Peer;
 use super::{ADVERT_INTERVAL, DOWN_INTERVAL, MacAddress, Verdict};
 
@@ -161,7 +162,7 @@ impl HolderMonitor {
     /// Until when this machine tells the others that the address has a holder. It stops one advert before it gives
     /// the holder up itself, because its last advert still counts if it fails, too.
     pub(super) fn vouches_until(&self) -> Instant {
-        self.proven_at.map_or(Instant::BOOT, |at| at + self.patience() - ADVERT_INTERVAL)
+        self.proven_at.map_or(Instant::ZERO, |at| at + self.patience() - ADVERT_INTERVAL)
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {

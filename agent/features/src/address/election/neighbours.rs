@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
+use muster_core::types::Instant;
+
 use super::MacAddress;
-use super::instant::Instant;
 
 pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);

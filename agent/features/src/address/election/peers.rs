@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use super::instant::Instant;
+use muster_core::types::Instant;
+
 use super::{Advert, DOWN_INTERVAL, MacAddress};
 
 /// More machines than this take no part, so that an advert stays small.
@@ -26,7 +27,7 @@ pub(super) struct Peers {
 
 impl Peers {
     pub(super) fn new(own: IpAddr) -> Self {
-        Self { own, all: Vec::new(), alone_at: Instant::BOOT }
+        Self { own, all: Vec::new(), alone_at: Instant::ZERO }
     }
 
     /// Returns the sender's previous advert.

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use muster_core::types::Instant;
 use serde::{Deserialize, Serialize};
-
-use super::instant::Instant;
 
 /// How long a holder keeps the rank of a working API. This outlasts most elections of etcd.
 const API_GRACE: Duration = Duration::from_secs(8);

@@ -46,13 +46,13 @@ pub struct Machine {
     pub is_held: bool,
     pub is_stranger: bool,
     conditions: Conditions,
-    last_round: Duration,
+    last_round: Instant,
     inbox: Vec<Heard>,
-    answer: Option<(Duration, Answer)>,
+    answer: Option<(Instant, Answer)>,
     pub cache: Option<usize>,
-    looked_up_at: Duration,
+    looked_up_at: Instant,
     /// When it sent ARP in the last second.
-    frames: VecDeque<Duration>,
+    frames: VecDeque<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -74,7 +74,7 @@ pub struct Switch {
     pub loses_every: usize,
     pub arp: Arp,
     adverts: usize,
-    now: Duration,
+    now: Instant,
     watched: Watched,
 }
 
@@ -91,7 +91,7 @@ impl Switch {
             loses_every: usize::MAX,
             adverts: 0,
             arp,
-            now: 100 * SECOND,
+            now: Instant::from_secs(100),
             watched: Watched::default(),
         };
         for index in 0..count {

@@ -414,9 +414,9 @@ fn keepalived_takes_the_address_only_from_a_lower_rank_and_breaks_a_tie_itself()
 fn an_advert_keeps_its_format_and_counts_only_for_its_address() {
     let text = br#"["10.0.0.100",{"from":{"node":"10.0.0.1","card":[2,0,0,0,0,1],"is_delegated":false},"rank":47,
         "holds":true,"successor":null,"sees_holder":true,"hears":[],"was_alone":true,"verdict":null,"later":1}]"#;
-    let mut election = Election::new(Duration::ZERO, identity(1), true);
+    let mut election = Election::new(Instant::ZERO, identity(1), true);
     election.decide(
-        Duration::ZERO,
+        Instant::ZERO,
         Conditions { fitness: Some(SERVING), ..Conditions::default() },
         true,
         Vec::new(),

@@ -3,7 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use super::instant::Instant;
+use muster_core::types::Instant;
+
 use super::{
     ADVERT_INTERVAL, Advert, CHECK_TIMEOUT, DOWN_INTERVAL, Election, HANDOVER_TIMEOUT, MEMBER_DEFERRAL,
     SKEW_TIME, STRANGER_DEFERRAL, State,

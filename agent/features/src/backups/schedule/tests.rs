@@ -5,7 +5,7 @@ use muster_core::decide::Observed;
 use muster_core::founding::testing::{certificate, id};
 use muster_core::gossip::{BackupData, Claim};
 use muster_core::ledger::Data;
-use muster_core::types::{Known, Recovery};
+use muster_core::types::{Instant, Known, Recovery};
 
 use super::*;
 use crate::backups::BackupStep;
@@ -134,8 +134,8 @@ fn one_machine_tries_a_backup_every_week_and_the_next_one_steps_in() {
 /// The only server of its cluster. It has served for long, and has a backup of this age.
 fn serving(newest: Option<i64>) -> Observed {
     let mut seen = alone(&settings(&[]));
-    seen.now = Duration::from_secs(10_000);
-    facts_of::<Backups>(&mut seen).serving_since = Some(Duration::ZERO);
+    seen.now = Instant::from_secs(10_000);
+    facts_of::<Backups>(&mut seen).serving_since = Some(Instant::ZERO);
     (seen.k3s.voter, seen.k3s.api) = (Known::Yes(true), Known::Yes(true));
     record(&mut seen).certificate = Some(certificate(1));
     record(&mut seen).data = Data::Member { role: Role::Server, cluster: certificate(1).cluster_id.clone() };

@@ -2,8 +2,8 @@ use super::*;
 
 /// The second of the verdict, and whether the program passed.
 fn verdict(status: impl Fn(i64) -> TrialStatus<'static>) -> Option<(i64, bool)> {
-    let mut trial = MusterTrial::new(Duration::ZERO, status(-1));
-    (0..999).find_map(|at| Some((at, trial.observe(Duration::from_secs(at as u64), status(at))?.is_ok())))
+    let mut trial = MusterTrial::new(Instant::ZERO, status(-1));
+    (0..999).find_map(|at| Some((at, trial.observe(Instant::from_secs(at as u64), status(at))?.is_ok())))
 }
 
 #[test]

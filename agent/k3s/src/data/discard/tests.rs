@@ -248,7 +248,7 @@ fn a_failure_is_tried_more_and_more_seldom_and_leaves_no_directory() {
     let refused = Rename { to: refused.from.join("db/new/one/server"), ..refused };
     assert!(perform(&[refused]).is_err());
     assert!(!paths.data_dir.join("server/db/new").exists());
-    let mut now = Duration::ZERO;
+    let mut now = Instant::ZERO;
     let mut pauses = Vec::new();
     for _ in 0..8 {
         assert!(aside.waits(now).is_none());

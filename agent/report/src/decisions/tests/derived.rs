@@ -6,7 +6,7 @@ use muster_core::founding::testing::{ballot, certificate, id};
 use muster_core::founding::{Accepted, Annulment, Proposal};
 use muster_core::gossip::Role;
 use muster_core::ledger::{Data, Record, Remembered};
-use muster_core::types::{NodeId, Phase, Rule, Why};
+use muster_core::types::{Instant, NodeId, Phase, Rule, Why};
 
 use crate::decisions::derive::{DecisionFilter, of_record, of_start};
 use crate::decisions::{Decision, Kind};
@@ -190,8 +190,8 @@ fn report(phase: Phase, rule: &'static str, done: &[(Act, Outcome)]) -> Report {
     Report { plan, done: done.to_vec() }
 }
 
-fn at(seconds: u64) -> Duration {
-    Duration::from_secs(seconds)
+fn at(seconds: u64) -> Instant {
+    Instant::from_secs(seconds)
 }
 
 fn removal() -> Act {
@@ -310,7 +310,7 @@ fn what_is_not_done_about_others_is_told_when_it_comes_up() {
     };
     let mut filter = DecisionFilter::default();
     let mut after = |seconds, others: &[&'static str]| {
-        rules(&filter.after(Duration::from_secs(seconds), "node1", &with(others)))
+        rules(&filter.after(Instant::from_secs(seconds), "node1", &with(others)))
     };
     let refusal = |rule: &str| vec![(Kind::Refusal, rule.to_owned())];
     after(1, &[]);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use hyper::header::AUTHORIZATION;
 use hyper::{Request, Response, StatusCode};
-use muster_core::types::lock;
+use muster_core::types::{Instant, lock};
 
 use super::serve::{Body, response};
 use super::{Http, HttpRequest};
@@ -22,7 +22,7 @@ const COUNTS: (Duration, usize) = (Duration::from_secs(60), 64);
 
 /// The challenges that are valid now.
 #[derive(Debug, Default)]
-pub struct Challenges(Mutex<VecDeque<(Duration, String)>>);
+pub struct Challenges(Mutex<VecDeque<(Instant, String)>>);
 
 impl Challenges {
     /// Returns the challenge that a request answers, if it is valid and the proof is correct. Each challenge
@@ -33,7 +33,7 @@ impl Challenges {
         let mut open = lock(&self.0);
         let place = open.iter().position(|(_, one)| one == challenge)?;
         let (at, challenge) = open.remove(place)?;
-        let counts = clock::since_boot().saturating_sub(at) < COUNTS.0;
+        let counts = clock::now() - at < COUNTS.0;
         (counts && proves(&challenge, proof)).then_some(challenge)
     }
 
@@ -47,7 +47,7 @@ impl Challenges {
         if open.len() >= COUNTS.1 {
             open.pop_front();
         }
-        open.push_back((clock::since_boot(), challenge.clone()));
+        open.push_back((clock::now(), challenge.clone()));
         response(StatusCode::UNAUTHORIZED, challenge)
     }
 }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use muster_core::types::Known;
+use muster_core::types::{Instant, Known};
 
 use crate::edge::clock;
 
@@ -131,7 +131,7 @@ fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<P
 struct Socket {
     socket: UdpSocket,
     v6: bool,
-    begun: Duration,
+    begun: Instant,
 }
 
 impl Socket {
@@ -151,7 +151,7 @@ impl Socket {
             return Err(std::io::Error::last_os_error());
         }
         socket.connect(to)?;
-        Ok(Self { socket, v6, begun: clock::since_boot() })
+        Ok(Self { socket, v6, begun: clock::now() })
     }
 
     fn names(v6: bool, four: libc::c_int, six: libc::c_int) -> (libc::c_int, libc::c_int) {
@@ -207,7 +207,7 @@ impl PathProbe for Socket {
     }
 
     fn is_late(&self) -> bool {
-        clock::since_boot().saturating_sub(self.begun) > SEARCH_TIMEOUT
+        clock::now() - self.begun > SEARCH_TIMEOUT
     }
 }
 

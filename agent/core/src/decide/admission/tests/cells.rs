@@ -13,7 +13,7 @@ use crate::decide::tests::{etcd_voter, pause, record};
 use crate::feature::Guard;
 use crate::k3s::damage::DamagedFile;
 use crate::order::check::removal::SilentNode;
-use crate::types::{NodeReady, QueueEntry, QueueState};
+use crate::types::{Instant, NodeReady, QueueEntry, QueueState};
 
 thread_local! {
     /// The cells that differ from the table in this test.
@@ -98,7 +98,7 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             record(seen).data =
                 Data::Recovering { cluster, number: 1, attempt: 1, step: RecoveryStep::Starting };
         }
-        Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Duration::ZERO)].into(),
+        Hazard::Split => heal_of(seen).since.strangers = [("node9".to_owned(), Instant::ZERO)].into(),
         Hazard::Busy => {
             let is_reboot = operation == Operation::Reboot;
             let operation = if is_reboot { Planned::Revision } else { Planned::Reboot };

@@ -15,7 +15,7 @@ use crate::decide::tests::{
 };
 use crate::founding::testing::id;
 use crate::gossip::{Ask, Claim};
-use crate::types::{Datastore, MemberSeen, NodeReady};
+use crate::types::{Datastore, Instant, MemberSeen, NodeReady};
 
 fn listed(n: u8, at: u8) -> MemberSeen {
     MemberSeen {
@@ -211,7 +211,7 @@ fn a_machine_whose_node_was_deleted_restarts_k3s_which_registers_it_again() {
         decide(seen, &ours).acts.contains(&Act::Restart { role: Role::Server, next: false })
     };
     assert!(!restarts(&seen), "unknown is not gone");
-    let ago = |seen: &Observed, seconds| Some(seen.now.saturating_sub(Duration::from_secs(seconds)));
+    let ago = |seen: &Observed, seconds| Some(seen.now - Duration::from_secs(seconds));
     seen.now += Duration::from_secs(1_000);
     heal_of(&mut seen).since.nodeless = ago(&seen, 59);
     assert!(!restarts(&seen));
@@ -559,7 +559,7 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
         (Known::Absent, None, true),
     ] {
         seen.k3s.ready = ready;
-        seen.now = Duration::from_secs(500);
+        seen.now = Instant::from_secs(500);
         heal_of(&mut seen).since.unheard = asked.map(|asked| seen.now - Duration::from_secs(asked));
         let plan = decide(&seen, &ours);
         assert_eq!(discards(&plan), goes, "{asked:?}");
@@ -575,7 +575,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     let (mut seen, _) = healer(&ours);
     heal_of(&mut seen).requests.leave = Some(LeaveRequest::new("workshop"));
     seen.k3s.members = Known::Yes(vec![listed(1, 1), listed(2, 2)]);
-    let at = Duration::from_secs;
+    let at = Instant::from_secs;
     let no_answer = || Known::unknown("this node's Node", "no answer");
     let nodes = seen.heal.nodes.clone();
     let unread = Known::unknown("the Nodes", "no answer");
@@ -656,7 +656,7 @@ fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
     view(&mut seen).peers.remove(&id(3));
     view(&mut seen).peers.get_mut(&id(2)).unwrap().live = false;
     let mut outcome = |silent, stalled, now| {
-        let at = std::time::Duration::from_secs;
+        let at = Instant::from_secs;
         heal_of(&mut seen).since.silent.insert(id(2), at(silent));
         (seen.watch.stalled_since, seen.now) = (Some(at(stalled)), at(now));
         rule(&decide(&seen, &ours)) == "quorum-lost"
@@ -669,7 +669,7 @@ fn a_voter_that_failed_before_it_was_listed_is_missed_too() {
 #[test]
 fn a_recovery_counts_the_same_voters_as_the_report_of_a_lost_quorum() {
     use crate::decide::recover::{lost::NotLost, outlook};
-    let at = std::time::Duration::from_secs;
+    let at = Instant::from_secs;
     let ours = settings(&[]);
     let (mut seen, born) = stopped_server(&ours);
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
@@ -736,11 +736,8 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
     if let Known::Yes(nodes) = &mut heal_of(&mut seen).nodes {
         nodes[2].ready = Known::Yes(NodeReady::NotReady);
     }
-    heal_of(&mut seen)
-        .since
-        .verdicts
-        .insert("node3".into(), (heal::Verdict::Dead, std::time::Duration::ZERO));
-    seen.now = std::time::Duration::from_secs(1_000);
+    heal_of(&mut seen).since.verdicts.insert("node3".into(), (heal::Verdict::Dead, Instant::ZERO));
+    seen.now = Instant::from_secs(1_000);
     let heals = |seen: &Observed| {
         decide(seen, &ours)
             .acts
@@ -748,8 +745,7 @@ fn only_the_holder_of_the_lease_heals_and_only_while_it_holds_it() {
             .any(|act| matches!(act, Act::Heal { remedy: Remedy::RemoveMember { .. }, .. }))
     };
     let hold = |seen: &mut Observed, until: Option<u64>| {
-        heal_of(seen).lease =
-            Known::Yes(Holder { id: "x".into(), until: until.map(std::time::Duration::from_secs) });
+        heal_of(seen).lease = Known::Yes(Holder { id: "x".into(), until: until.map(Instant::from_secs) });
     };
     hold(&mut seen, Some(1_001));
     assert!(heals(&seen));

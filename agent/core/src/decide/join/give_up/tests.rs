@@ -6,7 +6,7 @@ use crate::decide::{Plan, UnitSeen, decide};
 use crate::gossip::Role;
 use crate::ledger::Data;
 use crate::types::Known;
-use crate::types::{Datastore, MemberSeen};
+use crate::types::{Datastore, Instant, MemberSeen};
 
 fn listed(node: &str, learner: bool, at: u8) -> MemberSeen {
     MemberSeen { node: node.into(), learner, address: Some(address(at)), datastore: Datastore::Etcd }
@@ -107,7 +107,7 @@ fn who_gave_up_is_an_agent_and_no_spare_for_a_while() {
     record(&mut seen).data = Data::None;
     record(&mut seen).discarded = 1;
     seen.members = Known::Yes(vec![listed("node2", false, 2)]);
-    seen.now = Duration::from_secs(2_000);
+    seen.now = Instant::from_secs(2_000);
     let role = |seen: &Observed| match &decide(seen, &ours).commit.map(|record| record.data) {
         Some(Data::Joining { role, .. }) => Some(*role),
         _ => None,
