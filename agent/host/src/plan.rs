@@ -26,6 +26,7 @@ mod metadata;
 mod modules;
 mod networks;
 mod node_networks;
+mod pod_network;
 mod runtime;
 mod shadowed_ports;
 mod step;

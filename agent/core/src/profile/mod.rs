@@ -152,6 +152,8 @@ pub enum Check {
     NetworkOverlap,
     /// No other route into those networks.
     NetworkRoutes,
+    /// No network manager or VPN has taken over the interfaces or routes of pods.
+    PodNetwork,
     /// A host name that can be a node name, or a configured node name.
     HostName,
     /// At least this much memory, in MiB.
@@ -355,6 +357,7 @@ impl Check {
                 "`/proc/net/route`, `/proc/net/ipv6_route`; blocks only without `node-ip` and `interface`".into()
             }
             Check::NetworkOverlap => "own addresses and networks, gateway, name servers, and addresses in the settings".into(),
+            Check::PodNetwork => "with flannel: the ports of `cni0`, and the route that the kernel chooses to pods".into(),
             Check::NetworkRoutes => "routes that flannel did not create".into(),
             Check::HostName => {
                 "not `localhost`, and a name that Kubernetes takes; met by a configured `node-name`".into()

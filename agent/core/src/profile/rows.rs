@@ -277,6 +277,13 @@ pub const ROWS: &[Row] = &[
         "a Docker bridge or a VPN inside the pod or service network competes with the cluster's routes",
     ),
     needed(
+        "network.pods",
+        check(PodNetwork),
+        K3s,
+        Everything,
+        "pods lose their network if a network manager takes their interfaces, or a VPN's routing rule their packets",
+    ),
+    needed(
         "flannel-iface",
         check(FlannelInterface),
         K3s,

@@ -8,7 +8,7 @@ use muster_core::types::{Known, Rule};
 
 use super::{
     AS_ROOT, HostVerdict, HostWanted, RowResult, machine, measured, minor, minor_and_patch, modules,
-    networks, runtime, shadowed_ports,
+    networks, pod_network, runtime, shadowed_ports,
 };
 use crate::facts::network::all_reach_pods;
 use crate::{Cgroups, FileFacts, HostFacts, Listener, LiveFacts};
@@ -60,6 +60,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::DefaultRoute => Some(default_route(live?, wanted)),
         Check::NetworkOverlap => networks::overlap(live?, wanted),
         Check::NetworkRoutes => networks::routes(live?, wanted),
+        Check::PodNetwork => pod_network::judge(live?, wanted),
         Check::HostName => Some(host_name(live?, wanted)),
         Check::Memory(least) => Some(memory(live?, least)),
         Check::ServerMemory => Some(memory(live?, wanted.limits.min_memory_mib)),

@@ -24,7 +24,7 @@ const SPARE_SERVICE_NETWORKS: [&str; 3] = ["10.53.0.0/16", "172.29.0.0/16", "fd5
 /// The cluster's networks, and the addresses in the settings that must lie outside them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNetworks {
-    pods: Vec<IpNet>,
+    pub(super) pods: Vec<IpNet>,
     services: Vec<IpNet>,
     /// The cluster's DNS service. A host may use it as a name server on purpose.
     dns: Vec<IpAddr>,
@@ -134,12 +134,12 @@ pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option
     Some(if missing.iter().all(Option::is_some) { judged } else { judged.harmless() })
 }
 
-fn has_flannel(wanted: &HostWanted) -> bool {
+pub(super) fn has_flannel(wanted: &HostWanted) -> bool {
     wanted.flannel_backend != "none"
 }
 
 /// Whether an interface belongs to a cluster's own networking, perhaps that of an earlier k3s.
-fn is_of_cluster(interface: &str) -> bool {
+pub(super) fn is_of_cluster(interface: &str) -> bool {
     let among = |prefixes: &[&str]| prefixes.iter().any(|prefix| interface.starts_with(prefix));
     among(&PLUGIN_INTERFACES)
         || matches!(kind_of(interface), LinkKind::Container | LinkKind::Loopback) && !among(&FOREIGN_BRIDGES)

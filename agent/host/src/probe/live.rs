@@ -81,6 +81,8 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         clock: Known::Yes(clock::wall_seconds()),
         cgroups: cgroups(tree),
         command_line_file: command_line_file(tree),
+        are_pods_detached: are_pods_detached(tree),
+        sources_toward_pods: sources_toward_pods(tree, &routes4),
         route4: default_route(&routes4),
         route6: default_route(&routes6),
         routes: match (routes4, routes6) {
@@ -146,6 +148,27 @@ fn vxlan_peers(tree: &Tree) -> Known<Vec<IpAddr>> {
         return Known::Absent;
     }
     Known::of_result("flannel's peers", vxlan::list_peers())
+}
+
+/// The plug-in `bridge` names a pod's interface `veth` and eight digits, and attaches it a moment later.
+fn are_pods_detached(tree: &Tree) -> bool {
+    let names =
+        tree.names("/sys/class/net").assume_absent("it is reported only on proof").unwrap_or_default();
+    let of_pods = Vec::from_iter(names.iter().filter(|name| name.starts_with("veth") && name.len() == 12));
+
+    names.iter().any(|name| name == "cni0")
+        && !of_pods.is_empty()
+        && of_pods.iter().all(|name| tree.there(&format!("/sys/class/net/{name}/master")).is_absent())
+}
+
+/// `routes` has only the main table. The kernel's own choice also follows the routing rules.
+fn sources_toward_pods(tree: &Tree, routes: &Known<Vec<Route>>) -> Vec<IpAddr> {
+    if tree.root() != Path::new("/") {
+        return Vec::new();
+    }
+    let to_pods = routes.yes().into_iter().flatten().filter(|route| is_bridge_of_pods(&route.interface));
+    let pods = to_pods.filter_map(|route| route.destination.hosts().next_back());
+    pods.filter_map(|pod| netif::source_toward((pod, 9).into())).collect()
 }
 
 fn flatten<T>(known: Known<Option<T>>) -> Known<T> {

@@ -1,0 +1,87 @@
+//! Finds the programs of the host that have taken over the interfaces or the routes of pods.
+
+use super::networks::{has_flannel, is_of_cluster};
+use super::{HostWanted, RowResult};
+use crate::LiveFacts;
+
+pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
+    if !has_flannel(wanted) {
+        return None;
+    }
+    if live.are_pods_detached {
+        return Some(RowResult::missing(
+            "a network manager has taken the pods' interfaces (veth*) off their bridge cni0",
+            "exclude veth*, cni* and flannel* from it, then reboot. ConnMan: add veth,cni,flannel to \
+             NetworkInterfaceBlacklist in /etc/connman/main.conf. systemd-networkd: add Name=!veth* cni* flannel* to \
+             [Match] in the file that networkctl status cni0 shows",
+        ));
+    }
+
+    // While a bridge has no pod, the kernel may prefer the default route.
+    let diverted = live.addresses.yes()?.iter().find(|address| {
+        live.sources_toward_pods.contains(&address.ip)
+            && !is_of_cluster(&address.interface)
+            && live.route4.yes() != Some(&address.interface)
+    })?;
+    let pods = wanted.networks.pods.iter().find(|network| network.addr().is_ipv4())?;
+    Some(RowResult::missing(
+        format!("a routing rule sends the packets for pods to {}, as a VPN's does", diverted.interface),
+        format!(
+            "exclude the pod network from the VPN, or run this at every boot: ip rule add to {pods} lookup main priority 100"
+        ),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::testing::settings;
+    use muster_core::types::Known;
+    use muster_sys::edge::net::netif::Address;
+
+    use super::*;
+    use crate::testing::{copy_of, put};
+    use crate::{HostFacts, Scope, Tree, plan, probe_as};
+
+    const VM: &str = "debian-12.cloud-vm.by-hand";
+
+    fn find_advice(facts: &HostFacts, backend: &str) -> Option<String> {
+        let wanted =
+            HostWanted { flannel_backend: backend.into(), ..HostWanted::of(&settings(&[]), true, true) };
+        let finding = plan(facts, &wanted).findings.into_iter().find(|finding| finding.row == "network.pods");
+        finding.map(|finding| finding.why.next.to_string())
+    }
+
+    #[test]
+    fn pods_are_detached_only_if_their_bridge_has_lost_them_all() {
+        for (files, is_reported) in [
+            (&["cni0/mtu", "veth12ab34cd/mtu"][..], true),
+            (&["cni0/mtu", "veth12ab34cd/mtu", "veth56ef78ab/master"], false),
+            (&["cni0/mtu", "veth0/mtu"], false),
+            (&["veth12ab34cd/mtu"], false),
+        ] {
+            let tree = copy_of(VM);
+            for file in files {
+                put(tree.path(), &format!("/sys/class/net/{file}"), "1450\n");
+            }
+            let facts = probe_as(&Tree::new(tree.path()), Scope::Live);
+
+            assert_eq!(find_advice(&facts, "vxlan").is_some(), is_reported, "{files:?}");
+            assert_eq!(find_advice(&facts, "none"), None);
+        }
+    }
+
+    #[test]
+    fn only_a_way_through_a_foreign_interface_is_diverted() {
+        for (interface, is_reported) in [("tailscale0", true), ("flannel.1", false), ("eth0", false)] {
+            let mut facts = probe_as(&Tree::new(copy_of(VM).path()), Scope::Live);
+            let live = facts.live.as_mut().unwrap();
+            let ip = [100, 64, 0, 5].into();
+            live.route4 = Known::Yes("eth0".into());
+            live.addresses = Known::Yes(vec![Address { interface: interface.into(), ip, prefix: 32 }]);
+            live.sources_toward_pods = vec![ip];
+
+            let advice = find_advice(&facts, "vxlan").unwrap_or_default();
+            assert_eq!(advice.contains("ip rule add to 10.42.0.0/16"), is_reported, "{interface}");
+        }
+    }
+}
