@@ -405,11 +405,12 @@ pub const ROWS: &[Row] = &[
         Advice,
         "two machines with the same hardware address in one network lose packets",
     ),
-    wished(
+    needed(
         "ipv6.accept-ra",
         check(RouterAdvertisements),
-        Advice,
-        "k3s switches IPv6 forwarding on, and a forwarding host drops a default route learned from advertisements unless accept_ra is 2",
+        K3s,
+        Everything,
+        "in a cluster with IPv6, k3s switches IPv6 forwarding on, and a forwarding host drops a default route learned from advertisements unless accept_ra is 2",
     ),
     wished(
         "ipv4.rp-filter",

@@ -84,7 +84,7 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
         Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
         Check::ShadowedPorts => shadowed_ports::judge(live?, wanted),
         Check::GossipPort => Some(free(Protocol::Udp, wanted.gossip_port?, live?, wanted)),
-        Check::RouterAdvertisements => advertisements(live?),
+        Check::RouterAdvertisements => advertisements(live.filter(|_| wanted.ipv6)?),
         Check::ReversePath => reverse_path(live?, wanted),
         Check::NameServers => name_servers(live?, wanted),
         Check::Selinux => selinux(files, live?, wanted),
@@ -312,10 +312,12 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
         None => RowResult::ok("accept_ra is 2"),
         Some((interface, accept)) => RowResult::missing(
             format!(
-                "{interface} learns its default route by advertisement and has accept_ra {}",
+                "{interface} learns its default route by advertisement and has accept_ra {}, so k3s would remove it",
                 accept.trim()
             ),
-            format!("set net.ipv6.conf.{interface}.accept_ra = 2, or a static route"),
+            format!(
+                "set net.ipv6.conf.{interface}.accept_ra = 2 now and in the network's configuration, or use a static route"
+            ),
         ),
     })
 }

@@ -111,12 +111,15 @@ fn ipv6_forwarding_is_asked_for_by_ipv6_and_waits_until_the_default_route_would_
     assert!(verdict == HostVerdict::Missing && detail.contains("would drop the default route"), "{detail}");
     let (verdict, detail) = row_of(&judged, "ipv6.accept-ra").unwrap();
     assert_eq!(verdict, HostVerdict::Missing);
-    assert_eq!(detail, format!("{interface} learns its default route by advertisement and has accept_ra 1"));
+    assert!(detail.starts_with(&format!("{interface} learns its default route")), "{detail}");
+    assert_eq!(judged.blocks(), muster_core::profile::Blocks::Everything);
+    assert_eq!(row_of(&plan_of(root, &wanted()), "ipv6.accept-ra"), None, "an IPv4 cluster keeps the route");
 
     put(root, &accept, "2\n");
     let judged = plan_of(root, &six);
     assert!(sets(&judged) && written(&judged, SYSCTL_FILE).contains(line));
     assert_eq!(row_of(&judged, "ipv6.accept-ra"), Some((HostVerdict::Ok, "accept_ra is 2".to_owned())));
+    assert_eq!(judged.blocks(), muster_core::profile::Blocks::Nothing);
 }
 
 #[test]
