@@ -1,17 +1,20 @@
 //! Finds the addresses that a machine probes to test the pods' network. No list here grows with the cluster.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
 use muster_features::pod_tests::network::{Policies, Target};
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::objects::Object;
 use super::objects::pod::Pod;
 use super::{KubeError, KubeReader};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods?resourceVersion=0";
+const UNSCHEDULED_PODS: &str = "/api/v1/namespaces/kube-system/pods?fieldSelector=spec.nodeName%3D&limit=50";
 const API_SERVICE: &str = "/api/v1/namespaces/default/services/kubernetes";
 const DNS_SERVICE: &str = "/api/v1/namespaces/kube-system/services/kube-dns";
 const DNS_ENDPOINTS: &str = "/api/v1/namespaces/kube-system/endpoints/kube-dns";
@@ -85,6 +88,19 @@ fn is_restarted_dns(pod: &Pod) -> bool {
         && pod.status.container_statuses.iter().any(|container| container.restarts > 0)
 }
 
+/// The namespace and the name of the Service for which ServiceLB runs this pod.
+fn find_service_of(pod: &Pod) -> Option<(String, String)> {
+    let label =
+        |key: &str| pod.metadata.label(&format!("svccontroller.k3s.cattle.io/{key}")).map(url_encoded);
+    label("svcnamespace").zip(label("svcname"))
+}
+
+/// The scheduler says this only in the text of the condition.
+fn lacks_free_port(pod: &Pod) -> bool {
+    let message = pod.status.conditions.find("PodScheduled").and_then(|one| one.message.as_ref());
+    message.is_some_and(|message| message.contains("free ports"))
+}
+
 fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip?.parse().ok()?, port))
 }
@@ -130,11 +146,7 @@ impl KubeReader<'_> {
             pod.status.container_statuses.iter().any(|container| WEB_CONTAINERS.contains(&&*container.name))
         };
         let Some(pod) = list_steady_pods(pods).find(has_web_port) else { return Ok(None) };
-        let label =
-            |key: &str| pod.metadata.label(&format!("svccontroller.k3s.cattle.io/{key}")).map(url_encoded);
-        let (Some(namespace), Some(name)) = (label("svcnamespace"), label("svcname")) else {
-            return Ok(None);
-        };
+        let Some((namespace, name)) = find_service_of(pod) else { return Ok(None) };
 
         let service = self.find_object(&format!("/api/v1/namespaces/{namespace}/services/{name}")).await?;
         let endpoints =
@@ -170,6 +182,24 @@ impl KubeReader<'_> {
     async fn find_service_address(&self, path: &str, port: u16) -> Result<Option<SocketAddr>, KubeError> {
         let service: Option<Object<ServiceSpec>> = self.find_object(path).await?;
         Ok(service.and_then(|service| parse_address(service.spec.address.as_deref(), port)))
+    }
+
+    /// A LoadBalancer Service that has no address because other pods have its port. One with an address is served
+    /// by other nodes, or by another load balancer.
+    pub async fn find_portless_service(&self) -> Result<Option<(Target, SocketAddr)>, KubeError> {
+        let pods: Vec<Pod> = self.read_items(UNSCHEDULED_PODS).await?;
+        let services: BTreeSet<_> =
+            pods.iter().filter(|pod| lacks_free_port(pod)).filter_map(find_service_of).collect();
+
+        for (namespace, name) in services {
+            let path = format!("/api/v1/namespaces/{namespace}/services/{name}");
+            let Some(service) = self.find_object::<Value>(&path).await? else { continue };
+            if service["status"]["loadBalancer"]["ingress"][0].is_null() {
+                let address = parse_address(service["spec"]["clusterIP"].as_str(), 0);
+                return Ok(address.map(|at| (Target::PortlessService(format!("{namespace}/{name}")), at)));
+            }
+        }
+        Ok(None)
     }
 
     pub async fn find_network_targets(
@@ -259,6 +289,19 @@ mod tests {
             let status = json!({ "containerStatuses": [{ "restartCount": restarts }] });
             let pod = stored(json!({ "metadata": { "labels": { "k8s-app": app } }, "status": status }));
             assert_eq!(is_restarted_dns(&pod), is_target);
+        }
+    }
+
+    #[test]
+    fn a_taken_port_is_told_from_other_reasons_not_to_schedule() {
+        for (reason, is_taken) in
+            [("didn't have free ports for the requested pod ports", true), ("Too many pods", false)]
+        {
+            let scheduled = json!({ "type": "PodScheduled", "status": "False", "message": format!("1 node(s) {reason}") });
+            assert_eq!(
+                lacks_free_port(&stored(json!({ "status": { "conditions": [scheduled] } }))),
+                is_taken
+            );
         }
     }
 

@@ -41,6 +41,8 @@ pub enum Target {
     OutsideNames,
     /// An outside name below this search domain of the pods.
     SearchDomain(String),
+    /// This LoadBalancer Service, whose port other pods have. It is a failure without a probe.
+    PortlessService(String),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +73,7 @@ impl Round {
     pub fn list_failures(&self) -> impl Iterator<Item = &ProbeResult> {
         let may_not_leave = self.policies.egress && self.source.is_some();
         let is_excused = move |target: &Target| match target {
+            Target::PortlessService(_) => false,
             Target::Service => may_not_leave,
             Target::Machine(_) | Target::Dns | Target::HostDns => may_not_leave || self.policies.ingress,
             // CoreDNS and ServiceLB's pods must leave for these.
@@ -228,6 +231,7 @@ fn describe_fault(
         Target::SearchDomain(domain) => {
             format!("pods resolve outside names wrongly, because they try the search domain {domain} first")
         }
+        Target::PortlessService(name) => format!("the LoadBalancer Service {name} gets no address"),
     };
 
     let failure = brief(&format!("{what} ({})", first.error.as_deref().unwrap_or_default()));
@@ -238,8 +242,8 @@ fn describe_fault(
 fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
     let checks = match target {
         Target::Service => {
-            "check that the firewall allows the networks of pods and Services, that IP forwarding \
-                            is on, and what kube-proxy says in k3s's log. To check the host: muster doctor"
+            "run muster doctor, which checks the firewall, IP forwarding, and whether a VPN or a network manager \
+             interferes with pods. Then read what kube-proxy says in k3s's log"
                 .to_owned()
         }
         Target::Machine(name) => {
@@ -249,9 +253,9 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                 _ => "packets with the addresses of pods",
             };
             format!(
-                "allow {traffic} between this machine and {name}, in both firewalls and in the network between \
-                 them. If ip route on either lacks the other's pods, restart k3s there. To check firewall and \
-                 forwarding, run on both: muster doctor"
+                "run muster doctor here and on {name}. Both firewalls, and the network between them, must allow \
+                 {traffic}. If they do, another program may have changed flannel's interface or routes: restart k3s on \
+                 one machine, then on the other"
             )
         }
         Target::HostDns => "some kernels and network drivers give these packets a wrong checksum in the tunnel. To \
@@ -273,6 +277,11 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
         Target::SearchDomain(_) => {
             return "remove that domain from this machine's search list. Or copy resolv.conf without it, and set \
                     resolv-conf to that file in k3s.server-config and k3s.agent-config. Then restart the pods"
+                .to_owned();
+        }
+        Target::PortlessService(_) => {
+            return "give it another port, or publish it with an Ingress. ServiceLB can give each port of a node to \
+                    one Service only, and Traefik has 80 and 443. To see the others: kubectl get services -A"
                 .to_owned();
         }
         Target::OutsideNames => {

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use muster_core::k3s::K3sRole;
 use muster_core::types::Instant;
 use muster_features::pod_tests::network::{ProbeResult, Round, Target};
 use muster_k3s::service::network_probe::{self, NetworkProbe};
@@ -60,6 +61,9 @@ impl Prober {
         let mut targets = api.find_network_targets(&controller, &self.node, &peers).await?;
         if targets.addresses.iter().any(|(target, _)| *target == Target::OwnIngress) {
             targets.addresses.extend(floating.map(|at| (Target::FloatingIngress, SocketAddr::new(at, 80))));
+        }
+        if self.reader.role == K3sRole::Server {
+            targets.addresses.extend(api.find_portless_service().await?);
         }
 
         // On a new machine, and in a new cluster, more pods are about to start.
@@ -122,6 +126,11 @@ impl Prober {
                 Target::OutsideNames => NetworkProbe::ResolveRoot(address),
                 Target::SearchDomain(domain) => {
                     NetworkProbe::Search { server: address, domain: domain.clone() }
+                }
+                Target::PortlessService(_) => {
+                    let error = Some("another pod has its port on the nodes".to_owned());
+                    results.push(ProbeResult { target, address, error });
+                    continue;
                 }
                 Target::OwnIngress | Target::Ingress(_) | Target::FloatingIngress => {
                     results.extend(self.visit_ingress(target, address).await);

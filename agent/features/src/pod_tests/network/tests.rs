@@ -17,6 +17,10 @@ fn search_domain() -> Target {
     Target::SearchDomain("home.test".into())
 }
 
+fn portless() -> Target {
+    Target::PortlessService("default/shop".into())
+}
+
 fn failing(targets: &[Target]) -> Round {
     let result = |target: Target| ProbeResult {
         error: targets.contains(&target).then(|| "no answer".to_owned()),
@@ -25,6 +29,7 @@ fn failing(targets: &[Target]) -> Round {
     };
     let mut all = vec![Target::Service, Target::Dns, Target::OutsideNames, machine(2), machine(3)];
     all.extend([Target::HostDns, Target::OwnIngress, ingress(), Target::FloatingIngress, search_domain()]);
+    all.push(portless());
     let results = all.into_iter().map(result).collect();
     Round { source: Some("svclb".into()), results, ..Round::default() }
 }
@@ -59,6 +64,8 @@ fn each_part_has_its_own_advice_and_only_a_fault_of_this_machine_cuts_it_off() {
         (vec![Target::HostDns], Reach::Enough, "hostNetwork", "ethtool"),
         (vec![Target::HostDns, Target::Dns], Reach::Enough, "DNS", "CoreDNS's log"),
         (vec![Target::FloatingIngress], Reach::Enough, "floating address", "ServiceLB"),
+        (vec![portless()], Reach::Enough, "default/shop", "another port"),
+        (vec![portless(), Target::Dns], Reach::Enough, "DNS", "CoreDNS's log"),
     ] {
         let verdict = judge_lasting(&failing(&targets));
         let fault = verdict.fault.unwrap();
