@@ -3,23 +3,34 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::pod_network::{await_cure, await_report, list_reports};
 use super::pod_test::NEEDS_PODS;
 use crate::add_ons::keep_only_service_lb;
+use crate::host::Host;
 use crate::lab::Lab;
 use crate::pods::{self, POD_PORT};
 use crate::scenarios::{Context, Scenario};
 
-pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
-    "pods-ingress",
-    "a site returns after a firewall's reload without a new pod; a closed firewall and a hidden web server are reported",
-    break_way_to_site,
-)
-.real_only(NEEDS_PODS)
-.with_add_on("servicelb")
-.long()];
+pub(super) const SCENARIOS: &[Scenario] = &[
+    Scenario::new(
+        "pods-ingress",
+        "a site returns after a firewall's reload without a new pod; a closed firewall and a hidden web server are reported",
+        break_way_to_site,
+    )
+    .real_only(NEEDS_PODS)
+    .with_add_on("servicelb")
+    .long(),
+    Scenario::new(
+        "pods-rivals",
+        "a second Service on port 80, a VPN's routing rule and a network manager are reported, and the advice helps",
+        add_rivals,
+    )
+    .real_only(NEEDS_PODS)
+    .with_add_on("servicelb")
+    .long(),
+];
 
 const FLOATING: &str = "10.77.0.100";
 const CONTAINERS: &str = "kubectl get pods -A -o 'jsonpath={..containerID}'";
@@ -35,6 +46,19 @@ fn await_site(ctx: &Context, lab: &Lab) -> Result<()> {
     })
 }
 
+fn build_service(name: &str, port: u16) -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": { "name": name },
+        "spec": { "type": "LoadBalancer", "selector": { "app": "site" }, "ports": [{ "port": port, "targetPort": POD_PORT }] },
+    })
+}
+
+fn find_server_and_agent(lab: &Lab) -> [&Host; 2] {
+    let mut hosts = [&lab.hosts[0], &lab.hosts[1]];
+    hosts.sort_by_key(|host| host.shell(CONTAINERS).is_err());
+    hosts
+}
+
 fn start_site(ctx: &mut Context) -> Result<Lab> {
     let lab = ctx
         .cluster()
@@ -46,11 +70,7 @@ fn start_site(ctx: &mut Context) -> Result<Lab> {
         })
         .file("/etc/muster/conf.d/60-address.toml", format!("api.floating-address = \"{FLOATING}\"\n"))
         .up()?;
-    let service = json!({
-        "apiVersion": "v1", "kind": "Service", "metadata": { "name": "site" },
-        "spec": { "type": "LoadBalancer", "selector": { "app": "site" }, "ports": [{ "port": 80, "targetPort": POD_PORT }] },
-    });
-    let objects = [pods::deployment("site", 1, ""), service];
+    let objects = [pods::deployment("site", 1, ""), build_service("site", 80)];
     ctx.until("the site is created", 30, || {
         Ok(lab.hosts.iter().find_map(|host| pods::apply(host, &objects).ok()))
     })?;
@@ -60,9 +80,7 @@ fn start_site(ctx: &mut Context) -> Result<Lab> {
 
 fn break_way_to_site(ctx: &mut Context) -> Result<()> {
     let lab = start_site(ctx)?;
-    let mut hosts = [&lab.hosts[0], &lab.hosts[1]];
-    hosts.sort_by_key(|host| host.shell(CONTAINERS).is_err());
-    let [server, agent] = hosts;
+    let [server, agent] = find_server_and_agent(&lab);
 
     let (before, began) = (server.shell(CONTAINERS)?, Instant::now());
     server.shell("nft flush ruleset")?;
@@ -89,4 +107,58 @@ fn break_way_to_site(ctx: &mut Context) -> Result<()> {
     })?;
     ensure!(report.detail.contains("svclb-site") && report.detail.contains("TCP port 80"), "{report:?}");
     agent.is_unhealthy("--all").map(drop)
+}
+
+/// Returns the advice. Muster checks the whole host at its start, and otherwise only every ten minutes.
+fn await_rival(ctx: &Context, host: &Host, rival: &str) -> Result<String> {
+    host.shell("systemctl restart muster")?;
+    ctx.until(&format!("{rival} is reported"), 10, || {
+        let mut findings = host.status().unwrap_or_default().host.into_iter();
+        let finding = findings.find(|why| why.rule == "host.network.pods" && why.detail.contains(rival));
+        Ok(finding.map(|why| why.next))
+    })
+}
+
+fn add_rivals(ctx: &mut Context) -> Result<()> {
+    const EXIT_NODE: &str = "set -e
+ip link add tun0 type veth peer name tun1; ip link set tun1 up; ip link set tun0 up; ip addr add 100.64.0.5/32 dev tun0
+ip route add default dev tun0 table 52; ip route add throw 10.77.0.0/24 table 52; ip rule add pref 5270 lookup 52";
+    const WIRED: &str = "/etc/systemd/network/20-wired.network";
+    let lab = start_site(ctx)?;
+    let [server, agent] = find_server_and_agent(&lab);
+
+    // https://github.com/k3s-io/k3s/issues/1969
+    pods::apply(server, &[build_service("second", 80)])?;
+    server.shell("systemctl restart muster")?;
+
+    // https://github.com/tailscale/tailscale/issues/14706
+    agent.shell(EXIT_NODE)?;
+    ensure!(!is_reachable(&lab, &agent.address()), "the VPN does no harm");
+    let advice = await_rival(ctx, agent, "tun0")?;
+    agent.shell(advice.rsplit(": ").next().unwrap_or_default())?;
+    await_site(ctx, &lab)?;
+
+    await_report(ctx, server, "second", &["Service default/second", "another port"])?;
+    pods::apply(server, &[build_service("second", 81)])?;
+    ctx.until("the second Service answers", 20, || {
+        Ok(is_reachable(&lab, &format!("{}:81", agent.address())).then_some(()))
+    })?;
+    await_cure(ctx, &lab.hosts)?;
+
+    // https://github.com/k3s-io/k3s/issues/7013
+    agent.write("/etc/systemd/network/10-lab.network", "[Match]\nName=host0\n[Link]\nUnmanaged=yes\n")?;
+    agent.write(WIRED, "[Network]\nDHCP=yes\n[Match]\nType=ether\n")?;
+    // With a writable /sys, networkd waits for udev, which a lab host lacks.
+    agent.write(
+        "/etc/systemd/system/systemd-networkd.service.d/lab.conf",
+        "[Service]\nReadOnlyPaths=/sys\n",
+    )?;
+    agent.shell("systemctl daemon-reload && systemctl enable --now systemd-networkd")?;
+    ctx.until("the site is lost", 10, || Ok((!is_reachable(&lab, &agent.address())).then_some(())))?;
+    let line = "Name=!veth* cni* flannel*";
+    ensure!(await_rival(ctx, agent, "network manager")?.contains(line), "the advice has changed");
+    agent.shell(&format!("echo '{line}' >> {WIRED}"))?;
+    agent.reboot()?;
+    await_site(ctx, &lab)?;
+    agent.shell("systemctl is-active systemd-networkd").map(drop)
 }

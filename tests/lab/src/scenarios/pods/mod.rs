@@ -2,6 +2,7 @@
 
 pub(super) mod emptied_disk;
 mod ingress;
+mod other_cni;
 mod pod_network;
 pub(super) mod pod_test;
 mod spread_add_ons;
@@ -14,6 +15,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     pod_test::SCENARIOS,
     pod_network::SCENARIOS,
     ingress::SCENARIOS,
+    other_cni::SCENARIOS,
     spread_add_ons::SCENARIOS,
     volumes::SCENARIOS,
     emptied_disk::SCENARIOS,

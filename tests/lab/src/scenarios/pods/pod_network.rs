@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 
 use super::pod_test::NEEDS_PODS;
@@ -51,6 +51,13 @@ pub(super) fn await_cure(ctx: &Context, hosts: &[Host]) -> Result<()> {
     ctx.until("nothing is reported", 12, || {
         Ok(hosts.iter().all(|host| list_reports(host).is_empty()).then_some(()))
     })
+}
+
+/// Requires that nothing is wrong for longer than a failed probe takes to be reported.
+pub(super) fn stay_healthy(ctx: &Context, hosts: &[Host]) -> Result<()> {
+    let check = || hosts.iter().try_for_each(|host| host.shell("muster health --all").map(drop));
+    ctx.until("nothing is wrong", 20, || Ok(check().ok()))?;
+    ctx.throughout(90, check)
 }
 
 fn break_network(ctx: &mut Context) -> Result<()> {
@@ -116,12 +123,7 @@ while True:
 ";
     let hosts = start_with_dns(ctx)?;
     let server = &hosts[0];
-    await_cure(ctx, &hosts)?;
-    ctx.throughout(90, || {
-        let reports = list_reports(server);
-        ensure!(reports.is_empty(), "in an air gap: {reports:?}");
-        Ok(())
-    })?;
+    stay_healthy(ctx, &hosts).context("in an air gap")?;
 
     server.write("/root/names.py", NAME_SERVER)?;
     server.shell(&format!("systemd-run python3 /root/names.py {}", server.address()))?;
