@@ -20,7 +20,7 @@ use super::knowledge::{CLAIM, Knowledge, MAX_VALUE, PARAMETERS};
 use super::mailbox::Mailbox;
 use super::network::{Network, Wire};
 use super::prober::Prober;
-use super::quiet::{DirectoryKeys, poller};
+use super::quiet::{DirectoryKeys, poller, responder};
 use super::state::{Ended, GossipCommand, GossipState, PollResults, Published, Run};
 use crate::system;
 use crate::system::spawn;
@@ -189,8 +189,11 @@ impl Gossip {
             return Err(PublishError::NotLater { generation, counter });
         }
         shared.knowledge().say(claim, &text);
-        *published = Some(next);
+        let last = published.replace(next);
         drop(published);
+        if last.is_some_and(|last| responder::has_news_for_agents(&last.claim, claim)) {
+            shared.clients().note_news();
+        }
         shared.republished.notify_one();
         Ok(())
     }

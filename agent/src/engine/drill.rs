@@ -1,8 +1,5 @@
 //! A drill that a command asked for. The agent carries it out, so that it ends even if the command is killed.
 
-use std::path::Path;
-use std::time::Duration;
-
 use muster_core::decide::heal::{Hold, Off};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Instant, chain};
@@ -10,21 +7,6 @@ use muster_sys::edge::{clock, fs};
 
 use super::Real;
 use crate::engine::requests;
-
-/// How often the agent checks for a drill request.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Waits for a drill request. It never returns during a drill, which the plan's deadlines time.
-pub(super) async fn begins(run_dir: &Path) {
-    let path = requests::path::<Hold>(run_dir);
-    let is_asked = || fs::known_there(&path).assume_absent("the next tick reads it again").is_some();
-    if is_asked() {
-        return std::future::pending().await;
-    }
-    while !is_asked() {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-}
 
 impl Real {
     /// The current drill, if any.

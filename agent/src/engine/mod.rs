@@ -63,6 +63,7 @@ use muster_core::types::{Known, Why, chain, lock};
 use muster_k3s::config::memory_reserve;
 use muster_report::decisions::derive::of_record;
 use muster_sys::edge::http::Http;
+use muster_sys::edge::task::Task;
 use muster_sys::ledger::Ledger;
 use tokio::sync::Notify;
 
@@ -80,6 +81,7 @@ pub struct Real {
     ledger: SharedLedger,
     memory: Memory,
     wake: Arc<Notify>,
+    request_watch: Option<Task>,
     http: Arc<Http>,
     host: host::Host,
     peers: peers::Peers,
@@ -102,6 +104,7 @@ impl Real {
     pub async fn shut_down(mut self) {
         self.end_move().await;
         self.k3s.last_run.stop_watching();
+        drop(self.request_watch.take());
         self.end_drill().await;
         let is_rebooting = self.peers.listener.is_rebooting();
         drop(self.peers.discovery);
@@ -237,7 +240,6 @@ impl World for Real {
             // A closed channel means that gossip has ended for good; the deadline still wakes the loop.
             changed = self.peers.view.changed() => if changed.is_err() { tokio::time::sleep(at_most).await },
             () = tokio::time::sleep(at_most) => {}
-            () = drill::begins(&self.settings.run_dir) => {}
         }
     }
 

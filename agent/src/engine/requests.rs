@@ -1,10 +1,12 @@
 //! Requests from operators' commands to the local agent: one file per kind, writable only by root. The agent
-//! reads them on its next tick. Those that must survive a reboot are in the state directory, the others in
-//! the run directory.
+//! reads them in every tick, and a new one wakes it. Those that must survive a reboot are in the state
+//! directory, the others in the run directory.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use muster_core::config::Settings;
 use muster_core::decide::AnnulRequest;
 use muster_core::decide::adoption::AdoptRequest;
 use muster_core::decide::heal::{Hold, LeaveRequest};
@@ -15,9 +17,12 @@ use muster_core::ledger::Record;
 use muster_core::types::{Known, Pause, Rule, Why, chain};
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::StateFile;
+use muster_sys::edge::fs::watch::FileWatch;
 use muster_sys::edge::fs::{self, FsError};
+use muster_sys::edge::task::{Task, spawn};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::Notify;
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
     /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.
@@ -48,6 +53,23 @@ requests! {
     Pause: "pause.json", "run the command again: muster pause, or muster resume";
     AdoptRequest: "adopt.json", "run the command again: muster adopt";
     Hold: "drill.json", "";
+}
+
+/// Wakes the loop whenever a request is written. `names` are the files of the features' requests.
+pub(super) fn watch(
+    settings: &Settings,
+    mut names: Vec<&'static str>,
+    wake: &Arc<Notify>,
+) -> std::io::Result<Task> {
+    let files = FileWatch::new(&[&settings.state_dir, &settings.run_dir])?;
+    let wake = Arc::clone(wake);
+    names.extend(FILES);
+
+    Ok(Task(spawn(async move {
+        while files.wait_for(&names).await.is_ok() {
+            wake.notify_one();
+        }
+    })))
 }
 
 pub(crate) fn path<R: Request>(directory: &Path) -> PathBuf {

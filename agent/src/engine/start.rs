@@ -53,7 +53,7 @@ use super::report::reporter::Reporter;
 use super::report::status_endpoint::StatusEndpoint;
 use super::store_search::BackupStore;
 use super::tasks::Job;
-use super::{Real, SharedLedger, host};
+use super::{Real, SharedLedger, host, requests};
 use crate::adopt::settings::ADDRESSES;
 
 /// Opens the ledger, and starts gossip and the background work.
@@ -98,6 +98,14 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     let place = Place { name, network: network(chosen.ip), chosen, peers, init };
     let (mut real, routes) = assemble(loaded, flags, list, place).await?;
     real.peers.listener.begin(settings.gossip_port, real.node.address, routes);
+
+    let mut names = Vec::from_iter(list.requests.iter().map(|request| request.name));
+    names.push(crate::revisions::REQUEST.name);
+    real.request_watch = requests::watch(settings, names, &real.wake)
+        .inspect_err(
+            |error| tracing::warn!(%error, "inotify has failed, so commands take a few seconds longer"),
+        )
+        .ok();
     Ok(real)
 }
 
@@ -172,6 +180,7 @@ pub(super) async fn assemble(
         k3s,
         http,
         wake,
+        request_watch: None,
     };
 
     let mut routes = list_own_routes(&real, status_endpoint);

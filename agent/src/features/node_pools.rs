@@ -103,11 +103,15 @@ impl Driver for PoolDriver {
                 seen.live_in_own().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
             zones.insert(seen.node.name.to_string(), seen.kernel.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
-            self.wanted.send_replace(Wanted {
+            let last = self.wanted.send_replace(Wanted {
                 pools: context.settings.pools.clone(),
                 zones,
                 may_remove: may_remove(seen),
             });
+            if last.pools != context.settings.pools || last.may_remove != may_remove(seen) {
+                // The search starts again at once.
+                self.search.stop();
+            }
         }
         self.search.run_if(seen.tends_objects(), || Search {
             reader: context.reader(),

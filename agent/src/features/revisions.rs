@@ -137,7 +137,7 @@ pub(super) struct RevisionDriver {
     missing_file: Option<Why>,
     compared_at: Option<Instant>,
     /// The machines that have a newer copy. They are asked in turn.
-    sources: Vec<IpAddr>,
+    sources: Vec<(IpAddr, Stamp)>,
     requests: usize,
     /// Their copy, until the keeper has taken it.
     fetched: Option<Revisions>,
@@ -202,7 +202,7 @@ impl Driver for RevisionDriver {
     ) -> anyhow::Result<Outcome> {
         let result = match step.get() {
             RevisionStep::Follow => self.follow_revisions(controls, seen.shared()),
-            RevisionStep::Fetch => return Ok(self.fetch_copy(controls)),
+            RevisionStep::Fetch(_) => return Ok(self.fetch_copy(controls)),
             RevisionStep::RemoveFiles => cluster_files::put(&controls.k3s().paths, &Default::default()),
         };
         // A failure blocks nothing, so it is a note in the status.
@@ -244,9 +244,10 @@ impl Driver for RevisionDriver {
 
 impl RevisionDriver {
     fn describe(&self) -> ClusterSettings {
+        let newest = self.sources.iter().map(|(_, stamp)| stamp).max();
         ClusterSettings {
             revision: self.keeper.seen(self.requested.as_ref()),
-            lacks_copy: !self.sources.is_empty() && self.fetched.is_none(),
+            lacks_copy: newest.filter(|_| self.fetched.is_none()).cloned(),
         }
     }
 
@@ -256,8 +257,10 @@ impl RevisionDriver {
             return Outcome::AlreadySo;
         }
         self.requests += 1;
-        let from =
-            SocketAddr::new(self.sources[self.requests % self.sources.len()], controls.settings.gossip_port);
+        let from = SocketAddr::new(
+            self.sources[self.requests % self.sources.len()].0,
+            controls.settings.gossip_port,
+        );
         let exchange = Arc::clone(&self.exchange);
         let http = Arc::clone(controls.http);
 

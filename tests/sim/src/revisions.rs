@@ -112,7 +112,7 @@ impl One<'_> {
         let Some(own) = &self.world.machines[usize::from(self.number) - 1].maintenance.revisions else {
             return;
         };
-        let sources = own.keeper.sources(seen.view());
+        let sources = Vec::from_iter(own.keeper.sources(seen.view()).into_iter().map(|(address, _)| address));
         let source =
             self.world.machines.iter().find(|other| other.agent && sources.contains(&other.address()));
         let fetched = source.and_then(|source| files(source).disk.stored.clone());

@@ -68,6 +68,8 @@ pub struct RevisionKeeper {
     stored: Option<Revisions>,
     applied: Applied,
     trial: RevisionTrial,
+    /// Whether the machine has the same files and the same Muster process as when it last had no change to apply.
+    is_untouched: bool,
     refused_at: Option<Instant>,
     placed_at: Option<Instant>,
     reloads_at: Option<Instant>,
@@ -130,7 +132,7 @@ impl RevisionKeeper {
     }
 
     /// The machines to ask for a newer copy.
-    pub fn sources(&self, seen: View<'_>) -> Vec<IpAddr> {
+    pub fn sources(&self, seen: View<'_>) -> Vec<(IpAddr, Stamp)> {
         progress::sources(seen, self.checked(seen))
     }
 
@@ -191,6 +193,8 @@ impl RevisionKeeper {
             return Ok(());
         }
         store.save(Some(&copy))?;
+        let files = self.stored.as_ref().map(|stored| &stored.in_force().files);
+        self.is_untouched &= files.into_iter().flatten().eq(&copy.in_force().files);
         self.hold(Some(copy));
         Ok(())
     }
@@ -213,7 +217,7 @@ impl RevisionKeeper {
             let applied = Applied { since, worked_before, failed_before, done: false, worked_at: None };
             store.save_applied(&applied)?;
             self.applied = applied;
-            self.trial = RevisionTrial::default();
+            self.trial = if self.is_untouched { RevisionTrial::needless() } else { RevisionTrial::default() };
             self.rollout = Rollout::default();
         }
         let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
@@ -238,6 +242,9 @@ impl RevisionKeeper {
         }
         if in_force.values != self.running {
             self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
+            if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
+                self.reloads_at = Some(seen.now);
+            }
             return Ok(());
         }
         self.reloads_at = None;
@@ -248,6 +255,7 @@ impl RevisionKeeper {
             self.claim.cause = objection.unwrap_or_default();
         }
         self.judge(seen, store)?;
+        self.is_untouched |= !self.is_ordered();
 
         let Some(stored) = &self.stored else { return Ok(()) };
         let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };

@@ -9,7 +9,7 @@ pub mod rollout;
 mod step;
 
 use muster_core::config::Settings;
-use muster_core::config::revisions::{Progress, Stage};
+use muster_core::config::revisions::{Progress, Stage, Stamp};
 use muster_core::feature::{ClaimPart, Condition, Feature, RevisionSeen, Situation, View, Work};
 use muster_core::gossip::Role;
 use muster_core::types::{Known, Planned, QueueEntry, QueueState};
@@ -19,8 +19,8 @@ pub use step::RevisionStep;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterSettings {
     pub revision: RevisionSeen,
-    /// Whether another machine has a copy that this one has neither fetched nor refused.
-    pub lacks_copy: bool,
+    /// The newest copy that another machine has, and that this one has neither fetched nor refused.
+    pub lacks_copy: Option<Stamp>,
 }
 
 impl Feature for ClusterSettings {
@@ -30,7 +30,7 @@ impl Feature for ClusterSettings {
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<RevisionStep> {
         let Some(own) = &seen.own.revision.claim else { return Work::default() };
         if seen.record.certificate.is_some() {
-            let fetch = seen.own.lacks_copy.then_some(RevisionStep::Fetch);
+            let fetch = seen.own.lacks_copy.clone().map(RevisionStep::Fetch);
             return Work::of([RevisionStep::Follow].into_iter().chain(fetch));
         }
         Work::of((seen.record.is_new() && own.stamp.is_none()).then_some(RevisionStep::RemoveFiles))

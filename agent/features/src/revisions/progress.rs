@@ -8,7 +8,7 @@ use muster_core::decide::change::settings::{PROVEN_AFTER, may_have_changed};
 use muster_core::decide::change::trial_limits::{can_pass, limit_and_cause};
 use muster_core::decide::shared_settings::{lacks, members, of, own, stamp};
 use muster_core::feature::View;
-use muster_core::gossip::Claim;
+use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Instant, Rule, Why, brief};
 
@@ -26,16 +26,29 @@ const CHANGED_BY_REFRESH: [&str; 4] = [
     "k3s.server-config.service-node-port-range",
 ];
 
-/// The machines that can give a newer copy.
-pub fn sources(seen: View<'_>, has: Option<&Stamp>) -> Vec<IpAddr> {
+/// The machines that can give a newer copy, each with its stamp.
+pub fn sources(seen: View<'_>, has: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
     let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > has);
-    newer.map(|claim| claim.address).collect()
+    newer.filter_map(|claim| Some((claim.address, stamp(claim)?.clone()))).collect()
 }
 
-/// How long this machine waits before its Muster restarts for other settings.
+/// How long this machine waits at most before its Muster restarts for other settings.
 pub fn reload_delay(seen: View<'_>) -> Duration {
     let earlier = seen.other_servers().filter(|claim| claim.name < seen.node.name);
     earlier.filter(|_| seen.record.is_member_server()).map(|_| RELOAD_INTERVAL).sum()
+}
+
+/// Whether the servers that restart Muster before this one are back with a copy, and can hold the floating address.
+pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bool {
+    // A server is silent for a moment while its Muster restarts.
+    let servers = Vec::from_iter(seen.heard().filter(|claim| claim.role == Role::Server));
+    let elects_holder = servers.iter().any(|claim| claim.traffic.card.is_some());
+
+    servers.iter().filter(|claim| claim.name < seen.node.name).all(|claim| {
+        of(claim).is_some_and(|its| its.stamp.as_ref() == copy && its.progress != Progress::Receiving)
+            && claim.takes_requests()
+            && (claim.traffic.card.is_some() || !elects_holder)
+    })
 }
 
 /// Whether a fault of this machine from now on may be blamed on a change.
@@ -50,9 +63,15 @@ pub struct RevisionTrial {
     began: Option<Instant>,
     well_since: Option<Instant>,
     restarts: bool,
+    is_needless: bool,
 }
 
 impl RevisionTrial {
+    /// The trial of a change that has touched neither a file nor a process here. A healthy machine passes at once.
+    pub fn needless() -> Self {
+        Self { is_needless: true, ..Self::default() }
+    }
+
     /// The progress, and the cause of a failure. `worked` is [`works`] from before the change.
     pub fn observe(&mut self, seen: View<'_>, worked: bool) -> (Progress, String) {
         let restart = seen.restart;
@@ -78,7 +97,7 @@ impl RevisionTrial {
             };
         }
         let needed = if self.restarts { PROVEN_AFTER } else { WELL_FOR };
-        let is_proven = seen.age(*self.well_since.get_or_insert(seen.now)) >= needed;
+        let is_proven = self.is_needless || seen.age(*self.well_since.get_or_insert(seen.now)) >= needed;
         let is_over = is_proven && restart.settings.tried.is_none();
         (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
     }

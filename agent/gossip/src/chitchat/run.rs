@@ -218,6 +218,7 @@ impl Driver {
             self.idle.disturb(now);
             self.rounds.want(now, Duration::ZERO);
         }
+        self.run.shared.prompt_clients().await;
         Ok(())
     }
 

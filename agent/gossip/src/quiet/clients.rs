@@ -19,6 +19,10 @@ const MAX_CLIENTS: usize = 10_000;
 const MOST_SILENT: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
+/// How often a machine is prompted for the same news, if it does not poll.
+const MAX_PROMPTS: u8 = 3;
+/// How many machines are prompted at a time, so that their polls fit into the queue.
+const PROMPT_BATCH: usize = 128;
 
 struct Client {
     /// With only the workers' key, the fields reserved for members are removed.
@@ -30,6 +34,7 @@ struct Client {
     live: bool,
     /// It has the cluster token, so its claim counts as in gossip.
     trusted: bool,
+    prompts_left: u8,
 }
 
 /// How a poll relates to this member's knowledge.
@@ -61,6 +66,9 @@ impl Clients {
         (owner, from, lane): (&NodeId, SocketAddr, Lane),
         question: &PollRequest,
     ) -> Recognition {
+        if let Some(client) = self.list.get_mut(owner) {
+            client.prompts_left = 0;
+        }
         // A message under the workers' key cannot update a machine that has the group's key.
         if lane == Lane::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
@@ -95,8 +103,16 @@ impl Clients {
                 self.certificate.clone_from(&claim.certificate);
             }
             let value = value.as_str().into();
-            let client =
-                Client { claim: Arc::new(claim), value, digest, at: from, until, live: true, trusted };
+            let client = Client {
+                claim: Arc::new(claim),
+                value,
+                digest,
+                at: from,
+                until,
+                live: true,
+                trusted,
+                prompts_left: 0,
+            };
             self.list.insert(owner.clone(), client);
             return Recognition::Known;
         }
@@ -131,6 +147,23 @@ impl Clients {
         let news = self.changed;
         self.changed |= before;
         news
+    }
+
+    /// Records that every live machine should poll now.
+    pub(crate) fn note_news(&mut self) {
+        for client in self.list.values_mut().filter(|client| client.live) {
+            client.prompts_left = MAX_PROMPTS;
+        }
+    }
+
+    /// The next machines that have not polled since the news.
+    pub(crate) fn take_prompts(&mut self) -> Vec<(SocketAddr, Lane)> {
+        let mut prompts = Vec::new();
+        for client in self.list.values_mut().filter(|client| client.prompts_left > 0).take(PROMPT_BATCH) {
+            client.prompts_left -= 1;
+            prompts.push((client.at, if client.trusted { Lane::Group } else { Lane::Workers }));
+        }
+        prompts
     }
 
     fn has_room(&mut self) -> bool {

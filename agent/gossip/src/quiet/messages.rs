@@ -84,6 +84,9 @@ pub(crate) struct PollReply {
     /// The members invite the polling machine to gossip.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) come: bool,
+    /// This answers no poll, and only prompts the machine to send one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) prompts: bool,
 }
 
 /// Whether a message is a poll or a reply, and not gossip.

@@ -5,6 +5,8 @@
 //! quiet machine: asker  --question: who I am, what I hold-->  member: responder -> Clients -> PeerView
 //!                       <--answer: members' signed claims---
 //! ```
+//!
+//! A server whose claim has news for these machines, such as a revision or an upgrade, prompts them to poll at once.
 
 pub(super) mod clients;
 pub(super) mod invited;

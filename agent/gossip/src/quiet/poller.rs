@@ -15,7 +15,7 @@ use crate::pace::{Dice, Renewal};
 use crate::state::{Ended, GossipCommand, GossipState, Run};
 use crate::system;
 
-/// The interval between polls once the machine serves.
+/// The longest interval between polls once the machine serves.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between polls while the machine is joining.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -49,8 +49,9 @@ struct MemberPoller {
     turn: usize,
     /// Consecutive unanswered polls.
     failed: u32,
-    /// Whether the last reply had no news. After a change, more may follow.
-    steady: bool,
+    /// The interval between polls while the machine serves. It doubles with every reply without news, because
+    /// after a change more may follow, and a server that has restarted knows no machine to prompt.
+    interval: Duration,
     /// When it starts to gossip because no member answers.
     alone: Instant,
 }
@@ -81,7 +82,7 @@ pub(crate) async fn run(
         next: Instant::now(),
         turn: 0,
         failed: 0,
-        steady: false,
+        interval: BUSY_INTERVAL,
         alone: Instant::now(),
     };
     asker.alone = Instant::now() + asker.jittered(FIRST_ANSWER_TIMEOUT);
@@ -124,8 +125,17 @@ impl MemberPoller {
     }
 
     fn servers(&self) -> Vec<SocketAddr> {
-        let knowledge = self.shared.knowledge();
-        knowledge.members().iter().filter(|one| !one.quiet && one.serves()).map(|one| one.at).collect()
+        self.server_generations().into_iter().map(|(at, _)| at).collect()
+    }
+
+    fn server_generations(&self) -> Vec<(SocketAddr, u64)> {
+        let members = self.shared.knowledge().members();
+        let servers = members.iter().filter(|one| !one.quiet && one.serves());
+        servers.map(|one| (one.at, one.claim.generation)).collect()
+    }
+
+    fn awaits_reply(&self, from: SocketAddr) -> bool {
+        self.open.values().any(|(asked, _)| *asked == from)
     }
 
     /// The addresses to poll: live servers, or else live members, or else any known machine.
@@ -209,7 +219,7 @@ impl MemberPoller {
     /// an old claim, or count this machine as silent. This follows a reply, so an outage gets no extra traffic.
     async fn repeat_unanswered(&mut self) {
         for at in self.servers() {
-            let is_open = self.open.values().any(|(asked, _)| *asked == at);
+            let is_open = self.awaits_reply(at);
             if let Some(count) = self.repeats.get_mut(&at)
                 && *count < MAX_REPEATS
                 && !is_open
@@ -221,8 +231,8 @@ impl MemberPoller {
     }
 
     fn pace(&self) -> Duration {
-        let is_idle = self.steady && self.shared.published().is_some_and(|published| published.is_idle());
-        if is_idle { IDLE_INTERVAL } else { BUSY_INTERVAL }
+        let is_idle = self.shared.published().is_some_and(|published| published.is_idle());
+        if is_idle { self.interval } else { BUSY_INTERVAL }
     }
 
     /// Varies a wait by up to a fifth, so that machines that booted together do not poll together forever.
@@ -261,6 +271,9 @@ impl MemberPoller {
     }
 
     async fn handle_reply(&mut self, from: SocketAddr, answer: &PollReply) {
+        if answer.prompts && !self.awaits_reply(from) && self.targets().contains(&from) {
+            return self.ask(from, false).await;
+        }
         let Some((asked, _)) = self.open.remove(&answer.n) else { return };
         self.repeats.remove(&asked);
         if answer.quiet {
@@ -269,17 +282,19 @@ impl MemberPoller {
             self.forget_member(asked);
             return;
         }
-        let known = self.servers();
+        let known = self.server_generations();
         let (mut changed, lacks) = self.learn(answer);
-        let servers = self.servers();
-        if servers.iter().any(|at| *at != from && !known.contains(at)) {
-            // Poll a new server at once, or this machine would seem silent there until that server's turn
-            // comes. More servers also delay the turns of the others.
-            for at in servers.into_iter().take(MAX_SERVERS) {
-                self.ask(at, !known.contains(&at)).await;
+        let servers = self.server_generations();
+        if servers.iter().any(|server| server.0 != from && !known.contains(server)) {
+            // Poll a new or restarted server at once, or this machine would seem silent there until that
+            // server's turn comes. More servers also delay the turns of the others.
+            for server in servers.into_iter().take(MAX_SERVERS) {
+                self.ask(server.0, !known.contains(&server)).await;
             }
         }
-        (self.failed, self.steady) = (0, !changed && !answer.tell);
+        self.failed = 0;
+        self.interval =
+            if changed || answer.tell { BUSY_INTERVAL } else { IDLE_INTERVAL.min(self.interval * 2) };
         self.alone = Instant::now() + IDLE_INTERVAL + self.jittered(ANSWER_TIMEOUT);
         changed |= self.shared.set_invited(answer.come) | self.shared.set_unanswered(false);
         if changed {

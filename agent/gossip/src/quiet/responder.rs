@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use muster_core::gossip::{Claim, Role, SPARES, WantedRole};
+use muster_core::gossip::{Claim, RestartClaim, Role, SPARES, WantedRole};
 use muster_core::types::NodeId;
 use tokio::time::Instant;
 
@@ -18,7 +18,31 @@ const MAX_LISTED_MEMBERS: usize = 12;
 /// Maximum size of the values in one reply.
 const MAX_ANSWER_BYTES: usize = 40_000;
 
+/// Whether a server's claim has changed in a way that agents act on: a revision, an upgrade, a pause or a token.
+pub(crate) fn has_news_for_agents(last: &Claim, next: &Claim) -> bool {
+    // The results of probes change too often in a large cluster.
+    let planned = |claim: &Claim| RestartClaim { pod_test: None, pod_network: None, ..claim.restart.clone() };
+    next.role == Role::Server
+        && (planned(last) != planned(next)
+            || last.k3s_version != next.k3s_version
+            || last.token != next.token)
+}
+
 impl GossipState {
+    /// Prompts some of the machines that have not polled since the last news.
+    pub(crate) async fn prompt_clients(&self) {
+        let prompts = self.clients().take_prompts();
+        let signer = self.directory.as_ref().and_then(|directory| directory.signer.as_ref());
+        let Some(signer) = signer.filter(|_| !prompts.is_empty()) else { return };
+        let prompt = PollReply { prompts: true, ..PollReply::default() };
+        let Some(bytes) = prompt.signed(&self.cluster, signer) else { return };
+
+        for (at, lane) in prompts {
+            // It is repeated in the next interval.
+            let _ = self.link.write(at, &bytes, lane).await;
+        }
+    }
+
     /// Answers a poll, or returns a reply to the caller.
     pub(crate) async fn serve(&self, poll_message: &PollMessage, gossips: bool) -> Option<PollReply> {
         let (from, bytes, lane) = poll_message;

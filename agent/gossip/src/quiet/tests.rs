@@ -125,6 +125,32 @@ async fn news_that_one_server_has_missed_reaches_it_within_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_order_of_a_server_reaches_every_idle_worker_at_once_even_if_a_prompt_is_lost() {
+    for (loss, limit) in [(Duration::ZERO, 100), (Duration::from_millis(500), 2_100)] {
+        let network = MemoryNetwork::default();
+        let (servers, mut workers) = group(&network, 4).await;
+        workers.push(node(&network, 20, Role::Agent, DirectoryKeys::of_worker(keys().id)).await);
+        workers[4].meet(at(1));
+        tokio::time::sleep(Duration::from_secs(600)).await;
+
+        let began = Instant::now();
+        network.set_fate(move |from, _, _| {
+            let is_lost = from == at(2) && began.elapsed() < loss;
+            if is_lost { Vec::new() } else { vec![Duration::from_millis(1)] }
+        });
+        let mut order = said(&servers[1], 2, Role::Server, 2);
+        order.restart.next = Some("v1.37.1+k3s1".to_owned());
+        servers[1].publish(&order, &parameters()).unwrap();
+
+        let has_order = |view: &PeerView| view.peers[servers[1].node_id()].claim.counter == 2;
+        for worker in &workers {
+            until(worker, "it has the order", has_order).await;
+        }
+        assert!(began.elapsed() <= Duration::from_millis(limit), "{:?}", began.elapsed());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_costs_next_to_nothing_and_nobody_takes_it_for_dead() {
     let network = MemoryNetwork::default();
     let (servers, workers) = group(&network, 2).await;

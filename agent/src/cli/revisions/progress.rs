@@ -9,13 +9,15 @@ use muster_client::cli::{WAITING, print_json};
 use muster_core::config::revisions::{Revisions, Stage};
 use muster_core::order::{Blocker, Cause, Receipt, State};
 use muster_features::revisions::receipt::Snapshot;
-use muster_sys::edge::fs;
+use muster_sys::edge::{clock, fs};
 
 use super::state::{read_overview, read_stored};
 use crate::revisions::REQUEST;
 
-/// Machines that do not gossip hear of a change within a minute.
+/// A machine that does not gossip, and that misses the servers' prompts, hears of a change within a minute.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(150);
+/// How often a change that must wait is submitted again.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 fn submit_copy(
     ctx: &Invocation,
@@ -26,6 +28,7 @@ fn submit_copy(
     let follow = Follow { timeout, prints_receipt: false, ..Follow::default() };
     let state_dir = ctx.state_dir();
     let submit = || anyhow::Ok(REQUEST.replace(&state_dir, copy)?);
+    let mut repeats_at = clock::now();
 
     submit_and_follow(ctx, follow, submit, |status| {
         // A file that cannot be read leaves the order undelivered, and is read again.
@@ -33,7 +36,12 @@ fn submit_copy(
         let overview = read_overview(ctx).unwrap_or_default();
         let now = Snapshot { submitted: copy, saved, overview, status };
 
-        let is_due = now.is_held() && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
+        let is_due = now.is_held()
+            && clock::now() >= repeats_at
+            && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
+        if is_due {
+            repeats_at = clock::now() + REPEAT_INTERVAL;
+        }
         match if is_due { submit() } else { Ok(()) } {
             Ok(()) => derive(&now),
             Err(cause) => {

@@ -259,6 +259,44 @@ fn a_former_worker_fetches_the_whole_copy_and_a_lost_file_is_written_again() {
 }
 
 #[test]
+fn only_a_change_that_touches_no_file_and_no_process_is_applied_at_once() {
+    let progress = |after: Revision, has_restarted: bool| {
+        let (seen, born) = healer(&settings(&[]));
+        let proposal = Revisions::propose(None, &born.ca_hash, "a", after, 0).unwrap();
+        let mut disk = Some(proposal.clone());
+        let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+        keeper.advance(seen.view(), &mut disk).unwrap();
+        keeper.take(seen.view(), &mut disk, proposal.begin(Vec::new(), 0)).unwrap();
+        if has_restarted {
+            keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+        }
+
+        keeper.advance(seen.view(), &mut disk).unwrap();
+        disk.unwrap().stamp.stage
+    };
+    let with_file = Revision { files: [("audit.yaml".into(), String::new())].into(), ..Revision::default() };
+
+    assert_eq!(progress(Revision::default(), false), Stage::Done);
+    assert_eq!(progress(Revision::default(), true), Stage::Rolling);
+    assert_eq!(progress(with_file, false), Stage::Rolling);
+}
+
+#[test]
+fn muster_restarts_as_soon_as_the_servers_before_it_are_back() {
+    let may_restart = |progress, cards: [bool; 2]| {
+        let mut seen = member([at(Progress::Waiting), at(progress)]);
+        seen.node.name = "zulu".into();
+        for (peer, has_card) in view(&mut seen).peers.values_mut().zip(cards) {
+            peer.claim_mut().traffic.card = has_card.then_some([1; 6]);
+        }
+        have_earlier_servers_reloaded(seen.view(), Some(&rolling()))
+    };
+    assert!(may_restart(Progress::Trying, [false, false]) && may_restart(Progress::Trying, [true, true]));
+    assert!(!may_restart(Progress::Receiving, [true, true]));
+    assert!(!may_restart(Progress::Trying, [true, false]), "it could not take the floating address");
+}
+
+#[test]
 fn a_rollout_calls_for_a_person_only_when_it_stalls() {
     let mut seen = member([at(Progress::Applied), at(Progress::Waiting)]);
     let mut disk = Some(checked_by(&[]));

@@ -8,6 +8,8 @@ pub mod lines;
 pub mod mounts;
 pub mod state;
 pub mod text;
+#[cfg(target_os = "linux")]
+pub mod watch;
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{ErrorKind, Read, Write};

@@ -1,5 +1,6 @@
 //! Changes of the cluster's settings.
 
+mod at_once;
 mod gitops;
 mod guides;
 mod pools;
@@ -10,6 +11,7 @@ mod revisions_undo;
 use super::Scenario;
 
 pub(super) const FILES: &[&[Scenario]] = &[
+    at_once::SCENARIOS,
     gitops::SCENARIOS,
     guides::SCENARIOS,
     pools::SCENARIOS,
