@@ -2,15 +2,30 @@
 //! that exist already (`takeOwnership` and `forceConflicts` in k3s's `manifests/gateway-api-crd.yaml`), and a
 //! rollback of k3s does not restore them.
 
+use muster_core::k3s::step::Release;
+
 use super::objects::Object;
 use super::{KubeError, KubeReader};
 
 /// The chart's name, which is also its name in `k3s.disable`.
-pub const CHART: &str = "gateway-api-crd";
+const CHART: &str = "gateway-api-crd";
 /// Up to v1.36, the chart of k3s's Traefik installs the same CRDs.
 const K3S_CHARTS: [&str; 2] = ["traefik-crd", CHART];
 /// Every installation of the Gateway API has these.
 const CRDS: [&str; 2] = ["gateways.gateway.networking.k8s.io", "httproutes.gateway.networking.k8s.io"];
+
+/// Whether k3s begins to install the chart with this upgrade. `disabled` is `k3s.disable`.
+pub fn adds_chart(running: &str, next: &str, disabled: &[String]) -> bool {
+    let has_chart = |release: &str| Release::parse(release).is_some_and(Release::packages_gateway_api);
+    has_chart(next) && !has_chart(running) && !disabled.iter().any(|name| name == CHART)
+}
+
+pub fn describe_takeover(release: &str, crd: &str) -> String {
+    format!(
+        "k3s {release} would overwrite your CRD {crd} with its own version of the Gateway API, and a rollback \
+         would not restore it. To keep your CRDs, add {CHART} to the list in k3s.disable with muster config set"
+    )
+}
 
 impl KubeReader<'_> {
     /// The name of a Gateway API CRD that k3s has not installed.
@@ -36,6 +51,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn only_the_upgrade_to_v1_37_adds_the_chart_unless_it_is_disabled() {
+        let (old, new) = ("v1.36.6+k3s1", "v1.37.2+k3s1");
+
+        assert!(adds_chart(old, new, &["traefik".to_owned()]));
+        assert!(!adds_chart(old, new, &[CHART.to_owned()]));
+        assert!(!adds_chart(old, "v1.36.7+k3s1", &[]));
+        assert!(!adds_chart(new, "v1.37.3+k3s1", &[]));
+    }
 
     #[test]
     fn only_the_crds_of_k3ss_own_charts_may_be_overwritten() {

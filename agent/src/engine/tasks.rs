@@ -35,6 +35,7 @@
 //! | heartbeat | `backups/heartbeat.rs` | with a store, on a server that serves | 60 s | |
 //! | the administrators' binding | `admin_binding.rs` | on a server that serves | 10 s | |
 //! | removed machines | `removals.rs` | on a server | 5 s | 20 s |
+//! | the user's Gateway API | `k3s_upgrade/gateway_api.rs` | on a server that has staged the upgrade to v1.37 | 10 s | |
 //! | the pods' addresses | `stranded_pods.rs` | while k3s is Ready | 10 s | |
 //!
 //! The engine's jobs: preparing the host (`host/mod.rs`), a drain (`heal/survey.rs`), a check of the local k3s

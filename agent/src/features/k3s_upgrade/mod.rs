@@ -1,5 +1,6 @@
 //! Reads the request for another k3s, and fetches its images. The kernel fetches the binary, and restarts k3s.
 
+mod gateway_api;
 mod images;
 
 use muster_core::decide::admission::Admitted;
@@ -7,16 +8,20 @@ use muster_core::decide::release::upcoming;
 use muster_core::decide::suppliers::Suppliers;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
+use muster_core::ledger::Record;
 use muster_core::types::Upgrade;
 use muster_features::k3s_upgrade::{FetchImages, K3sUpgrade};
 use muster_k3s::upgrade::kept;
+use muster_kube::gateway_api::adds_chart;
 use muster_sys::edge::fs::state::StateFile;
 
+use self::gateway_api::CrdCheck;
 use self::images::{Images, stage_archive};
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::requests::{self, RequestFile};
 use crate::engine::state_files::RESTORED_RELEASE;
+use crate::engine::tasks::Probe;
 
 impl requests::Request for Upgrade {
     const FILE: StateFile<Self> = StateFile::json(
@@ -25,19 +30,30 @@ impl requests::Request for Upgrade {
     );
 }
 
-#[derive(Default)]
 pub(super) struct UpgradeDriver {
+    crd_check: Probe<CrdCheck>,
     images: Images,
     /// The suppliers of the previous tick.
     suppliers: Suppliers,
+}
+
+/// The staged release, if this server would begin to install the Gateway API with it.
+fn find_release_with_chart<'a>(record: &Record, context: &'a Context<'_>) -> Option<&'a str> {
+    let release = &context.k3s().running;
+    let (runs, next) = release.runs.as_deref().zip(release.next.as_deref())?;
+    (record.is_member_server() && adds_chart(runs, next, &context.settings.k3s.disable)).then_some(next)
 }
 
 impl Driver for UpgradeDriver {
     type Feature = K3sUpgrade;
     const REQUESTS: &[RequestFile] = &[RequestFile::of::<Upgrade>()];
 
-    async fn start(_: &Context<'_>, _: &Launch<'_>) -> Self {
-        Self::default()
+    async fn start(context: &Context<'_>, _: &Launch<'_>) -> Self {
+        Self {
+            crd_check: Probe::new(context.wake),
+            images: Images::default(),
+            suppliers: Suppliers::default(),
+        }
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> K3sUpgrade {
@@ -64,9 +80,11 @@ impl Driver for UpgradeDriver {
         };
         let may_be_restored = record.is_member_server() && record.wanted().is_none();
         let read_restored = || RESTORED_RELEASE.read(state_dir).assume_absent("it is read again");
+        let takeover =
+            find_release_with_chart(record, context).and_then(|next| self.crd_check.get(now).object_to(next));
         K3sUpgrade {
             etcd: context.health.etcd_version(now),
-            unfit: release.next.as_deref().and_then(|next| context.unfit_for(next)),
+            unfit: release.next.as_deref().and_then(|next| context.unfit_for(next)).or(takeover),
             images,
             fetches_images: self.images.is_in_first_attempt(),
             lacks_images,
@@ -75,7 +93,9 @@ impl Driver for UpgradeDriver {
         }
     }
 
-    fn steer(&mut self, _: View<'_, K3sUpgrade>, context: &Context<'_>) {
+    fn steer(&mut self, seen: View<'_, K3sUpgrade>, context: &Context<'_>) {
+        let has_chart = find_release_with_chart(seen.record, context).is_some();
+        self.crd_check.run_if(has_chart, || CrdCheck(context.reader()));
         self.suppliers = context.k3s().suppliers().borrow().clone();
     }
 

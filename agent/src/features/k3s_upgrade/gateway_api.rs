@@ -1,0 +1,48 @@
+//! Holds a staged release of k3s that would overwrite the user's own installation of the Gateway API.
+//! `muster upgrade k3s` refuses such a release, but `k3s.version` stages it without a command.
+
+use std::time::Duration;
+
+use muster_kube::gateway_api::describe_takeover;
+
+use crate::engine::client::Reader;
+use crate::engine::tasks::{Output, Sensor};
+
+const INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum UsersCrd {
+    #[default]
+    Unknown,
+    Absent,
+    Found(&'static str),
+}
+
+impl UsersCrd {
+    pub(super) fn object_to(&self, release: &str) -> Option<String> {
+        match self {
+            Self::Unknown => Some("waits for the API, to check for your own Gateway API CRDs".to_owned()),
+            Self::Absent => None,
+            Self::Found(crd) => Some(describe_takeover(release, crd)),
+        }
+    }
+}
+
+pub(super) struct CrdCheck(pub(super) Reader);
+
+impl Sensor for CrdCheck {
+    type Reading = UsersCrd;
+
+    async fn read(&mut self, output: &Output<UsersCrd>) -> Duration {
+        let find = async {
+            let api = self.0.kube().required("there is no admin certificate")?;
+            anyhow::Ok(api.find_users_gateway_crd().await?)
+        };
+        output.publish(match find.await {
+            Ok(Some(crd)) => UsersCrd::Found(crd),
+            Ok(None) => UsersCrd::Absent,
+            Err(_) => UsersCrd::Unknown,
+        });
+        INTERVAL
+    }
+}
