@@ -1,4 +1,4 @@
-//! Types the guides on CIS hardening, OIDC and other CNI plugins, as far as a lab without the internet can.
+//! Types the guides on private registries, CIS hardening, OIDC and other CNI plugins, as far as an offline lab can.
 
 use anyhow::{Result, ensure};
 use serde_json::json;
@@ -8,11 +8,12 @@ use crate::audit;
 use crate::host::Host;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
+use crate::scenarios::upgrades::upgrade;
 use crate::setup::binaries::workspace;
 
 pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
     "guides",
-    "a hardened cluster rejects a privileged pod, takes OIDC flags, and keeps its own Gateway API in an upgrade",
+    "a hardened cluster rejects a privileged pod, takes OIDC flags and a mirror, and keeps its own Gateway API in an upgrade",
     follow_guides,
 )
 .long()
@@ -25,7 +26,12 @@ fn follow_guides(ctx: &mut Context) -> Result<()> {
     follow(ctx, server, "docs/cni.md")?;
     server.shell("grep -q 'manifests/cilium.yaml' /root/docs/cni.md/user-data.yaml")?;
 
-    keep_own_gateway_api(ctx, server)?;
+    follow(ctx, server, "docs/registries.md")?;
+    let hosts = "/var/lib/rancher/k3s/agent/etc/containerd/certs.d/docker.io/hosts.toml";
+    ensure!(
+        server.shell(&format!("cat {hosts}"))?.contains("registry.example.org"),
+        "containerd has no mirror"
+    );
 
     let privileged = "k3s kubectl run probe --image=busybox --privileged --dry-run=server 2>&1";
     wait_for(ctx, server, privileged, 60)?;
@@ -45,7 +51,9 @@ fn follow_guides(ctx: &mut Context) -> Result<()> {
     // The guide has replaced the flags of the audit log by which the lab judges Muster's writes.
     let own_flags =
         format!("set k3s.server-config.kube-apiserver-arg {}", audit::list_apiserver_args().join(" "));
-    config(ctx, server, "back_seconds", &own_flags, true).map(drop)
+    config(ctx, server, "back_seconds", &own_flags, true)?;
+
+    keep_own_gateway_api(ctx, server)
 }
 
 /// Runs the page's shell blocks in a directory of their own, and answers each question with yes.
@@ -92,5 +100,21 @@ fn keep_own_gateway_api(ctx: &mut Context, server: &Host) -> Result<()> {
     let said = server.shell("muster upgrade k3s v1.37.9 --yes 2>&1; test $? = 1")?;
     ensure!(said.contains("gateway-api-crd"), "the upgrade would overwrite the CRDs: {said}");
     ctx.fact("gateway_api", said);
+
+    // A new machine's file names the release, as after an instance refresh.
+    let next = upgrade::put_relabelled(server, &ctx.binaries.version, true)?;
+    let (path, sources) = upgrade::sources(ctx);
+    server.write(path, format!("{sources}version = \"{next}\"\n"))?;
+    server.shell("systemctl restart muster")?;
+    wait_for(ctx, server, "muster why | grep gateway-api-crd", 120)?;
+    ctx.fact("held", server.shell("muster why; true")?);
+
+    server.shell("k3s kubectl delete -f /root/gateways.json")?;
+    wait_for(
+        ctx,
+        server,
+        "muster why > /root/why; grep k3s-upgrade /root/why && ! grep -i gateway /root/why",
+        60,
+    )?;
     Ok(())
 }
