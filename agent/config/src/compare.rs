@@ -46,31 +46,16 @@ fn read_section(shown: &[ShownSetting], section: &str) -> String {
 /// The servers' values of a flag or an argument that needs a procedure. `None` for any other name.
 fn read_held(shown: &[ShownSetting], name: &str) -> Option<String> {
     let procedure = procedures().find(|one| one.name() == name)?;
-    let flag = find_shown(shown, &format!("{SERVER_CONFIG}.{}", procedure.flag));
+    let flags = shown.iter().find(|row| row.key == SERVER_CONFIG).and_then(|row| row.value.as_object());
+    let flag = flags.into_iter().flatten().find(|(flag, _)| plain_key(flag) == procedure.flag);
 
-    let values = flag.into_iter().flat_map(items).filter_map(Value::as_str);
+    let values = flag.into_iter().flat_map(|(_, value)| items(value)).filter_map(Value::as_str);
     let values = values.filter_map(|item| match procedure.argument {
         Some(argument) if argument_name(item) == argument => Some(item.split_once('=')?.1),
         Some(_) => None,
         None => Some(item),
     });
     Some(Vec::from_iter(values.filter(|value| *value != procedure.default)).join(","))
-}
-
-/// The masked value of a key, or of one flag in a table. `None` if it has none.
-pub fn find_value<'a>(loaded: &'a Loaded, name: &str) -> Option<&'a Value> {
-    find_shown(&loaded.shown, name)
-}
-
-fn find_shown<'a>(shown: &'a [ShownSetting], name: &str) -> Option<&'a Value> {
-    let row_of = |key: &str| shown.iter().find(|row| row.key == key);
-    if let Some(row) = row_of(name) {
-        return Some(&row.value).filter(|value| !value.is_null());
-    }
-
-    let (table, flag) = Key::of_entry(name)?;
-    let mut flags = row_of(table.name())?.value.as_object()?.iter();
-    flags.find(|(other, _)| plain_key(other) == plain_key(flag)).map(|(_, value)| value)
 }
 
 /// A key or a file that differs. Secrets are masked, and a file is shown by its size, because any part of it may be one.
@@ -142,7 +127,7 @@ impl PublishedSettings {
             settings.previous_token.clone().map(|token| GroupToken::Cluster(token).id(&settings.cluster));
 
         let mut values = BTreeMap::new();
-        for (name, setting) in &loaded.values {
+        for (name, setting) in &loaded.sources.resolve_for_cluster(&loaded.revision) {
             if !setting.origin.is_default() && !UNCOMPARED.contains(&&**name) {
                 values.insert(plain_key(name).to_owned(), masked(name, &setting.value));
             }

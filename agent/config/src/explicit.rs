@@ -29,7 +29,7 @@ pub fn explicit_settings_with(
     env: &Env,
     flags: &Flags,
 ) -> Vec<ExplicitSetting> {
-    let merged = unchecked(k3s, root, env, flags);
+    let merged = unchecked(k3s, root, env, flags).merged;
     let rows = shown(&merged);
     let explicit = |key: &Key| {
         let value = merged.get(*key).filter(|set| set.origin != SetBy::Default)?.value.json();

@@ -4,8 +4,9 @@
 //! ```text
 //! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
 //!     < kernel < MUSTER_* < flags < the cluster's revision < /etc/muster/override.toml
+//! for k3s's flags: its own config.yaml < the above < this machine's pool
 //!
-//! sources/ --> merge.rs (this machine's own) --> effective.rs (with a revision) --> check/ --> Settings
+//! sources/ --> merge.rs (this machine's own) --> effective/ (with a revision) --> check/ --> Settings
 //!                                                    |
 //!                                                    +--> show.rs: `muster config show`, secrets masked
 //! ```
@@ -68,7 +69,7 @@ pub use problem::{ConfigError, ConfigErrors, Remark};
 pub use show::{ShownSetting, key_of, table};
 pub use sources::fingerprint::SourceStamps;
 pub use sources::flags::Flags;
-pub use sources::k3s_files::{DatabaseMissing, K3sFiles, NoK3sFiles, OperatorsFile, items};
+pub use sources::k3s_files::{DATABASE_FLAG, K3sFiles, NoK3sFiles, OperatorsFile, PermanentFlags, items};
 pub use sources::kernel::{BootUrl, ToFetch};
 pub use sources::{Env, RETIRED_DROP_IN, to_fetch};
 pub use token::token_file::{TokenText, read_token};

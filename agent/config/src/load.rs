@@ -19,7 +19,7 @@ use super::show::{ShownSetting, masked_text, shown, token_row};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::flags::Flags;
 use super::sources::inherited::{self, Inherited};
-use super::sources::k3s_files::{DatabaseMissing, K3sFiles};
+use super::sources::k3s_files::{DATABASE_FLAG, K3sFiles, OperatorsFile, PermanentFlags};
 use super::sources::trust::InsecurePermissions;
 use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
@@ -91,11 +91,21 @@ pub struct Loaded {
 impl Loaded {
     /// Whether an agent that runs with this configuration can use the next one without a restart.
     pub fn can_switch_to(&self, next: &Self) -> bool {
-        let (k3s, next_k3s) = (&self.settings.k3s, &next.settings.k3s);
-        // This machine's pool is part of its flags.
-        let keeps_flags =
-            k3s.server_config == next_k3s.server_config && k3s.agent_config == next_k3s.agent_config;
-        keeps_flags && self.notes == next.notes && self.list_read_at_start() == next.list_read_at_start()
+        self.notes == next.notes && self.list_read_at_start() == next.list_read_at_start()
+    }
+
+    /// Takes another version of the operator's `config.yaml`, which Muster obeys without a restart. Returns whether it
+    /// differs.
+    pub fn set_k3s_file(&mut self, file: Option<OperatorsFile>) -> bool {
+        if self.sources.k3s_file == file {
+            return false;
+        }
+        self.sources.k3s_file = file;
+
+        let effective = self.sources.resolve(&self.revision);
+        effective.put_flags(&mut self.settings.k3s);
+        self.values = effective.values;
+        true
     }
 
     /// A key that is set to its default counts, because some keys mean something else while they are unset.
@@ -163,18 +173,21 @@ pub fn load_with(
         };
         notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
     }
-    let sources = Sources { own, inherited, overrides };
-    let Effective { values, merged, overridden } = sources.resolve(&revision);
+    let permanent = if past == Past::Ran { read_permanent(k3s_files, &places, &own) } else { None };
+    let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
+    let sources = Sources { own, inherited, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
+    let effective = sources.resolve(&revision);
+    let merged = &effective.merged;
 
     // If the directory is missing, so is everything else, and those errors add nothing.
     let lost = |doubt: &ConfigError| matches!(doubt, ConfigError::NoDirectory { .. }) && !past.takes(doubt);
     if !problems.is_empty() || doubts.iter().any(lost) {
         problems.extend(doubts.into_iter().filter(|doubt| !past.takes(doubt)));
-        return Err(ConfigErrors { problems, shown: shown(&merged), fingerprint });
+        return Err(ConfigErrors { problems, shown: shown(merged), fingerprint });
     }
     let mut tokens = Tokens {
         places: &places,
-        merged: &merged,
+        merged,
         fingerprint: &mut fingerprint,
         problems: Vec::new(),
         doubts: Vec::new(),
@@ -206,7 +219,7 @@ pub fn load_with(
     // k3s's name for the node is shown and checked. It is no setting, because a member keeps the name that it
     // has.
     let mut with_name = merged.clone();
-    if let Some((name, place)) = inherited::node_name(k3s_files, &places, &merged) {
+    if let Some((name, place)) = inherited::node_name(k3s_files, &places, merged) {
         with_name.set(Key::NodeName, Value::Text(name.clone()), place);
         if let Err(reason) = super::node_name(&name) {
             let value = format!("\"{}\"", shortened(&name));
@@ -214,9 +227,9 @@ pub fn load_with(
         }
     }
     rows.extend(shown(&with_name));
-    let mut remarks: Vec<Remark> = check::remarks::all(&merged).collect();
+    let mut remarks: Vec<Remark> = check::remarks::all(merged).collect();
     notes.extend(remarks.iter().map(|remark| remark.text.clone()));
-    let (checked, doubted) = check::settings(&merged, secrets);
+    let (checked, doubted) = check::settings(merged, secrets);
     doubts.extend(doubted);
     let (taken, refused): (Vec<_>, Vec<_>) = doubts.into_iter().partition(|doubt| past.takes(doubt));
     token_problems.extend(refused);
@@ -225,14 +238,14 @@ pub fn load_with(
     remarks.extend(taken.iter().filter_map(Remark::of_doubt));
     match (checked, source) {
         (Ok(mut settings), Some(token_source)) if token_problems.is_empty() => {
-            let held =
-                if past == Past::Ran { hold_permanent(k3s_files, &places, &mut settings) } else { Ok(None) };
-            let Ok(kept) = held else {
+            if has_database && settings.k3s.datastore.is_none() {
                 let reason = "this machine's cluster is in an external database, for life. Put the section \
                               [k3s.datastore] back. k3s keeps running";
-                let problem = ConfigError::refused(&merged, Key::DatastoreKind, "\"\"".into(), reason);
+                let problem = ConfigError::refused(merged, Key::DatastoreKind, "\"\"".into(), reason);
                 return Err(ConfigErrors { problems: vec![problem], shown: rows, fingerprint });
-            };
+            }
+            effective.put_flags(&mut settings.k3s);
+            let Effective { values, overridden, kept, .. } = effective;
             Ok(Loaded {
                 settings,
                 values,
@@ -289,16 +302,15 @@ fn read_next_token<T>(tokens: &mut Tokens<'_>, file: &fs::state::StateFile<T>) -
     })
 }
 
-/// Puts the permanent values of this machine's cluster into the settings, as far as they are known.
-fn hold_permanent(
-    k3s_files: &dyn K3sFiles,
-    places: &Places,
-    settings: &mut Settings,
-) -> Result<Option<Why>, DatabaseMissing> {
-    let state = places.beneath(&settings.state_dir);
+fn read_permanent(k3s_files: &dyn K3sFiles, places: &Places, own: &Merged) -> Option<PermanentFlags> {
+    let state = places.beneath(own.state_dir());
     let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
-    let Some(certificate) = record.and_then(|record| record.certificate) else { return Ok(None) };
-    k3s_files.hold_permanent(&places.beneath(Path::new("/")), &state, &certificate.ca_hash, &mut settings.k3s)
+    k3s_files.permanent_flags(&places.beneath(Path::new("/")), &state, &record?.certificate?.ca_hash)
+}
+
+/// k3s applies its drop-ins itself.
+fn read_k3s_file(k3s_files: &dyn K3sFiles, root: &Path) -> Option<OperatorsFile> {
+    k3s_files.operators_files(root).into_iter().rfind(|file| !file.is_drop_in)
 }
 
 #[cfg(test)]
@@ -404,18 +416,22 @@ pub fn load_without_token_with(
     if !errors.problems.is_empty() {
         return Err(errors);
     }
-    let merged = unchecked(k3s_files, root, env, flags);
+    let effective = unchecked(k3s_files, root, env, flags);
     let token = GroupToken::Cluster(Secret::new(String::new()));
     let secrets = Secrets { token, previous: None, k3s: None, k3s_agent: None };
-    check::settings(&merged, Some(secrets)).0.map_err(|problems| ConfigErrors { problems, ..errors })
+    let checked = check::settings(&effective.merged, Some(secrets)).0;
+    let mut settings = checked.map_err(|problems| ConfigErrors { problems, ..errors })?;
+    effective.put_flags(&mut settings.k3s);
+    Ok(settings)
 }
 
-/// The merged values, including those from k3s's own files. A source that cannot be read is left out.
-pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Merged {
+/// The values before any check. A source that cannot be read is left out.
+pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
     let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
     let SourceValues { merged: own, revision, overrides, .. } = places.merge(env, flags, &mut stamps);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
-    Sources { own, inherited, overrides }.resolve(&revision).merged
+    let k3s_file = read_k3s_file(k3s_files, root);
+    Sources { own, inherited, overrides, k3s_file, permanent: None }.resolve(&revision)
 }
 
 struct Tokens<'a> {

@@ -27,6 +27,8 @@ pub enum SetBy {
     Revision(u64),
     /// This machine's exceptions from them.
     Override,
+    /// A value that the cluster keeps for life.
+    Cluster,
     /// The built-in default.
     Default,
 }
@@ -50,6 +52,7 @@ impl fmt::Display for SetBy {
             SetBy::Flag(name) => write!(f, "flag {name}"),
             SetBy::Revision(number) => write!(f, "revision {number}"),
             SetBy::Override => f.write_str("/etc/muster/override.toml"),
+            SetBy::Cluster => f.write_str("the running cluster"),
             SetBy::Default => f.write_str("default"),
         }
     }

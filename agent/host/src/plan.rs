@@ -45,7 +45,7 @@ use muster_core::types::{Known, Rule, Why};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::is_false;
 use muster_k3s::config::memory_reserve::MissingReserve;
-use muster_k3s::config::own::{users_config, with_users_keys};
+use muster_k3s::config::own::users_config;
 use muster_k3s::config::render::GRACE;
 use muster_k3s::config::shutdown;
 use muster_sys::ledger;
@@ -147,12 +147,11 @@ impl HostWanted {
 
     /// The wanted state by the settings. The caller knows `k3s_runs` and `agent_runs`.
     pub fn of(settings: &Settings, k3s_runs: bool, agent_runs: bool) -> Self {
-        // As k3s gets it, with the keys in the user's own file.
         let paths = Paths::of(settings);
-        let k3s = with_users_keys(&settings.k3s, &paths).0;
+        let k3s = &settings.k3s;
         let mut skip = settings.host.skip.clone();
-        let options = K3sOptions::read(settings, &k3s, &paths);
-        let kubelets = read_kubelets(settings, &k3s, &paths);
+        let options = K3sOptions::read(settings, k3s, &paths);
+        let kubelets = read_kubelets(settings, k3s, &paths);
         // These rows are met if the kubelet of every role does without them.
         if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
             skip.insert("cgroup.version".to_owned());

@@ -4,12 +4,12 @@ use std::io;
 use std::path::Path;
 
 use muster_config::{
-    ConfigErrors, DatabaseMissing, Env, ExplicitSetting, Flags, K3sFiles, Loaded, OperatorsFile,
+    ConfigErrors, Env, ExplicitSetting, Flags, K3sFiles, Loaded, OperatorsFile, PermanentFlags,
     explicit_settings_with, load_making_token_with, load_with, load_without_token_with,
 };
-use muster_core::config::{K3sSettings, Settings};
+use muster_core::config::Settings;
 use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known, Why};
+use muster_core::types::{CaHash, Known};
 
 use crate::config::own;
 use crate::config::permanent::{self, Permanent};
@@ -27,20 +27,13 @@ impl K3sFiles for K3sOnDisk {
         own::operators_files(&Paths::under(root))
     }
 
-    fn hold_permanent(
-        &self,
-        root: &Path,
-        state: &Path,
-        ca: &CaHash,
-        settings: &mut K3sSettings,
-    ) -> Result<Option<Why>, DatabaseMissing> {
+    fn permanent_flags(&self, root: &Path, state: &Path, ca: &CaHash) -> Option<PermanentFlags> {
         let mut kept = Permanent::read(state, ca);
         if permanent::FILE.read(state).is_unknown() {
             // k3s's files still have the values.
             kept.keep(&Paths::under(root), &[]);
         }
-
-        if kept.misses_database(settings) { Err(DatabaseMissing) } else { Ok(kept.hold(settings)) }
+        kept.into_keys()
     }
 }
 

@@ -24,6 +24,8 @@ pub fn settings() -> K3sSettings {
         datastore: None,
         server_config: std::collections::BTreeMap::new(),
         agent_config: std::collections::BTreeMap::new(),
+        own_flags: Default::default(),
+        own_tls_san: Vec::new(),
         allow_change: Vec::new(),
     }
 }

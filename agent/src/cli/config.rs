@@ -7,10 +7,10 @@ use muster_core::config::{FoundingMode, Settings};
 use muster_core::gossip::WantedRole;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
-use muster_core::types::{Known, Why, url_host};
+use muster_core::types::{Why, url_host};
 use muster_host::{Obstacles, before_start};
 use muster_k3s::config::conflicts::blocks_founding;
-use muster_k3s::config::own::with_users_keys;
+use muster_k3s::config::own::{list_ignored, read_users_file};
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::config::{held, unreadable};
 use muster_k3s::secrets::encryption;
@@ -174,7 +174,7 @@ fn without_effect(settings: &Settings) -> Vec<String> {
     let paths = Paths::of(settings);
     let mut k3s = settings.k3s.clone();
     k3s.tls_san.extend(settings.api_addresses.iter().map(|url| url_host(url).to_owned()));
-    let (mut k3s, mut ignored) = with_users_keys(&k3s, &paths);
+    let mut ignored = list_ignored(&k3s, &paths);
     ignored.extend(encryption::kept(&k3s, &paths));
     if let Ok(Some(record)) = muster_sys::ledger::peek(&settings.state_dir)
         && let (Some(certificate), Data::Member { role, .. }) = (&record.certificate, &record.data)
@@ -189,12 +189,11 @@ fn without_effect(settings: &Settings) -> Vec<String> {
 
 /// Misspelt flags in the operator's `config.yaml`. A file that cannot be read is a problem of its own.
 fn misspelt_flags(paths: &Paths) -> Vec<String> {
-    let Known::Yes((path, text)) = muster_k3s::config::own::users_file(paths) else { return Vec::new() };
-    let keys = muster_k3s::config::config_file::read_mapping(&text);
+    let Some(file) = read_users_file(paths) else { return Vec::new() };
     let remark = |(key, meant)| {
-        format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", path.display())
+        format!("{} has {key}, and k3s has no such flag. Did you mean {meant}?", file.path.display())
     };
-    keys.iter().flat_map(muster_config::misspelt_k3s_keys).map(remark).collect()
+    muster_config::misspelt_k3s_keys(&file.keys).into_iter().map(remark).collect()
 }
 
 #[cfg(test)]

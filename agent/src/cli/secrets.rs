@@ -15,7 +15,6 @@ use muster_core::order::check::own;
 use muster_core::order::rollout::read_key_rotation;
 use muster_core::types::{KeyState, Known};
 use muster_features::secrets_key::KeysRequest;
-use muster_k3s::config::own::with_users_keys;
 use muster_k3s::config::spec::Passwords;
 use muster_k3s::etcd::EtcdReader;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
@@ -155,8 +154,7 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let ServingServer { settings, status, .. } = server;
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
     let api = EncryptionApi { http, paths, loopback: loopback(&settings.k3s.service_cidr), password };
-    let k3s = with_users_keys(&settings.k3s, paths).0;
-    let is_first = key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&k3s, paths);
+    let is_first = key_file::count(paths) == Known::Yes(0) && encryption::is_wanted(&settings.k3s, paths);
     if is_first && key_file::state(paths).is_absent() {
         bail!(
             "k3s was started without secrets-encryption. Nothing was changed. First, on each server: systemctl restart k3s"
@@ -174,7 +172,7 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
         servers: others.chain([(&*status.node.name, Some(&*status.k3s.version))]).collect(),
     };
     rotation.check().map_err(anyhow::Error::msg)?;
-    match encryption::obstacle(&k3s, paths, &status.k3s.version) {
+    match encryption::obstacle(&settings.k3s, paths, &status.k3s.version) {
         Some(obstacle) => bail!("{obstacle}. Nothing was changed"),
         None => Ok(()),
     }

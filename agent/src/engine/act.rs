@@ -184,6 +184,7 @@ impl Real {
 
     pub(super) async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
+        self.follow_k3s_file();
         self.follow_restored_settings()?;
         let Some(spec) = self.spec(wanted)? else { return Ok(Outcome::AlreadySo) };
         let mut spec = self.with_clusters_keys(spec, joins_encrypted)?;

@@ -1,9 +1,12 @@
 //! Reads the facts of an adoption, and changes k3s's files for its steps. `decide/adoption.rs` decides them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use muster_config::OperatorsFile;
+use muster_core::config::K3sSettings;
 use muster_core::decide::K3sWanted;
 use muster_core::decide::adoption::{AdoptRequest, AdoptionSeen};
 use muster_core::engine::{Outcome, World, tick};
@@ -85,6 +88,18 @@ impl Real {
         K3sFlags::of(self.k3s.facts()?.live.yes()?.node.yes()?)
     }
 
+    /// k3s's settings with another `config.yaml` of the operator.
+    fn resolve_with(&self, file: Option<OperatorsFile>) -> K3sSettings {
+        let mut loaded = self.loaded.clone();
+        loaded.set_k3s_file(file);
+        loaded.settings.k3s
+    }
+
+    /// The flags that only the installer's files have. Those files are about to be replaced.
+    fn list_own_flags(&self, flags: &K3sFlags, role: K3sRole) -> BTreeMap<String, serde_json::Value> {
+        settings::own_keys(flags, &self.resolve_with(None), role)
+    }
+
     /// The proof: compares the flags that k3s runs with to those that Muster would write.
     fn obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
         let flags = self.running_flags().context("its Node does not have them")?;
@@ -96,7 +111,9 @@ impl Real {
         let (role_now, certificate) =
             record.role().zip(record.certificate.as_ref()).context("there is no cluster")?;
         let (server, ca) = (Some(self.node.address), certificate.ca_hash.clone());
-        let k3s = own::with_keys(&self.settings.k3s, settings::own_keys(&flags, &self.settings.k3s, role));
+        let (path, keys) = (own::kept_file(&self.k3s.paths), self.list_own_flags(&flags, role));
+        let k3s =
+            self.resolve_with(Some(OperatorsFile { path, keys, is_drop_in: false, text: String::new() }));
         let differences = match self.spec_with(&K3sWanted::InCluster { role: role_now, server, ca }, &k3s) {
             Ok(spec) => {
                 flags.differences(&K3sFlags::of_keys(&spec.context("it has no role")?.keys)).join(", ")
@@ -174,7 +191,7 @@ impl Real {
         let paths = &self.k3s.paths.clone();
         let saved = Originals::save(paths, role, self.running_flags())?;
         saved.clear_away(paths)?;
-        own::write_kept(paths, &settings::own_keys(&saved.flags, &self.settings.k3s, role))?;
+        own::write_kept(paths, &self.list_own_flags(&saved.flags, role))?;
         self.configure(wanted).await?;
         fs::remove(&foreign_service::copy_path(paths))?;
         service::remove_gate(paths, role)

@@ -76,6 +76,8 @@ pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 pub struct Real {
     settings: Settings,
+    /// The sources of `settings`.
+    loaded: muster_config::Loaded,
     node: node::Node,
     address_watch: address_watch::AddressWatch,
     ledger: SharedLedger,

@@ -41,6 +41,7 @@ impl Real {
         };
         let dice = u64::from_be_bytes(std::array::from_fn(|at| random[24 + at]));
         self.follow_host_name(&record);
+        self.follow_k3s_file();
         self.watch_address(now);
         self.k3s.refresh(now, &record).await;
         if self.k3s.met_other_ca()

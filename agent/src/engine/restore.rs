@@ -21,9 +21,9 @@ use muster_k3s::backup::pack::{self, About, Manifest, PackError, SNAPSHOT};
 use muster_k3s::backup::store::{ClaimResult, Store};
 use muster_k3s::backup::{Finder, snapshot};
 use muster_k3s::config::memory_reserve::{self, Choice};
+use muster_k3s::config::place;
 use muster_k3s::config::render::WantedFile;
 use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
-use muster_k3s::config::{own, place};
 use muster_k3s::data::discard;
 use muster_k3s::data::reset::{self, ResetFiles, restored, unfinished};
 use muster_k3s::etcd::bootstrap;
@@ -278,10 +278,10 @@ impl RestoreJob {
         let checker = Checker { paths, env: Env::of_process(), flags: &self.flags, address: None };
         apply(&checker, revision::FILE.read(&room.join("files")).into_result()?.as_ref())?;
         let backed_up = read_k3s_settings(&checker)?;
-        let settings = own::with_users_keys(backed_up.as_ref().unwrap_or(&self.settings), paths).0;
+        let settings = backed_up.as_ref().unwrap_or(&self.settings);
 
-        let spec = K3sSpec::founder(&self.node, &settings, paths, &self.passwords)?
-            .with_encryption(encryption::is_wanted(&settings, paths));
+        let spec = K3sSpec::founder(&self.node, settings, paths, &self.passwords)?
+            .with_encryption(encryption::is_wanted(settings, paths));
         if spec.encrypts() {
             key_file::before_restore(paths, snapshot)?;
         }

@@ -17,10 +17,20 @@ use muster_sys::edge::clock;
 use crate::engine::Real;
 
 impl Real {
-    /// The settings for k3s: with the operator's `config.yaml`, and without the changes that are held back.
+    /// Takes up an edit of the operator's `config.yaml`.
+    pub(super) fn follow_k3s_file(&mut self) {
+        if !self.loaded.set_k3s_file(own::read_users_file(&self.k3s.paths)) {
+            return;
+        }
+        self.settings.k3s = self.loaded.settings.k3s.clone();
+        self.k3s.settings = self.loaded.settings.k3s.clone();
+        // They have the old file, and a restore that is still under way reads them again.
+        self.reset.settings = None;
+    }
+
+    /// The settings for k3s, without the changes that are held back.
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
-        let configured = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s);
-        let mut settings = own::with_users_keys(configured, &self.k3s.paths).0;
+        let mut settings = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s).clone();
         if self.joins() {
             // k3s admits a server only with the cluster's values. An allowed change follows afterwards.
             settings.allow_change.clear();
@@ -65,8 +75,7 @@ impl Real {
     /// Without a server to ask, the database shows whether the cluster is new, and whether it encrypts.
     fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
         let (paths, database) = (&self.k3s.paths, self.database.seen(clock::now()));
-        let by_default =
-            encryption::is_wanted_when_new(&own::with_users_keys(&self.settings.k3s, paths).0, paths);
+        let by_default = encryption::is_wanted_when_new(&self.settings.k3s, paths);
         // k3s is not started while the database does not answer.
         let Known::Yes(database) = database else { return Ok(spec.with_encryption(by_default)) };
 

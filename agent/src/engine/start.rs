@@ -149,6 +149,7 @@ pub(super) async fn assemble(
     let status_endpoint = StatusEndpoint::new(settings);
     let mut real = Real {
         settings: settings.clone(),
+        loaded: loaded.clone(),
         node: Node { id, name, address, second: chosen.second, peers },
         address_watch: Default::default(),
         ledger,

@@ -29,7 +29,7 @@ use muster_features::revisions::{
     Applied, ClusterSettings, RevisionKeeper, RevisionStep, RevisionStore, progress, rollout,
 };
 use muster_k3s::Paths;
-use muster_k3s::config::cluster_files;
+use muster_k3s::config::{cluster_files, own};
 use muster_k3s::settings::load;
 use muster_k3s::source_check::find_image_release;
 use muster_sys::edge::fs::state::{AnyStateFile, LEARNED_AGAIN, StateFile};
@@ -358,6 +358,8 @@ impl RevisionDriver {
         {
             Arc::make_mut(loaded).revision = in_force.clone();
         }
+
+        Arc::make_mut(loaded).set_k3s_file(own::read_users_file(paths));
 
         let registries = fs::known_text(&paths.config_dir().join(REGISTRIES));
         let registries = registries.assume_absent("that is reported, and differs").unwrap_or_default();

@@ -5,7 +5,6 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::{Instant, KeyStep};
 use muster_features::secrets_key::{KeysRequest, KeysSeen, KeysStep, SecretsKey};
-use muster_k3s::config::own;
 use muster_k3s::config::started::Started;
 use muster_k3s::loopback;
 use muster_k3s::secrets::encryption::{self, EncryptionApi};
@@ -85,11 +84,11 @@ async fn change_keys(controls: &mut Controls<'_>, step: KeyStep) -> Outcome {
 
 fn read_keys(context: &Context<'_>) -> KeysSeen {
     let k3s = context.k3s();
-    let settings = own::with_users_keys(&context.settings.k3s, &k3s.paths).0;
+    let settings = &context.settings.k3s;
     KeysSeen {
         count: key_file::count(&k3s.paths),
-        wanted: encryption::is_wanted(&settings, &k3s.paths),
-        obstacle: encryption::obstacle(&settings, &k3s.paths, &k3s.version()),
+        wanted: encryption::is_wanted(settings, &k3s.paths),
+        obstacle: encryption::obstacle(settings, &k3s.paths, &k3s.version()),
         on_disk: k3s.on_disk.0.as_ref().and_then(Started::keys),
         at_start: Started::read(&k3s.paths).as_ref().and_then(Started::keys),
     }

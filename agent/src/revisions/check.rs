@@ -15,7 +15,7 @@ use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
 use muster_k3s::config::held::HeldChange;
 use muster_k3s::config::permanent::Permanent;
-use muster_k3s::config::{cluster_files, held, own};
+use muster_k3s::config::{cluster_files, held};
 use muster_k3s::settings::{explicit_settings, load};
 use muster_sys::edge::address::floating::address_in_use;
 
@@ -138,7 +138,7 @@ impl Checker<'_> {
         let Some(role) = record.role().and_then(K3sRole::of) else { return Vec::new() };
 
         let running = Permanent::read(&self.paths.state_dir, &certificate.ca_hash);
-        let mut wanted = own::with_users_keys(&loaded.settings.k3s, self.paths).0;
+        let mut wanted = loaded.settings.k3s.clone();
         held::hold_changes(running.flags(), &mut wanted, role, self.paths)
     }
 }

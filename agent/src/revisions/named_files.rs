@@ -31,7 +31,7 @@ pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
         collector.add_key(&row.key, &row.value);
     }
 
-    let k3s = own::with_users_keys(&loaded.settings.k3s, paths).0;
+    let k3s = &loaded.settings.k3s;
     collector.add_flags(&k3s.server_config, false);
     collector.add_flags(&k3s.agent_config, true);
     for flags in read_drop_ins(paths, &loaded.revision) {

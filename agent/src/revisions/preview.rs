@@ -13,7 +13,6 @@ use muster_core::config::revisions::Revision;
 use muster_core::k3s::K3sRole;
 use muster_core::types::{CaHash, url_host};
 use muster_k3s::Paths;
-use muster_k3s::config::own;
 use muster_k3s::config::spec::{K3sSpec, NodeNames, Passwords};
 use muster_k3s::config::started::is_read_at_start;
 use serde::Serialize;
@@ -110,7 +109,7 @@ fn render(
     let api_names = settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect();
     let node = NodeNames { name: "preview".to_owned(), address, second: None, interface: None, api_names };
 
-    let k3s = own::with_users_keys(&settings.k3s, paths).0;
+    let k3s = settings.k3s.clone();
     let passwords = Passwords::of(settings);
     let mut spec = match role {
         K3sRole::Server => K3sSpec::disarmed_server(&node, &k3s, paths, &passwords, ca, None)?,

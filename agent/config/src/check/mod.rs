@@ -158,7 +158,7 @@ impl<'a> Checker<'a> {
         let monitor_url_file = self.text(Key::MonitorUrlFile, names::absolute);
         let state_dir = self.text(Key::StateDir, names::absolute);
         let run_dir = self.text(Key::RunDir, names::absolute);
-        let mut k3s = self.k3s(secrets.as_ref());
+        let k3s = self.k3s(secrets.as_ref());
         if let (Some(state), Some(k3s)) = (&state_dir, &k3s)
             && state.starts_with(&k3s.data_dir)
         {
@@ -170,9 +170,6 @@ impl<'a> Checker<'a> {
         let discovery = self.discovery(is_lone(self.merged));
         let timing = self.timing();
         let (pool, pools) = (self.own_pool(), self.pools());
-        if let Some(k3s) = &mut k3s {
-            self.add_pool_flags(k3s, pool.as_deref(), &pools);
-        }
         let healing = self.healing();
         let mut backups = self.backups();
         let secrets = secrets?;
@@ -444,6 +441,8 @@ impl<'a> Checker<'a> {
             datastore,
             server_config,
             agent_config,
+            own_flags: Default::default(),
+            own_tls_san: Vec::new(),
         })
     }
 

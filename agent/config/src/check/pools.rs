@@ -1,26 +1,21 @@
-//! Checks `[pools.NAME]`, and adds the flags of this machine's pool to those of k3s.
+//! Checks `[pools.NAME]`.
 //!
 //! The table `pools` is flat, with entries such as `gpu.labels`, so a revision sets each of them by itself.
 
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
-use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::{Whose, describes_one_machine, plain_key, whose};
-use muster_core::config::pools::{
-    AGENTS, POOL_LABEL, Pool, Pools, SERVERS, STARTUP_TAINT, is_applied_through_api, is_of_role,
-};
+use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, Pools, SERVERS, is_of_role};
 use muster_core::types::labels;
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::k3s_keys::{self, argument_name, strings};
+use super::k3s_keys::{self, strings};
 use super::{Checker, node_labels};
 use crate::items;
 use crate::keys::Key;
 use crate::problem::{ConfigError, MOST_PROBLEMS, shortened};
 use crate::show::key_of;
-
-type Flags = BTreeMap<String, Value>;
 
 impl Checker<'_> {
     /// The pool that this machine names. It may be unknown here, until the machine has the cluster's settings.
@@ -53,39 +48,6 @@ impl Checker<'_> {
         }
         Pools(pools)
     }
-
-    /// A machine keeps the flags of its pool in both roles, because its hardware and its pods stay the same.
-    pub(super) fn add_pool_flags(&self, k3s: &mut K3sSettings, own: Option<&str>, pools: &Pools) {
-        let table = self.merged.table(Key::Pools);
-        for (is_server, flags) in [(true, &mut k3s.server_config), (false, &mut k3s.agent_config)] {
-            if let Some(own) = own {
-                for (entry, value) in &table {
-                    let (pool, key) = entry.split_once('.').unwrap_or_default();
-                    if pool == own && !is_applied_through_api(key) {
-                        add_flag(flags, plain_key(key), value);
-                    }
-                }
-                add_flag(flags, "node-label", &json!([format!("{POOL_LABEL}={own}")]));
-            }
-            if own.is_some() || !pools.for_node(is_server, None).taints.is_empty() {
-                add_flag(flags, "node-taint", &json!([STARTUP_TAINT]));
-            }
-        }
-    }
-}
-
-/// A pool's flag replaces the general one. In a list, it replaces only the items of the same name.
-fn add_flag(flags: &mut Flags, flag: &str, value: &Value) {
-    let spelling = flags.keys().find(|key| plain_key(key) == flag).map_or(flag, String::as_str).to_owned();
-    let general = flags.entry(spelling).or_insert_with(|| json!([]));
-    if !value.is_array() && !flag.ends_with("-arg") && flag != "node-taint" {
-        *general = value.clone();
-        return;
-    }
-
-    let replaced: Vec<String> = strings(value).map(argument_name).collect();
-    let stays = |item: &&Value| item.as_str().is_none_or(|text| !replaced.contains(&argument_name(text)));
-    *general = items(general).filter(stays).chain(items(value)).cloned().collect();
 }
 
 /// The name becomes the value of a label, and a part of a key.
@@ -148,7 +110,7 @@ fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
 }
 
 fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
-    let alone = Flags::from([(flag.to_owned(), value.clone())]);
+    let alone = BTreeMap::from([(flag.to_owned(), value.clone())]);
     if let Some((_, reason)) = k3s_keys::refused(&alone).pop() {
         bail!(reason);
     }
@@ -183,10 +145,11 @@ fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use muster_core::config::pools::STARTUP_TAINT;
     use muster_core::config::revisions::Revision;
     use muster_sys::edge::fs;
+    use serde_json::json;
 
-    use super::*;
     use crate::sources::revision::{masked, values_of};
     use crate::{ConfigErrors, Env, Loaded, load};
 
@@ -221,7 +184,7 @@ mod tests {
         for loaded in [from_file, from_revision] {
             let settings = loaded.unwrap().settings;
             let flags = json!({
-                "kubelet-arg+": ["v=2", "max-pods=50"],
+                "kubelet-arg": ["v=2", "max-pods=50"],
                 "snapshotter": "stargz",
                 "node-label": ["node.muster.internal/pool=gpu"],
                 "node-taint": [STARTUP_TAINT],

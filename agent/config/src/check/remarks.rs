@@ -9,6 +9,7 @@ use super::{misspelt_row, names};
 use crate::keys::Key;
 use crate::merge::Merged;
 use crate::problem::{MOST_PROBLEMS, Remark, shortened};
+use crate::texts;
 
 /// The kubelet's flags that people often give to k3s itself.
 const KUBELET_FLAGS: [&str; 11] = [
@@ -120,6 +121,38 @@ pub(super) fn sets_labels_or_taints(flag: &str, value: &Value) -> bool {
     flag == "kubelet-arg" && arguments.any(|name| name == "node-labels" || name == "register-with-taints")
 }
 
+/// The setting that keeps k3s from using a flag (`pkg/cli/server`).
+fn find_switch(merged: &Merged, flag: &str) -> Option<&'static str> {
+    let flags = merged.table(Key::K3sServerConfig);
+    let is_on = |switch: &str| {
+        let mut values = flags.iter().filter(|(name, _)| plain_key(name) == switch);
+        values.any(|(_, value)| texts(value).concat().eq_ignore_ascii_case("true"))
+    };
+    let is_disabled = |add_on: &str| merged.list(Key::K3sDisable).iter().any(|name| name == add_on);
+    let has_flannel = merged.text(Key::K3sFlannelBackend) != Some("none");
+
+    Some(match flag {
+        _ if flag.starts_with("etcd-s3-") && !is_on("etcd-s3") => "etcd-s3 is not true",
+        "etcd-snapshot-schedule-cron" if is_on("etcd-disable-snapshots") => "etcd-disable-snapshots is set",
+        "kube-proxy-arg" if is_on("disable-kube-proxy") => "disable-kube-proxy is set",
+        "helm-controller-arg" | "helm-job-image" if is_on("disable-helm-controller") => {
+            "disable-helm-controller is set"
+        }
+        // ServiceLB runs in the cloud controller.
+        "kube-cloud-controller-manager-arg"
+            if is_on("disable-cloud-controller") && is_disabled("servicelb") =>
+        {
+            "disable-cloud-controller is set"
+        }
+        "servicelb-namespace" if is_disabled("servicelb") => "k3s.disable has servicelb",
+        "default-local-storage-path" if is_disabled("local-storage") => "k3s.disable has local-storage",
+        "flannel-conf" | "flannel-cni-conf" | "flannel-iface" | "flannel-ipv6-masq" if !has_flannel => {
+            "k3s.flannel-backend is none"
+        }
+        _ => return None,
+    })
+}
+
 fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Option<String> {
     if KUBELET_FLAGS.contains(&flag) {
         return Some(format!("a flag of the kubelet. Write: kubelet-arg = [\"{flag}=VALUE\"]"));
@@ -141,7 +174,10 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
             "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
              k3s.allow-change, too"
         }
-        _ => return None,
+        _ => {
+            let switch = find_switch(merged, flag)?;
+            return Some(format!("ignored while {switch}. Change that first, or remove the flag"));
+        }
     };
     Some(advice.to_owned())
 }

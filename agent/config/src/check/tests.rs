@@ -54,7 +54,7 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
         ("k3s.agent-config.secrets-encryption = true", Some("Move it to k3s.server-config")),
         ("k3s.server-config.secrets-encryption = true\nk3s.agent-config.debug = true", None),
         (
-            "k3s.server-config = { etcd-s3-config-secret = \"a\", etcd-s3-bucket = \"b\" }",
+            "k3s.server-config = { etcd-s3 = true, etcd-s3-config-secret = \"a\", etcd-s3-bucket = \"b\" }",
             Some("that Secret"),
         ),
         (
@@ -74,6 +74,16 @@ fn a_misspelt_add_on_and_a_flag_in_the_wrong_place_get_a_suggestion() {
 fn a_setting_without_effect_is_named_with_what_to_do() {
     let database = "k3s.datastore = { kind = 'mysql', host = 'db', password-file = '/etc/muster/db' }";
     for (text, advice) in [
+        ("k3s.server-config.etcd-s3-bucket = 'b'", Some("etcd-s3 is not true")),
+        ("k3s.server-config = { etcd-s3 = false, etcd-s3-bucket = 'b' }", Some("etcd-s3 is not true")),
+        ("k3s.server-config = { etcd-s3 = 'true', etcd-s3-bucket = 'b' }", None),
+        (
+            "k3s.server-config.disable-kube-proxy = true\nk3s.agent-config.kube-proxy-arg = 'v=2'",
+            Some("is set"),
+        ),
+        ("k3s.server-config = { disable-kube-proxy = false, kube-proxy-arg = 'v=2' }", None),
+        ("k3s = { disable = ['servicelb'], server-config.servicelb-namespace = 'a' }", Some("has servicelb")),
+        ("k3s = { flannel-backend = 'none', agent-config.flannel-iface = 'eth1' }", Some("is none")),
         ("k3s.server-config.profile = 'cis'", Some("no flag of k3s")),
         ("k3s.server-config.profile = 'cis'\nk3s.allow-change = ['profile']", None),
         ("k3s.agent-config.kubelet-arg = ['v=2', '--register-with-taints=a:NoSchedule']", Some("of a pool")),

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::k3s::ConfigFile;
-use muster_core::types::{CaHash, Known, Why};
+use muster_core::types::{CaHash, Known};
 use serde_json::Value;
 
 /// k3s's files beneath a root. The defaults are those of a machine on which k3s has never been installed.
@@ -21,27 +20,24 @@ pub trait K3sFiles: Sync {
         Vec::new()
     }
 
-    /// Puts the permanent values of the cluster with this CA into the settings, and reports the values that
-    /// they had instead.
-    fn hold_permanent(
-        &self,
-        _root: &Path,
-        _state: &Path,
-        _ca: &CaHash,
-        _settings: &mut K3sSettings,
-    ) -> Result<Option<Why>, DatabaseMissing> {
-        Ok(None)
+    /// `None` until a server of the cluster with this CA has run here.
+    fn permanent_flags(&self, _root: &Path, _state: &Path, _ca: &CaHash) -> Option<PermanentFlags> {
+        None
     }
 }
 
-/// An external database keeps the cluster, and the settings do not name it any more.
-pub struct DatabaseMissing;
+/// The k3s flags that a cluster keeps for life, with their values.
+pub type PermanentFlags = BTreeMap<String, String>;
+
+/// Among them if an external database keeps the cluster. It has no value there, because the address may change.
+pub const DATABASE_FLAG: &str = "datastore-endpoint";
 
 pub struct NoK3sFiles;
 
 impl K3sFiles for NoK3sFiles {}
 
 /// A readable file in which an operator sets k3s's flags.
+#[derive(Clone, PartialEq)]
 pub struct OperatorsFile {
     pub path: PathBuf,
     pub keys: BTreeMap<String, Value>,

@@ -115,10 +115,14 @@ pub struct K3sSettings {
     pub agent_token: Option<Secret>,
     /// The database that keeps the cluster instead of k3s's own etcd.
     pub datastore: Option<DatastoreSettings>,
-    /// More keys for the servers' config.yaml.
+    /// More keys for the servers' config.yaml, with those of the operator's own file and of this machine's pool.
     pub server_config: BTreeMap<String, serde_json::Value>,
     /// More keys for the agents' config.yaml.
     pub agent_config: BTreeMap<String, serde_json::Value>,
+    /// The keys of `server_config` that only this machine has. Machines do not compare them.
+    pub own_flags: BTreeSet<String>,
+    /// The names that the operator's own file adds to `tls_san`. They may be those of another cluster.
+    pub own_tls_san: Vec<String>,
     /// Flags whose change an operator allows, although it needs more than a restart.
     pub allow_change: Vec<String>,
 }
@@ -495,7 +499,9 @@ impl Settings {
             put("k3s.datastore", datastore.address());
         }
         for (key, value) in &self.k3s.server_config {
-            if whose(key.trim_end_matches('+')) == Some(Whose::AllServers) {
+            if whose(key.trim_end_matches('+')) == Some(Whose::AllServers)
+                && !self.k3s.own_flags.contains(key)
+            {
                 put(&format!("k3s.server-config.{key}"), value.to_string());
             }
         }

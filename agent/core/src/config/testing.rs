@@ -100,6 +100,8 @@ fn defaults() -> Settings {
             datastore: None,
             server_config: Default::default(),
             agent_config: Default::default(),
+            own_flags: Default::default(),
+            own_tls_san: Vec::new(),
             allow_change: Vec::new(),
         },
         host: HostSettings::default(),

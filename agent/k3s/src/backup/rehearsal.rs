@@ -11,9 +11,7 @@ use muster_core::config::revisions::Revision;
 use serde_json::Value;
 
 use super::sandbox_flags::PROVIDER;
-use crate::Paths;
 use crate::config::config_file::read_mapping;
-use crate::config::own;
 
 const API: &str = "kube-apiserver-arg";
 /// The flags that work without a kubelet, and without the machine's files and network.
@@ -42,7 +40,7 @@ pub struct Rehearsal {
 impl Rehearsal {
     /// A server with these settings, and with the drop-ins of this revision.
     pub fn of(settings: &Settings, revision: &Revision) -> Self {
-        let k3s = own::with_users_keys(&settings.k3s, &Paths::of(settings)).0;
+        let k3s = settings.k3s.clone();
         let of_servers = collect_arguments(k3s.server_config, revision);
         let node_arguments = list_node_arguments(&of_servers, &collect_arguments(k3s.agent_config, revision));
 

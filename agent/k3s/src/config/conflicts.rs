@@ -239,8 +239,8 @@ mod tests {
     use muster_core::config::DatastoreSettings;
     use muster_core::database::{DatabaseKind, DatabaseTrust};
 
+    use super::super::own::list_ignored;
     use super::super::own::tests::{host, write};
-    use super::super::own::with_users_keys;
     use super::*;
     use crate::testing::settings;
 
@@ -265,7 +265,7 @@ mod tests {
         let (_root, paths) = host("datastore-endpoint: postgres://k3s:hunter2@db/k3s\n");
         let why = |record: Option<&Record>| reason(record, &settings(), &paths, &|_| false);
         assert_eq!(why(Some(&Record::new("lab"))).unwrap().rule, "k3s-config-unsettled");
-        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        assert_eq!(list_ignored(&settings(), &paths), []);
         let member = Record { data: Data::Discarding { reason: String::new() }, ..Record::new("lab") };
         assert_eq!(why(Some(&member)), None, "whoever was in a cluster takes it as it is");
     }

@@ -110,7 +110,6 @@ pub fn of_server(config: &Value) -> FlagValues {
 }
 
 /// Puts the `running` values into the settings, and reports the values that were requested instead.
-/// `settings` include the operator's `config.yaml`.
 pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, paths: &Paths) -> Vec<Why> {
     hold_changes(running, settings, role, paths).into_iter().map(|held| held.why).collect()
 }

@@ -1,14 +1,13 @@
 //! Handles an operator's own `config.yaml`. Muster writes that file, so it keeps the original as
-//! `config.user.yaml` and merges it in. Keys that Muster manages are ignored and reported.
+//! `config.user.yaml`. The loader takes its flags, and this module reports those that have no effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use muster_config::{
-    OperatorsFile, is_for_group, is_permanent, items, list_conflicting_keys, refused_k3s_keys, texts,
+    OperatorsFile, is_for_group, is_permanent, list_conflicting_keys, refused_k3s_keys, texts,
 };
 use muster_core::config::K3sSettings;
-use muster_core::config::k3s_flags::{is_for_agents, plain_key};
 use muster_core::k3s::facts::{ConfigFile, ForeignKind};
 use muster_core::types::{Known, Rule, Why, brief};
 use muster_sys::edge::fs::{self, FsError};
@@ -26,11 +25,10 @@ const EDITED: &str = "config.edited.yaml";
 const TAKE_OUT: &str =
     "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
 
-/// Merges the operator's `config.yaml` into the settings, with a reason for each ignored key. muster.toml
-/// wins for the same key or list argument. A key that ends in `+` appends.
-pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
-    let (all, mut notes) = with_users_file(settings, paths);
-    notes.extend(overridden(&all, paths));
+/// The lines of k3s's files that have no effect, or that take the effect from one of Muster's settings.
+pub fn list_ignored(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+    let mut notes = list_managed(settings, paths);
+    notes.extend(overridden(settings, paths));
     let edited = paths.config_dir().join(EDITED);
     if fs::known_there(&edited).assume_absent("it only gives a warning").is_some() {
         notes.push(Why::new(
@@ -43,7 +41,7 @@ pub fn with_users_keys(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, V
             ),
         ));
     }
-    (all, notes)
+    notes
 }
 
 /// Reports drop-ins that replace a list of Muster's, or one of its cluster-wide settings.
@@ -52,8 +50,8 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
     let own = [written("node-ip"), written("node-name")].concat();
-    let names = written("tls-san").into_iter().chain(settings.tls_san.iter().cloned());
-    let names: BTreeSet<String> = names.filter(|name| !own.contains(name)).collect();
+    let names = [written("tls-san"), settings.tls_san.clone(), settings.own_tls_san.clone()].concat();
+    let names: BTreeSet<String> = names.into_iter().filter(|name| !own.contains(name)).collect();
     let (files, mut notes) = (drop_ins(paths), Vec::new());
     for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
         let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
@@ -111,14 +109,10 @@ fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, 
     Why::new(Rule::K3sConfigIgnored, detail, next)
 }
 
-fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<Why>) {
-    let mut all = settings.clone();
-    // `unreadable.rs` reports a fault, and k3s then keeps the settings that it has.
-    let Known::Yes((path, text)) = users_file(paths) else { return (all, Vec::new()) };
-    let Ok(mut keys) = read_mapping(&text) else { return (all, Vec::new()) };
-    if let Some(names) = keys.remove("tls-san") {
-        all.tls_san.extend(texts(&names));
-    }
+/// The keys of the operator's `config.yaml` that Muster sets itself.
+fn list_managed(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
+    let Some(OperatorsFile { path, mut keys, text, .. }) = read_users_file(paths) else { return Vec::new() };
+    keys.remove("tls-san");
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
     let has = text_for_k3s(&paths.config()).yes().and_then(|text| crate::parse_config(text).ok());
@@ -132,7 +126,7 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
             notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
         }
     }
-    let (for_group, mut keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
+    let (for_group, keys): (BTreeMap<_, _>, BTreeMap<_, _>) =
         keys.into_iter().partition(|(key, _)| is_for_group(key));
     for key in list_conflicting_keys(&for_group, settings).into_iter().map(|one| one.key) {
         let theirs = brief(&texts(&for_group[&key]).join(","));
@@ -153,30 +147,11 @@ fn with_users_file(settings: &K3sSettings, paths: &Paths) -> (K3sSettings, Vec<W
         let detail = format!("{} sets no-deploy: k3s has dropped it, so use k3s.disable", path.display());
         notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
     }
-    let refused: Vec<(String, String)> =
-        refused_k3s_keys(&keys).into_iter().map(|(key, reason)| (key.to_owned(), reason)).collect();
-    for (key, reason) in refused {
-        keys.remove(&key);
-        let detail = format!("{} sets {}: {reason}", path.display(), brief(&key));
+    for (key, reason) in refused_k3s_keys(&keys) {
+        let detail = format!("{} sets {}: {reason}", path.display(), brief(key));
         notes.push(Why::new(Rule::K3sConfigIgnored, detail, TAKE_OUT));
     }
-    merge_into(&mut all, keys);
-    (all, notes)
-}
-
-/// The settings as they will be once [`write_kept`] has written these keys.
-pub fn with_keys(settings: &K3sSettings, mut keys: BTreeMap<String, Value>) -> K3sSettings {
-    let mut all = settings.clone();
-    all.tls_san.extend(keys.remove("tls-san").iter().flat_map(texts));
-    merge_into(&mut all, keys);
-    all
-}
-
-fn merge_into(settings: &mut K3sSettings, keys: BTreeMap<String, Value>) {
-    let agents = keys.iter().filter(|(key, _)| is_for_agents(key));
-    let agents = agents.map(|(key, value)| (key.clone(), value.clone())).collect();
-    settings.agent_config = merged(agents, &settings.agent_config);
-    settings.server_config = merged(keys, &settings.server_config);
+    notes
 }
 
 pub fn kept_file(paths: &Paths) -> PathBuf {
@@ -190,24 +165,10 @@ pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), F
     fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
 }
 
-fn merged(mut users: BTreeMap<String, Value>, ours: &BTreeMap<String, Value>) -> BTreeMap<String, Value> {
-    for (key, value) in ours {
-        let before = users.remove(plain_key(key));
-        // If both lists have an argument, muster.toml wins.
-        let name =
-            |item: &Value| item.as_str().map(|text| text.split('=').next().unwrap_or_default().to_owned());
-        let ours: BTreeSet<_> = items(value).filter_map(name).collect();
-        let adds = key.ends_with('+');
-        let stays = |item: &&Value| adds || name(item).is_none_or(|name| !ours.contains(&name));
-        let value = match before {
-            Some(before) if adds || before.is_array() || value.is_array() => {
-                items(&before).filter(stays).chain(items(value)).cloned().collect()
-            }
-            _ => value.clone(),
-        };
-        users.insert(key.clone(), value);
-    }
-    users
+/// `None` if it is missing or unreadable. `unreadable.rs` reports that, and k3s then keeps the flags that it has.
+pub fn read_users_file(paths: &Paths) -> Option<OperatorsFile> {
+    let (path, text) = users_file(paths).assume_absent("unreadable.rs reports it")?;
+    Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
 }
 
 /// The operator's configuration, for the node's name and address.
@@ -246,10 +207,7 @@ pub fn operators_files(paths: &Paths) -> Vec<OperatorsFile> {
         keys.retain(|key, _| key == "data-dir");
         Some(OperatorsFile { path: path.clone(), keys, is_drop_in: false, text })
     });
-    let own = users_file(paths).assume_absent("unreadable.rs reports it").and_then(|(path, text)| {
-        Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
-    });
-    environment.chain(own).chain(drop_ins(paths)).collect()
+    environment.chain(read_users_file(paths)).chain(drop_ins(paths)).collect()
 }
 
 /// The drop-ins in the order in which k3s reads them.
@@ -299,7 +257,6 @@ pub fn disarm(paths: &Paths) -> Result<(), FsError> {
 #[cfg(test)]
 pub(crate) mod tests {
     use muster_core::types::Secret;
-    use serde_json::json;
 
     use super::super::config_file::with_checksum;
     use super::super::render::WantedFile;
@@ -329,48 +286,25 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_person_wrote_for_k3s_works_and_what_muster_decides_is_named() {
+    fn a_flag_that_muster_manages_is_reported_without_its_value() {
         let (_root, paths) = host(WRITTEN);
-        let mut configured = settings();
-        configured.server_config.insert("kubelet-arg+".into(), json!("v=2"));
-        configured.server_config.insert("etcd-snapshot-retention".into(), json!(3));
-        let (all, notes) = with_users_keys(&configured, &paths);
-        assert_eq!(all.tls_san, ["k3s.example.org"]);
-        assert_eq!(all.server_config["kubelet-arg+"], json!(["max-pods=250", "v=2"]));
-        assert_eq!(all.server_config["etcd-snapshot-retention"], json!(3), "muster.toml holds");
-        assert_eq!(all.server_config["node-taint"], json!(["CriticalAddonsOnly=true:NoExecute"]));
-        let agent: Vec<&str> = all.agent_config.keys().map(String::as_str).collect();
-        assert_eq!(agent, ["kubelet-arg", "node-taint"], "an agent dies on a server's keys");
-        let reported = rules(&notes);
+        let reported = rules(&list_ignored(&settings(), &paths));
         assert!(
             reported.contains("sets write-kubeconfig-mode") && reported.contains("use k3s.token-file"),
             "{reported}"
         );
-        assert!(!reported.contains("hunter2"), "{reported}");
-    }
-
-    #[test]
-    fn a_list_in_both_places_is_one_list() {
-        let (_root, paths) =
-            host("kubelet-arg: [\"feature-gates=A=true\", \"max-pods=250\", \"fail-cgroupv1=false\"]\n");
-        let mut configured = settings();
-        configured.server_config.insert("kubelet-arg".into(), json!(["max-pods=99"]));
-        let all = with_users_keys(&configured, &paths).0;
-        assert_eq!(
-            all.server_config["kubelet-arg"],
-            json!(["feature-gates=A=true", "fail-cgroupv1=false", "max-pods=99"])
-        );
+        assert!(!reported.contains("hunter2") && !reported.contains("tls-san"), "{reported}");
     }
 
     #[test]
     fn a_node_that_has_its_name_keeps_it_and_says_so() {
         let (_root, paths) = host("node-name: k3s-m1\nnode-ip: 10.0.0.11\n");
         assert_eq!(users_config(&paths).unwrap().node_name.as_deref(), Some("k3s-m1"));
-        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        assert_eq!(list_ignored(&settings(), &paths), []);
         keep(&paths.config()).unwrap();
         let ours = format!("{MARK}\nnode-name: node1\nnode-ip: 10.0.0.11\n");
         fs::write_atomic(&paths.config(), ours.as_bytes(), 0o600).unwrap();
-        let reported = rules(&with_users_keys(&settings(), &paths).1);
+        let reported = rules(&list_ignored(&settings(), &paths));
         assert!(reported.contains("sets node-name") && !reported.contains("sets node-ip"), "{reported}");
     }
 
@@ -379,12 +313,12 @@ pub(crate) mod tests {
         let (_root, paths) = host(WRITTEN);
         let ours = format!("{MARK} for k3s server; changes are overwritten.\n");
         let wanted = WantedFile { path: paths.config(), content: Secret::new(ours.clone()), mode: 0o600 };
-        let first = with_users_keys(&settings(), &paths).0;
+        let first = read_users_file(&paths).unwrap().keys;
         place::put(std::slice::from_ref(&wanted)).unwrap();
         let kept = paths.config_dir().join(KEPT);
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
         assert_eq!(fs::read_text(&paths.config()).unwrap(), Some(ours));
-        assert_eq!(with_users_keys(&settings(), &paths).0.server_config, first.server_config);
+        assert_eq!(read_users_file(&paths).unwrap().keys, first);
         // Only the operator's file is kept. Muster's own file is replaced without a trace.
         place::put(&[WantedFile { content: Secret::new(format!("{MARK} again\n")), ..wanted }]).unwrap();
         assert_eq!(fs::read_text(&kept).unwrap().as_deref(), Some(WRITTEN));
@@ -397,12 +331,12 @@ pub(crate) mod tests {
         let ours = with_checksum(&format!("{MARK}\ndebug: false\n"));
         let (_root, paths) = host(&ours);
         keep(&paths.config()).unwrap();
-        assert_eq!(with_users_keys(&settings(), &paths).1, []);
+        assert_eq!(list_ignored(&settings(), &paths), []);
         let edited = format!("{ours}kube-apiserver-arg: [oidc-client-id=k3s]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", &edited);
         place::put(&[WantedFile { path: paths.config(), content: Secret::new(ours), mode: 0o600 }]).unwrap();
         assert_eq!(fs::read_text(&paths.config_dir().join(EDITED)).unwrap(), Some(edited));
-        assert!(rules(&with_users_keys(&settings(), &paths).1).contains("Muster has undone that"));
+        assert!(rules(&list_ignored(&settings(), &paths)).contains("Muster has undone that"));
     }
 
     #[test]
@@ -411,7 +345,7 @@ pub(crate) mod tests {
         let ours = K3sSettings { disable: vec!["traefik".into()], ..settings() };
         let reported = |text: &str| {
             write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", text);
-            rules(&with_users_keys(&ours, &paths).1)
+            rules(&list_ignored(&ours, &paths))
         };
         let lost = reported("tls-san: [k3s.example.org]\ndisable: [servicelb]\n");
         assert!(lost.contains("ignores 10.0.0.100\n") && lost.contains("ignores traefik\n"), "{lost}");
@@ -422,7 +356,7 @@ pub(crate) mod tests {
     fn a_network_in_two_places_is_reported_with_both_values() {
         let (_root, paths) = host("cluster-cidr: 10.52.0.0/16\n");
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "service-cidr: 10.53.0.0/16\n");
-        let reported = rules(&with_users_keys(&settings(), &paths).1);
+        let reported = rules(&list_ignored(&settings(), &paths));
         for value in ["10.52.0.0/16", "10.42.0.0/16", "10.53.0.0/16", "10.43.0.0/16"] {
             assert!(reported.contains(value), "{reported}");
         }
@@ -436,7 +370,7 @@ pub(crate) mod tests {
             ("cluster-cidr: 10.52.0.0/16", "leave Muster's settings as they are"),
         ] {
             write(&paths, "etc/rancher/k3s/config.user.yaml", text);
-            let notes = with_users_keys(&settings(), &paths).1;
+            let notes = list_ignored(&settings(), &paths);
             assert!(notes[0].next.contains(expected), "{notes:?}");
         }
     }
@@ -462,7 +396,7 @@ pub(crate) mod tests {
         for wiped in ["", "\0\0\0\0"] {
             let (_root, paths) = host(wiped);
             write(&paths, "etc/rancher/k3s/config.user.yaml", WRITTEN);
-            assert!(with_users_keys(&settings(), &paths).0.server_config.contains_key("kubelet-arg"));
+            assert!(read_users_file(&paths).unwrap().keys.contains_key("kubelet-arg"));
             keep(&paths.config()).unwrap();
             assert_eq!(fs::read_text(&kept_file(&paths)).unwrap().as_deref(), Some(WRITTEN));
         }

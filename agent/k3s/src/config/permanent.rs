@@ -1,4 +1,4 @@
-//! A cluster's permanent values, which later settings cannot change: its networks, domain and datastore, and
+//! Records a cluster's permanent values, which later settings cannot change: its networks, domain and datastore, and
 //! the CAs that succeeded the certificate's.
 //!
 //! They have their own file, because older programs refuse a ledger with an extra field. The file describes
@@ -7,13 +7,12 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use muster_config::items;
-use muster_core::config::K3sSettings;
+use muster_config::{DATABASE_FLAG, PermanentFlags, items};
 use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::is_kept_for_life;
 use muster_core::k3s::K3sRole;
 use muster_core::k3s::trouble::StartHazard;
-use muster_core::types::{CaHash, Rule, Why};
+use muster_core::types::CaHash;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -26,9 +25,6 @@ use crate::{CaBundle, Paths};
 
 pub const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARNED_AGAIN);
 
-/// Set where an external database keeps the cluster. Its address may change.
-const OUTSIDE: &str = "datastore-endpoint";
-
 /// The permanent values of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permanent {
@@ -36,7 +32,7 @@ pub struct Permanent {
     certificate: CaHash,
     /// k3s's keys, with the values with which it first served here. `None` before that.
     #[serde(default)]
-    keys: Option<BTreeMap<String, String>>,
+    keys: Option<PermanentFlags>,
     /// CAs that this one, or one of these, has signed; the newest last.
     #[serde(default)]
     cas: Vec<CaHash>,
@@ -136,51 +132,9 @@ impl Permanent {
         self.flags.extend(flags);
     }
 
-    /// Puts the values of this cluster into the settings, and reports the values that they had instead.
-    pub fn hold(&self, settings: &mut K3sSettings) -> Option<Why> {
-        let keys = self.keys.as_ref()?;
-        let mut found = Vec::new();
-        let mut back = Vec::new();
-        let mut differs = |setting: &str, configured: &str, has: &str| {
-            found.push(format!("{setting} is {configured:?} there and {has:?} in this cluster"));
-            back.push(format!("{setting} = {has:?}"));
-        };
-        let has = |key: &str| keys.get(key).map_or("", String::as_str);
-        for (key, configured) in [
-            ("cluster-cidr", &mut settings.cluster_cidr),
-            ("service-cidr", &mut settings.service_cidr),
-            ("cluster-domain", &mut settings.cluster_domain),
-        ] {
-            if !has(key).is_empty() && has(key) != configured {
-                differs(&format!("k3s.{key}"), configured, has(key));
-                has(key).clone_into(configured);
-            }
-        }
-        let dns = settings.cluster_dns.take().unwrap_or_default();
-        if has("cluster-dns") != dns {
-            differs("k3s.cluster-dns", &dns, has("cluster-dns"));
-        }
-        settings.cluster_dns = Some(has("cluster-dns").to_owned()).filter(|dns| !dns.is_empty());
-        if !keys.contains_key(OUTSIDE) && settings.datastore.take().is_some() {
-            found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
-            back.push("no section k3s.datastore".to_owned());
-        }
-        (!found.is_empty()).then(|| {
-            Why::new(
-                Rule::ClusterKeeps,
-                format!("the settings differ from this cluster: {}", found.join("; ")),
-                format!(
-                    "a cluster keeps this for life, so this machine keeps using what the cluster has. \
-                     Put it back in Muster's settings: {}",
-                    back.join(", ")
-                ),
-            )
-        })
-    }
-
-    /// Whether an external database keeps the cluster, and the settings do not name it any more.
-    pub fn misses_database(&self, settings: &K3sSettings) -> bool {
-        settings.datastore.is_none() && self.keys.as_ref().is_some_and(|keys| keys.contains_key(OUTSIDE))
+    /// The loader puts these in place of the configured values.
+    pub fn into_keys(self) -> Option<PermanentFlags> {
+        self.keys
     }
 
     /// Reports an extra configuration file that contradicts the cluster. k3s would read it at its next start.
@@ -198,7 +152,7 @@ impl Permanent {
 /// Muster's.
 fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let all = musters_keys(paths)?;
-    let outside = all.contains_key(OUTSIDE).then(|| (OUTSIDE.to_owned(), String::new()));
+    let outside = all.contains_key(DATABASE_FLAG).then(|| (DATABASE_FLAG.to_owned(), String::new()));
     let mut keys = permanent_keys(all);
     keys.extend(outside);
     for (_, in_file) in extra_settings(paths) {
@@ -234,7 +188,6 @@ mod tests {
     use super::*;
     use crate::ca::tests::rotated;
     use crate::probe::gate_facts;
-    use crate::testing::settings;
 
     const FOUNDED: &str = "# Written by muster for k3s server; changes are overwritten.\ncluster-cidr: \"10.42.0.0/16\"\n\
         service-cidr: \"10.43.0.0/16\"\ncluster-domain: \"cluster.local\"\n";
@@ -253,43 +206,19 @@ mod tests {
         (root, paths)
     }
 
-    fn changed() -> K3sSettings {
-        K3sSettings {
-            cluster_cidr: "10.52.0.0/16".into(),
-            service_cidr: "10.53.0.0/16".into(),
-            cluster_domain: "other.example".into(),
-            cluster_dns: Some("10.53.0.9".into()),
-            ..settings()
-        }
-    }
-
-    /// The invariant: once a server has served, no settings change its cluster's permanent values.
     #[test]
-    fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
+    fn the_networks_are_recorded_once_and_for_one_cluster() {
         let (_root, paths) = host(FOUNDED);
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
-        let mut configured = changed();
-        assert_eq!(kept.hold(&mut configured), None, "nothing is known before the cluster serves");
+        assert_eq!(kept.clone().into_keys(), None, "nothing is known before the cluster serves");
         assert!(kept.keep(&paths, &["10.42.3.0/24".into()]));
         assert!(kept.save(&paths.state_dir));
-        // Later edits of the file change nothing.
+
         fs::write_atomic(&paths.config(), FOUNDED.replace("10.4", "10.5").as_bytes(), 0o600).unwrap();
         let mut again = Permanent::read(&paths.state_dir, &ca(1));
-        assert!(!again.keep(&paths, &[]) && again == kept);
-        let why = again.hold(&mut configured).unwrap();
-        let all = |k3s: &K3sSettings| {
-            (
-                k3s.cluster_cidr.clone(),
-                k3s.service_cidr.clone(),
-                k3s.cluster_domain.clone(),
-                k3s.cluster_dns.clone(),
-            )
-        };
-        assert_eq!(all(&configured), all(&settings()));
-        assert!(why.next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""), "{why:?}");
-        assert_eq!(again.hold(&mut settings()), None);
-        // The values do not apply to another cluster.
-        assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).hold(&mut changed()), None);
+        assert!(!again.keep(&paths, &[]));
+        assert_eq!(again.into_keys().unwrap()["cluster-cidr"], "10.42.0.0/16");
+        assert_eq!(Permanent::read(&paths.state_dir, &ca(2)).into_keys(), None);
     }
 
     /// After `k3s certificate rotate-ca` every server has a new CA on its disk, and every worker must name it
@@ -319,7 +248,7 @@ mod tests {
         let (_root, paths) = host(&FOUNDED.replace("10.42", "10.52"));
         let mut kept = Permanent::read(&paths.state_dir, &ca(1));
         assert!(!kept.keep(&paths, &["10.42.3.0/24".into()]));
-        assert_eq!(kept.hold(&mut changed()), None, "who puts the networks back is not hindered");
+        assert_eq!(kept.into_keys(), None, "who puts the networks back is not hindered");
     }
 
     #[test]

@@ -229,7 +229,8 @@ fn file_name(path: &std::path::Path) -> String {
 
 fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
-    for name in node.addresses().iter().chain([&node.name]).chain(&node.api_names).chain(&settings.tls_san) {
+    let configured = settings.tls_san.iter().chain(&settings.own_tls_san);
+    for name in node.addresses().iter().chain([&node.name]).chain(&node.api_names).chain(configured) {
         if !names.contains(name) {
             names.push(name.clone());
         }

@@ -29,7 +29,7 @@ use crate::{CaBundle, Paths};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The value of a flag for servers. `settings` include the operator's `config.yaml`.
+/// The value of a flag for servers.
 fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
     let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
     let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
@@ -188,13 +188,13 @@ mod tests {
     use super::super::key_file::tests::{FILE, ONE_KEY};
     use super::*;
     use crate::config::own::tests::{host, write};
-    use crate::config::own::with_users_keys;
     use crate::testing::settings;
 
     #[test]
     fn the_last_file_that_k3s_reads_says_what_is_wanted() {
-        let (_root, paths) = host("secrets-encryption: true\n");
-        let wanted = || is_wanted(&with_users_keys(&settings(), &paths).0, &paths);
+        let (_root, paths) = host("");
+        let configured = K3sSettings { server_config: [(FLAG.to_owned(), true.into())].into(), ..settings() };
+        let wanted = || is_wanted(&configured, &paths);
         assert!(wanted());
         write(&paths, "etc/rancher/k3s/config.yaml.d/10.yaml", "secrets-encryption: \"false\"\n");
         assert!(!wanted());

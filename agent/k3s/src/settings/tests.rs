@@ -1,5 +1,6 @@
 use muster_config::ConfigError;
 use muster_sys::edge::fs;
+use serde_json::json;
 
 use super::*;
 use crate::config::spec::Passwords;
@@ -120,4 +121,73 @@ fn a_worker_token_gives_only_the_password_of_agents() {
     worker.put("/etc/muster/agent", "agent-password\n");
     let own = worker.put_and_load(&format!("{settings}k3s.agent-token-file = \"/etc/muster/agent\""));
     assert_eq!(Passwords::of(&own).agent.expose(), "agent-password");
+}
+
+#[test]
+fn the_flags_of_k3s_file_lie_beneath_musters_and_each_has_its_origin() {
+    let root = with_k3s_file(
+        "token: hunter2\ntls-san: [k3s.example.org]\netcd-snapshot-retention: 9\nsecrets-encryption: true\n\
+         kubelet-arg: [feature-gates=A=true, max-pods=250]\nkube-proxy-arg: v=1\n",
+    );
+    let flags = "etcd-snapshot-retention = 3\nkubelet-arg = ['max-pods=99']\n'kube-proxy-arg+' = 'v=2'";
+    root.put("/etc/muster/conf.d/flags.toml", &format!("[k3s.server-config]\n{flags}"));
+    let Loaded { settings, values, .. } = root.loaded();
+
+    let of_servers = json!({
+        "etcd-snapshot-retention": 3,
+        "kube-proxy-arg+": ["v=1", "v=2"],
+        "kubelet-arg": ["feature-gates=A=true", "max-pods=99"],
+        "secrets-encryption": true,
+    });
+    assert_eq!(json!(settings.k3s.server_config), of_servers);
+    let of_agents = Vec::from_iter(settings.k3s.agent_config.keys());
+    assert_eq!(of_agents, ["kube-proxy-arg", "kubelet-arg"], "an agent exits on a server's flag");
+    assert_eq!(settings.k3s.own_tls_san, ["k3s.example.org"]);
+    assert!(values["k3s.server-config.secrets-encryption"].origin.to_string().ends_with("config.yaml:4"));
+}
+
+/// Muster 0.7.0 compares neither, and a file for joining another cluster often has that cluster's name in `tls-san`.
+#[test]
+fn k3s_file_changes_neither_the_parameters_nor_the_known_hosts() {
+    let settings =
+        with_k3s_file("secrets-encryption: true\ntls-san: [other.example.org]\n").loaded().settings;
+
+    assert_eq!(settings.parameters(), with_k3s_file("debug: true\n").loaded().settings.parameters());
+    assert!(!settings.names_host("other.example.org"));
+}
+
+#[test]
+fn an_edit_of_k3s_file_gives_the_same_flags_as_a_new_start() {
+    let root = with_k3s_file("debug: true\ntls-san: [a.example.org]\n");
+    let mut running = root.loaded();
+    let read = || own::read_users_file(&Paths::under(root.0.path()));
+    assert!(!running.set_k3s_file(read()));
+
+    root.put(K3S_FILE, "v: 2\n");
+    assert!(running.set_k3s_file(read()));
+    assert_eq!(json!(running.settings.k3s.server_config), json!({ "v": 2 }));
+    assert!(running.settings.k3s.own_tls_san.is_empty() && running.can_switch_to(&root.loaded()));
+}
+
+/// The invariant: once a server has served, no settings change its cluster's permanent values.
+#[test]
+fn a_cluster_keeps_its_networks_whatever_the_settings_say_later() {
+    let root = Root::with_token();
+    make_member(&root);
+    let record = muster_sys::ledger::peek(&root.0.path().join("var/lib/muster")).unwrap().unwrap();
+    let keys = json!({ "cluster-cidr": "10.42.0.0/16", "service-cidr": "10.43.0.0/16", "cluster-domain": "cluster.local" });
+    let kept = json!({ "certificate": record.certificate.unwrap().ca_hash, "keys": keys });
+    root.put("/var/lib/muster/k3s-cluster.json", &kept.to_string());
+    let founded = root.put_and_load(TOKEN_FILE).k3s;
+    assert_eq!(root.loaded().kept, None);
+
+    let later = "cluster-cidr = '10.52.0.0/16'\nservice-cidr = '10.53.0.0/16'\ncluster-dns = '10.53.0.9'\n\
+                 cluster-domain = 'other.example'";
+    assert_eq!(
+        root.put_and_load(&format!("{TOKEN_FILE}[k3s]\n{later}")).k3s.shared_flags(),
+        founded.shared_flags()
+    );
+    let Loaded { kept, values, .. } = root.loaded();
+    assert!(kept.unwrap().next.contains("k3s.cluster-cidr = \"10.42.0.0/16\""));
+    assert_eq!(values["k3s.cluster-cidr"].origin.to_string(), "the running cluster");
 }

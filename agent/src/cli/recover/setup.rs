@@ -15,7 +15,7 @@ use muster_config::files::file_kinds::path_of;
 use muster_config::sources::revision;
 use muster_config::{Env, ExplicitSetting, Flags};
 use muster_core::config::discovery::is_public;
-use muster_core::config::k3s_flags::{describes_one_machine, is_kept_for_life};
+use muster_core::config::k3s_flags::describes_one_machine;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::token;
 use muster_core::types::{Secret, server_url};
@@ -159,11 +159,13 @@ impl Setup {
         // k3s's own file has the networks, wherever they were set.
         let mut permanent = Permanent::read(backup.root, &backup.about.ca);
         permanent.keep(&Paths::under(backup.root), &[]);
-        let mut needed = present.k3s.clone();
-        permanent.hold(&mut needed);
-        for ((flag, needs), (_, has)) in needed.shared_flags().into_iter().zip(present.k3s.shared_flags()) {
+        let needed = permanent.into_keys().unwrap_or_default();
+        for (flag, has) in present.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
-            if needs != has && is_kept_for_life(flag) {
+            let needs = needed.get(flag).map_or("", String::as_str);
+            // Only the DNS address may be left to k3s.
+            let is_known = !needs.is_empty() || flag == "cluster-dns" && !needed.is_empty();
+            if needs != has && is_known {
                 ensure!(!is_set(&key), "{key} is {has:?} here, and {needs:?} in the backup. Remove it here");
                 setup.values.insert(key, needs.into());
             }

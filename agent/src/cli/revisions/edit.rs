@@ -56,7 +56,8 @@ impl Draft<'_> {
             let name_of = |item: &Value| item.as_str().map(argument_name);
             let stays =
                 |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
-            let old = find_setting(&self.before.values, key).map_or(&Value::Null, |setting| &setting.value);
+            let in_force = self.before.sources.resolve_for_cluster(&self.before.revision);
+            let old = find_setting(&in_force, key).map_or(&Value::Null, |setting| &setting.value);
             value = items(old).filter(stays).chain(items(&value)).cloned().collect();
         }
         insert_value(&mut self.revision, key.to_owned(), value)

@@ -3,9 +3,9 @@
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::terminal::screen;
-use muster_config::compare::{describe_differences, find_value};
+use muster_config::compare::describe_differences;
 use muster_config::find_setting;
-use muster_config::sources::revision::check_name;
+use muster_config::sources::revision::{check_name, masked};
 use muster_core::config::revisions::{Change, Revision, Revisions};
 use muster_core::types::{brief, span};
 use muster_features::revisions::receipt::{Machine, describe_progress};
@@ -19,19 +19,17 @@ use super::undo::describe_target;
 pub(super) fn print_value(ctx: &Invocation, key: &str) -> anyhow::Result<u8> {
     check_name(key)?;
     let loaded = ctx.load()?;
-    let value = find_value(&loaded, key);
-    let origin = match find_setting(&loaded.values, key) {
-        Some(setting) => setting.origin.to_string(),
-        // A whole table, or a value that follows from others.
-        None => {
-            loaded.shown.iter().find(|row| row.key == key).map_or("default", |row| &row.origin).to_owned()
-        }
+    let row = loaded.shown.iter().find(|row| row.key == key);
+    let (value, origin) = match (row, find_setting(&loaded.values, key)) {
+        (Some(row), _) => (row.value.clone(), row.origin.clone()),
+        (None, Some(flag)) => (masked(key, &flag.value), flag.origin.to_string()),
+        (None, None) => (Value::Null, "default".to_owned()),
     };
 
-    ctx.print(&json!({ "key": key, "value": value, "origin": origin }), || match value {
-        None => String::new(),
-        Some(Value::String(text)) => format!("{text}\n"),
-        Some(other) => format!("{other}\n"),
+    ctx.print(&json!({ "key": key, "value": value, "origin": origin }), || match &value {
+        Value::Null => String::new(),
+        Value::String(text) => format!("{text}\n"),
+        other => format!("{other}\n"),
     })?;
     for line in loaded.overridden.iter().filter(|line| line.key == key) {
         screen::error(&line.text);

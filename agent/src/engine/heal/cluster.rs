@@ -11,7 +11,6 @@ use muster_core::k3s::K3sRole;
 use muster_core::ledger::Data;
 use muster_core::types::labels::{CORDONED, IDENTITY, INSTANCE, ORDER, SCALE_DOWN_DISABLED};
 use muster_core::types::{Datastore, Instance, Known, MemberSeen, NodeId, Why, chain, lock, try_yes};
-use muster_k3s::config::own;
 use muster_k3s::etcd::EtcdApi;
 use muster_k3s::facts::ListedMember;
 use muster_kube::CONTROL_PLANE;
@@ -118,7 +117,6 @@ impl Real {
         if !lock(&self.ledger).record().is_member_server() {
             return Ok(Outcome::Refused("this node is not a server".to_owned()));
         }
-        let (k3s, _) = own::with_users_keys(&self.settings.k3s, &self.k3s.paths);
         let fields = |node: &Node| {
             let mut patch = json!({ "metadata": { "annotations": { IDENTITY: self.node.id.as_str() } } });
             if self.database.is_used() {
@@ -134,7 +132,8 @@ impl Real {
         let edit = async {
             let node = api.node(&self.node.name).await.required("this server has no Node yet")?;
             if !node.annotations.contains_key(IDENTITY)
-                && let Some(update) = NodeUpdate::for_promoted(&node, &self.settings.pools, &k3s)
+                && let Some(update) =
+                    NodeUpdate::for_promoted(&node, &self.settings.pools, &self.settings.k3s)
             {
                 api.update_node(&update).await?;
             }

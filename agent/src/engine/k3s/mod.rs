@@ -362,7 +362,8 @@ impl K3s {
 
     /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
     pub(super) fn warnings(&mut self, address: IpAddr, damage: impl Iterator<Item = Why>) -> Vec<Why> {
-        let (mut settings, ignored) = own::with_users_keys(&self.settings, &self.paths);
+        let mut settings = self.settings.clone();
+        let ignored = own::list_ignored(&settings, &self.paths);
         let mut warnings: Vec<Why> = self.fetch.kept().into_iter().chain(ignored).collect();
         warnings.extend(unreadable::reasons(&self.paths));
         warnings.extend(damage);

@@ -1,12 +1,17 @@
 //! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] is the one function that
 //! decides which value counts. It reads no file, so a preview or a check can call it with any revision.
 
+mod flags;
+mod permanent;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
+use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
+use muster_core::types::Why;
 use serde_json::Value as Json;
 
 use super::files::content::check_shared_flag;
@@ -14,7 +19,9 @@ use super::keys::{Key, Scope, Value, ValueKind};
 use super::merge::{Merged, Set, SetBy};
 use super::show::key_of;
 use super::sources::inherited::Inherited;
+use super::sources::k3s_files::{OperatorsFile, PermanentFlags};
 use super::sources::revision::lay_one;
+use super::texts;
 
 /// A machine needs these keys to find its cluster, to download k3s and to reach the database. Images and groups may
 /// differ in them, so its own values stay unless the revision sets them.
@@ -61,6 +68,10 @@ pub struct Sources {
     pub(crate) inherited: Inherited,
     /// The values of `override.toml`.
     pub(crate) overrides: BTreeMap<String, Json>,
+    /// The operator's `config.yaml`, which has k3s flags for this machine only.
+    pub(crate) k3s_file: Option<OperatorsFile>,
+    /// Known once this machine has been a server of its cluster.
+    pub(crate) permanent: Option<PermanentFlags>,
 }
 
 impl fmt::Debug for Sources {
@@ -72,8 +83,31 @@ impl fmt::Debug for Sources {
 pub struct Effective {
     pub values: SettingsByName,
     pub overridden: Vec<Overridden>,
-    /// The same values by key, as the checks read them.
+    /// Where the configured values differ from those that the cluster keeps for life.
+    pub kept: Option<Why>,
+    /// Muster's own keys, as the checks read them. k3s judges the flags of `config.yaml` itself.
     pub(crate) merged: Merged,
+    /// The names that `config.yaml` adds to the API's certificate.
+    own_tls_san: Vec<String>,
+}
+
+impl Effective {
+    /// Gives checked settings the flags of all layers.
+    pub(crate) fn put_flags(&self, k3s: &mut K3sSettings) {
+        for (table, all) in
+            [(Key::K3sServerConfig, &mut k3s.server_config), (Key::K3sAgentConfig, &mut k3s.agent_config)]
+        {
+            all.clear();
+            for (flag, setting) in flags::list_entries(&self.values, table.name()) {
+                all.insert(flag.to_owned(), setting.value.clone());
+            }
+        }
+
+        let musters = self.merged.table(Key::K3sServerConfig);
+        k3s.own_flags =
+            k3s.server_config.keys().filter(|flag| !musters.contains_key(*flag)).cloned().collect();
+        k3s.own_tls_san.clone_from(&self.own_tls_san);
+    }
 }
 
 /// A flag is found with or without its `+`.
@@ -83,9 +117,27 @@ pub fn find_setting<'a>(values: &'a SettingsByName, name: &str) -> Option<&'a Se
 }
 
 impl Sources {
+    /// The configuration with which this machine runs under a revision.
+    pub fn resolve(&self, revision: &Revision) -> Effective {
+        let mut effective = self.resolve_keys(revision, &self.overrides);
+        effective.overridden = self.list_overridden(&effective, revision);
+
+        let file = self.k3s_file.as_ref();
+        for table in [Key::K3sServerConfig, Key::K3sAgentConfig] {
+            flags::add_layers(&mut effective.values, table, file);
+        }
+        effective.own_tls_san = file.and_then(|file| file.keys.get("tls-san")).map(texts).unwrap_or_default();
+        effective
+    }
+
+    /// The same without the layers that belong to this machine alone.
+    pub fn resolve_for_cluster(&self, revision: &Revision) -> SettingsByName {
+        self.resolve_keys(revision, &BTreeMap::new()).values
+    }
+
     /// The revision wins over this machine's own settings, and only `override.toml` wins over the revision. A
     /// complete revision also hides the machine's values for the cluster-wide keys that it does not set.
-    pub fn resolve(&self, revision: &Revision) -> Effective {
+    fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
         let mut base = self.own.clone();
         if revision.is_complete() {
             for key in Key::ALL.iter().filter(|key| is_decided_by_cluster(**key)) {
@@ -93,11 +145,11 @@ impl Sources {
             }
         }
         self.inherited.apply(&mut base);
+        let kept = self.permanent.as_ref().and_then(|flags| permanent::lay(&mut base, flags));
 
         let mut merged = base.clone();
         let mut origins = BTreeMap::new();
-        let layers =
-            [(&revision.values, SetBy::Revision(revision.number)), (&self.overrides, SetBy::Override)];
+        let layers = [(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)];
         for (layer, origin) in layers {
             for (name, value) in layer {
                 // The loader has reported each value that does not fit its key.
@@ -116,14 +168,7 @@ impl Sources {
             }
         }
 
-        let mut effective = Effective { values, overridden: Vec::new(), merged };
-        effective.overridden = self.list_overridden(&effective, revision);
-        effective
-    }
-
-    /// What a revision means for the cluster as a whole, as far as this machine can tell.
-    pub fn resolve_for_cluster(&self, revision: &Revision) -> SettingsByName {
-        Self { overrides: BTreeMap::new(), ..self.clone() }.resolve(revision).values
+        Effective { values, overridden: Vec::new(), kept, merged, own_tls_san: Vec::new() }
     }
 
     /// The cluster-wide values that this machine has from its image, and that a revision does not set.
@@ -157,6 +202,8 @@ impl Sources {
                 for (name, own) in flatten(*key, layer) {
                     let winner = match find_setting(&effective.values, &name) {
                         Some(counts) if counts.value == own.value => continue,
+                        // That has a warning of its own.
+                        Some(counts) if counts.origin == SetBy::Cluster => continue,
                         Some(counts) if !is_hidden || counts.origin == SetBy::Override => {
                             counts.origin.clone()
                         }

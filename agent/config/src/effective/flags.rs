@@ -1,0 +1,100 @@
+//! The flags that k3s gets in one role. Each layer wins over those before it: the operator's `config.yaml`, Muster's
+//! table for the role, and this machine's node pool.
+
+use std::collections::BTreeMap;
+
+use muster_core::config::k3s_flags::{is_for_agents, plain_key};
+use muster_core::config::pools::{AGENTS, POOL_LABEL, SERVERS, STARTUP_TAINT, is_applied_through_api};
+use serde_json::{Value as Json, json};
+
+use super::{Setting, SettingsByName, find_setting};
+use crate::check::k3s_keys::refused;
+use crate::keys::{Key, Scope};
+use crate::{OperatorsFile, SetBy, items, texts};
+
+/// The entries of a table, without its name.
+pub(super) fn list_entries<'a>(values: &'a SettingsByName, table: &str) -> Vec<(&'a str, &'a Setting)> {
+    let mut entries = Vec::new();
+    for (name, setting) in values {
+        if let Some(entry) = name.strip_prefix(table).and_then(|rest| rest.strip_prefix('.')) {
+            entries.push((entry, setting));
+        }
+    }
+    entries
+}
+
+/// Adds the other two layers to one of Muster's tables.
+pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&OperatorsFile>) {
+    let mut flags = file.map(|file| read_file(file, table)).unwrap_or_default();
+    for (flag, setting) in list_entries(values, table.name()) {
+        lay(&mut flags, flag, setting.clone());
+    }
+    lay_pool(&mut flags, values, if table == Key::K3sServerConfig { SERVERS } else { AGENTS });
+
+    let prefix = format!("{}.", table.name());
+    values.retain(|name, _| !name.starts_with(&prefix));
+    for (flag, setting) in flags {
+        values.insert(format!("{prefix}{flag}"), setting);
+    }
+}
+
+/// Leaves out the flags that Muster manages, and those with which an agent would not start.
+fn read_file(file: &OperatorsFile, table: Key) -> BTreeMap<String, Setting> {
+    let managed = refused(&file.keys);
+    let mut flags = BTreeMap::new();
+
+    for (flag, value) in &file.keys {
+        let fits_role = table == Key::K3sServerConfig || is_for_agents(flag);
+        if fits_role && managed.iter().all(|(other, _)| other != flag) {
+            let origin = SetBy::File { path: file.path.clone(), line: file.line_of(flag) };
+            flags.insert(flag.clone(), Setting { value: value.clone(), origin, scope: Scope::Machine });
+        }
+    }
+    flags
+}
+
+/// A machine keeps the flags of its pool in both roles, because its hardware and its pods stay the same.
+fn lay_pool(flags: &mut BTreeMap<String, Setting>, values: &SettingsByName, role: &str) {
+    let with_item = |cause: &Setting, item: &str| Setting { value: json!([item]), ..cause.clone() };
+    let pool = values.get(Key::Pool.name());
+
+    if let Some(pool) = pool {
+        let name = pool.value.as_str().unwrap_or_default();
+        for (flag, setting) in list_entries(values, &format!("pools.{name}")) {
+            let flag = plain_key(flag);
+            let mut setting = setting.clone();
+            if flag.ends_with("-arg") || flag == "node-taint" {
+                setting.value = items(&setting.value).cloned().collect();
+            }
+            if !is_applied_through_api(flag) {
+                lay(flags, flag, setting);
+            }
+        }
+        lay(flags, "node-label", with_item(pool, &format!("{POOL_LABEL}={name}")));
+    }
+
+    let of_role = find_setting(values, &format!("pools.{role}.taints"));
+    if let Some(cause) = pool.or(of_role.filter(|taints| !texts(&taints.value).is_empty())) {
+        lay(flags, "node-taint", with_item(cause, STARTUP_TAINT));
+    }
+}
+
+/// A later value replaces an earlier one. In a list, it replaces only the items of the same name, and none if its flag
+/// ends in `+`.
+fn lay(flags: &mut BTreeMap<String, Setting>, flag: &str, mut later: Setting) {
+    let spelling = flags.keys().find(|other| plain_key(other) == plain_key(flag)).cloned();
+    let appends = flag.ends_with('+');
+
+    if let Some(earlier) = spelling.and_then(|spelling| flags.remove(&spelling))
+        && (appends || earlier.value.is_array() || later.value.is_array())
+    {
+        let replaced: Vec<&str> = items(&later.value).filter_map(name_of).filter(|_| !appends).collect();
+        let stays = |item: &&Json| name_of(item).is_none_or(|name| !replaced.contains(&name));
+        later.value = items(&earlier.value).filter(stays).chain(items(&later.value)).cloned().collect();
+    }
+    flags.insert(flag.to_owned(), later);
+}
+
+fn name_of(item: &Json) -> Option<&str> {
+    item.as_str()?.split('=').next()
+}

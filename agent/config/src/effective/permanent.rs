@@ -1,0 +1,57 @@
+//! The networks, the domain and the datastore that a cluster keeps for life. No other source wins over them.
+
+use std::net::IpAddr;
+
+use muster_core::types::{Rule, Why};
+
+use crate::keys::{Key, Value};
+use crate::merge::{Merged, Set, SetBy};
+use crate::sources::k3s_files::{DATABASE_FLAG, PermanentFlags};
+use crate::{networks, texts};
+
+/// Puts the cluster's values in place of the configured ones, and reports those that differ.
+pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
+    let mut found = Vec::new();
+    let mut lines = Vec::new();
+
+    for key in [Key::K3sClusterCidr, Key::K3sServiceCidr, Key::K3sClusterDomain, Key::K3sClusterDns] {
+        let name = key.name();
+        let has = flags.get(name.trim_start_matches("k3s.")).map(|text| normalise(text)).unwrap_or_default();
+        let configured = normalise(merged.text(key).unwrap_or_default());
+        // Only the DNS address may be left to k3s.
+        if has == configured || has.is_empty() && key != Key::K3sClusterDns {
+            continue;
+        }
+
+        found.push(format!("{name} is {configured:?} there and {has:?} in this cluster"));
+        lines.push(format!("{name} = {has:?}"));
+        merged
+            .reset(key, (!has.is_empty()).then_some(Set { value: Value::Text(has), origin: SetBy::Cluster }));
+    }
+
+    let names_database = merged.text(Key::DatastoreKind).is_some_and(|kind| kind != "etcd");
+    if names_database && !flags.contains_key(DATABASE_FLAG) {
+        found.push("k3s.datastore names a database, and this cluster is in k3s's own etcd".to_owned());
+        lines.push("no section k3s.datastore".to_owned());
+        for key in Key::ALL.iter().filter(|key| key.name().starts_with("k3s.datastore.")) {
+            merged.reset(*key, key.default().map(|value| Set { value, origin: SetBy::Default }));
+        }
+    }
+
+    let detail = format!("the settings differ from this cluster: {}", found.join("; "));
+    let next = format!(
+        "a cluster keeps this for life, so this machine keeps using what the cluster has. Put it back in Muster's \
+         settings: {}",
+        lines.join(", ")
+    );
+    (!found.is_empty()).then(|| Why::new(Rule::ClusterKeeps, detail, next))
+}
+
+/// One spelling for a list of networks or addresses.
+fn normalise(text: &str) -> String {
+    let mut parts = Vec::new();
+    for part in texts(&text.into()) {
+        parts.push(part.parse::<IpAddr>().map_or_else(|_| networks(&[part]), |address| address.to_string()));
+    }
+    parts.join(",")
+}
