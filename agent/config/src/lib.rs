@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! /usr/lib/muster/conf.d < /etc/muster/muster.toml < /etc/muster/conf.d < /run/muster/conf.d
-//!     < kernel < MUSTER_* < flags < the cluster's revision < /etc/muster/override.toml
+//!     < kernel < MUSTER_* < flags < the import < the cluster's revision < /etc/muster/override.toml
 //! for k3s's flags: its own config.yaml < the above < this machine's pool
 //!
 //! sources/ --> merge.rs (this machine's own) --> effective/ (with a revision) --> check/ --> Settings

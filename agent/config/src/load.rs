@@ -154,8 +154,16 @@ pub fn load_with(
 ) -> Result<Loaded, ConfigErrors> {
     let places = Places::of(root, env, flags);
     let mut fingerprint = places.fingerprint();
-    let SourceValues { merged: mut own, mut problems, mut doubts, mut notes, emptied, revision, overrides } =
-        places.merge(env, flags, &mut fingerprint);
+    let SourceValues {
+        merged: mut own,
+        mut problems,
+        mut doubts,
+        mut notes,
+        emptied,
+        revision,
+        imported,
+        overrides,
+    } = places.merge(env, flags, &mut fingerprint);
     let past = Past::of(&places, &own);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
@@ -175,7 +183,8 @@ pub fn load_with(
     }
     let permanent = if past == Past::Ran { read_permanent(k3s_files, &places, &own) } else { None };
     let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
-    let sources = Sources { own, inherited, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
+    let sources =
+        Sources { own, inherited, imported, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
     let effective = sources.resolve(&revision);
     let merged = &effective.merged;
 
@@ -428,10 +437,11 @@ pub fn load_without_token_with(
 /// The values before any check. A source that cannot be read is left out.
 pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags: &Flags) -> Effective {
     let (places, mut stamps) = (Places::of(root, env, flags), SourceStamps::default());
-    let SourceValues { merged: own, revision, overrides, .. } = places.merge(env, flags, &mut stamps);
+    let SourceValues { merged: own, revision, imported, overrides, .. } =
+        places.merge(env, flags, &mut stamps);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut stamps).unwrap_or_default();
     let k3s_file = read_k3s_file(k3s_files, root);
-    Sources { own, inherited, overrides, k3s_file, permanent: None }.resolve(&revision)
+    Sources { own, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
 }
 
 struct Tokens<'a> {

@@ -23,6 +23,8 @@ pub enum SetBy {
     Environment(String),
     /// A flag of the command line.
     Flag(String),
+    /// The servers' files, as the cluster has imported them.
+    Imported,
     /// The cluster's settings, by their number.
     Revision(u64),
     /// This machine's exceptions from them.
@@ -50,6 +52,7 @@ impl fmt::Display for SetBy {
             SetBy::Kernel(name) => write!(f, "kernel parameter {name}"),
             SetBy::Environment(name) => write!(f, "environment {name}"),
             SetBy::Flag(name) => write!(f, "flag {name}"),
+            SetBy::Imported => f.write_str("the cluster's import"),
             SetBy::Revision(number) => write!(f, "revision {number}"),
             SetBy::Override => f.write_str("/etc/muster/override.toml"),
             SetBy::Cluster => f.write_str("the running cluster"),

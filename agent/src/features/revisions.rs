@@ -2,7 +2,6 @@
 //! writes `revisions.json`.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,7 @@ use muster_config::sources::revision::FILE;
 use muster_config::{Env, Flags, Loaded};
 use muster_core::config::K3sSettings;
 use muster_core::config::compared::list_other_parts;
-use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::{PRUNE, Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::shared_settings;
 use muster_core::engine::Outcome;
@@ -43,12 +41,10 @@ use crate::revisions::check::Checker;
 use crate::revisions::exchange::Exchange;
 use crate::revisions::local_files::{self, LocalFile};
 use crate::revisions::named_files::list_missing;
-use crate::revisions::{OVERVIEW, REQUEST};
+use crate::revisions::{OVERVIEW, REQUEST, import};
 
 const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
-/// A claim is small.
-const MOST_IGNORED_KEYS: usize = 4;
 
 /// This machine's files.
 struct Disk<'a> {
@@ -135,6 +131,7 @@ pub(super) struct RevisionDriver {
     loaded: Arc<Loaded>,
     local_files: Vec<LocalFile>,
     missing_file: Option<Why>,
+    ignored_line: Option<Why>,
     compared_at: Option<Instant>,
     /// The machines that have a newer copy. They are asked in turn.
     sources: Vec<(IpAddr, Stamp)>,
@@ -162,6 +159,7 @@ impl Driver for RevisionDriver {
         let applied = APPLIED.read(state).assume_absent("the change is then tried again").unwrap_or_default();
         let mut keeper = RevisionKeeper::new(stored, applied, settings.cluster_keys().is_none());
         keeper.running = launch.loaded.revision.values.clone();
+        keeper.running_import.clone_from(&launch.loaded.sources.imported);
         keeper.claim.overrides = brief(&launch.loaded.sources.list_overrides().join(", "));
         Self {
             exchange: Arc::new(exchange),
@@ -171,6 +169,7 @@ impl Driver for RevisionDriver {
             loaded: Arc::new(launch.loaded.clone()),
             local_files: Vec::new(),
             missing_file: None,
+            ignored_line: None,
             compared_at: None,
             sources: Vec::new(),
             requests: 0,
@@ -287,6 +286,9 @@ impl RevisionDriver {
             self.keeper.take(seen, disk, copy)?;
             self.fetched = None;
         }
+        if let Some(copy) = import::find_copy(seen, &self.keeper, disk.loaded) {
+            self.keeper.take(seen, disk, copy)?;
+        }
         self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
 
@@ -320,7 +322,8 @@ impl RevisionDriver {
 
     fn why(&self, seen: View<'_>) -> Option<Why> {
         let warning = self.fault.clone().or_else(|| self.keeper.find_warning(seen));
-        warning.or_else(|| self.missing_file.clone()).or_else(|| self.report_lacking(seen))
+        let of_files = self.missing_file.as_ref().or(self.ignored_line.as_ref());
+        warning.or_else(|| of_files.cloned()).or_else(|| self.report_lacking(seen))
     }
 
     fn report_lacking(&self, seen: View<'_>) -> Option<Why> {
@@ -367,7 +370,11 @@ impl RevisionDriver {
 
         let stored = self.keeper.stored().filter(|_| is_server);
         self.keeper.claim.ignored_keys =
-            stored.map(|stored| list_ignored_keys(paths, loaded, stored)).unwrap_or_default();
+            stored.map(|stored| import::list_ignored_keys(paths, loaded, stored)).unwrap_or_default();
+
+        self.keeper.claim.new_files =
+            loaded.sources.find_change_to_import(&loaded.revision).filter(|_| is_server);
+        self.ignored_line = import::report_ignored_line(paths, loaded);
 
         self.local_files = local_files::list_local(paths, loaded);
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));
@@ -422,27 +429,6 @@ impl RevisionDriver {
             self.overview = Some(overview);
         }
     }
-}
-
-/// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
-fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
-    let mut keys = Vec::new();
-    // Invitations and restores write seeds, and those lead a machine to the cluster before it has the revision.
-    for line in loaded.overridden.iter().filter(|line| line.is_by_revision && line.key != "seeds") {
-        let concerns_it = |name: &String| plain_key(name) == line.key || name == PRUNE;
-        let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
-        let change = changes.find(|change| change.names.iter().any(concerns_it)).or(stored.history.first());
-
-        let file = paths.root.join(line.path.strip_prefix("/").unwrap_or(&line.path));
-        let file = fs::known_metadata(&file).assume_absent("it only gives a warning");
-        if change.zip(file).is_some_and(|(change, file)| file.mtime() > change.at_unix)
-            && !keys.contains(&line.key)
-        {
-            keys.push(line.key.clone());
-        }
-    }
-    keys.truncate(MOST_IGNORED_KEYS);
-    keys
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! GET /revisions/workers   only what agents need
 //! ```
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -36,13 +37,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
-        let all: Vec<String> = revision.values.keys().cloned().collect();
         let pruned = revision.is_complete().then(|| revision.pruned_files());
-        revision.values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
+        keep_for_workers(&mut revision.values);
         revision.files.retain(|name, _| agents_need(name));
         if let Some(pruned) = pruned {
             revision.complete(pruned.into_iter().filter(|name| agents_need(name)).collect());
         }
+    }
+    if let Some(imported) = &mut copy.imported {
+        keep_for_workers(&mut imported.values);
     }
     for change in &mut copy.history {
         change.lines.clear();
@@ -53,6 +56,11 @@ fn for_workers(revisions: &Revisions) -> Revisions {
         }
     }
     copy
+}
+
+fn keep_for_workers(values: &mut BTreeMap<String, serde_json::Value>) {
+    let all: Vec<String> = values.keys().cloned().collect();
+    values.retain(|name, _| is_for_workers(name, all.iter().map(String::as_str)));
 }
 
 /// A file's inode and the time of its last change.
@@ -138,7 +146,7 @@ impl Exchange {
 
 #[cfg(test)]
 mod tests {
-    use muster_core::config::revisions::{Failure, Revision};
+    use muster_core::config::revisions::{Failure, Imported, Revision};
     use muster_core::founding::testing::certificate;
     use muster_core::gossip::testing::signer;
 
@@ -165,13 +173,15 @@ mod tests {
         let after = Revision { values, files, ..Revision::default() };
         let all = Revisions::propose(None, &certificate(1).ca_hash, "a", after, 0).unwrap();
         let mut all = all.begin(vec!["backup.bucket: 1".into()], 0);
+        all.imported = Some(Imported { values: all.after.values.clone(), at_unix: 0 });
         all.history[0].undone = Some(Failure { machine: "a".into(), cause: "bad flag hunter2".into() });
         FILE.write(state.path(), &all).unwrap();
         let [whole, part] = [0, 1].map(|at| server.offer(at).unwrap());
         assert!(server.open(0, &whole) == Some(all.clone()));
         assert!(!String::from_utf8_lossy(&part).contains(&hex::encode("hunter2")));
         assert!(worker.open(0, &whole).is_none() && worker.open(1, &whole).is_none());
-        let Revisions { after: got, history, .. } = worker.open(1, &part).unwrap();
+        let Revisions { after: got, history, imported, .. } = worker.open(1, &part).unwrap();
+        assert_eq!(imported.unwrap().values, got.values);
         assert!(history[0].lines.is_empty() && !format!("{history:?}").contains("hunter2"));
         assert_eq!(
             Vec::from_iter(got.differences(&Revision::default())),

@@ -3,6 +3,7 @@
 
 pub(crate) mod check;
 pub(crate) mod exchange;
+pub(crate) mod import;
 pub(crate) mod local_files;
 pub(crate) mod named_files;
 pub(crate) mod preview;

@@ -2,6 +2,7 @@
 //! decides which value counts. It reads no file, so a preview or a check can call it with any revision.
 
 mod flags;
+mod import;
 mod permanent;
 
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::path::PathBuf;
 
 use muster_core::config::K3sSettings;
 use muster_core::config::k3s_flags::plain_key;
-use muster_core::config::revisions::Revision;
+use muster_core::config::revisions::{Imported, Revision};
 use muster_core::types::Why;
 use serde_json::Value as Json;
 
@@ -56,7 +57,7 @@ pub struct Overridden {
     pub text: String,
     /// The file with the line.
     pub path: PathBuf,
-    pub is_by_revision: bool,
+    pub winner: SetBy,
 }
 
 /// Everything that a machine has to say about its own configuration.
@@ -66,6 +67,8 @@ pub struct Sources {
     pub(crate) own: Merged,
     /// What k3s's files had when the machine joined. It only fills in keys that are unset.
     pub(crate) inherited: Inherited,
+    /// What the cluster has taken from its servers' files.
+    pub imported: Option<Imported>,
     /// The values of `override.toml`.
     pub(crate) overrides: BTreeMap<String, Json>,
     /// The operator's `config.yaml`, which has k3s flags for this machine only.
@@ -135,24 +138,32 @@ impl Sources {
         self.resolve_keys(revision, &BTreeMap::new()).values
     }
 
-    /// The revision wins over this machine's own settings, and only `override.toml` wins over the revision. A
-    /// complete revision also hides the machine's values for the cluster-wide keys that it does not set.
+    /// The source that hides this machine's own value of a key, even if that source does not set the key.
+    fn find_authority(&self, key: Key, revision: &Revision) -> Option<SetBy> {
+        if revision.is_complete() {
+            return is_decided_by_cluster(key).then_some(SetBy::Revision(revision.number));
+        }
+        (import::is_imported(key) && self.follows_import()).then_some(SetBy::Imported)
+    }
+
+    /// Each layer wins over those before it: this machine's own settings, the imported ones, the revision, and
+    /// `override.toml`.
     fn resolve_keys(&self, revision: &Revision, overrides: &BTreeMap<String, Json>) -> Effective {
         let mut base = self.own.clone();
-        if revision.is_complete() {
-            for key in Key::ALL.iter().filter(|key| is_decided_by_cluster(**key)) {
-                base.reset(*key, keep_machines_part(*key, &self.own));
-            }
+        for key in Key::ALL.iter().filter(|key| self.find_authority(**key, revision).is_some()) {
+            base.reset(*key, keep_machines_part(*key, &self.own));
         }
         self.inherited.apply(&mut base);
         let kept = self.permanent.as_ref().and_then(|flags| permanent::lay(&mut base, flags));
 
         let mut merged = base.clone();
         let mut origins = BTreeMap::new();
-        let layers = [(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)];
+        let imported = self.imported.iter().filter(|_| !revision.is_complete() && self.follows_import());
+        let mut layers = Vec::from_iter(imported.map(|imported| (&imported.values, SetBy::Imported)));
+        layers.extend([(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)]);
         for (layer, origin) in layers {
             for (name, value) in layer {
-                // The loader has reported each value that does not fit its key.
+                // The loader has reported each value that does not fit its key. An import may have a newer Muster's.
                 if lay_one(&mut merged, name, value, origin.clone()).is_ok() {
                     origins.insert(name, origin.clone());
                 }
@@ -191,7 +202,7 @@ impl Sources {
     fn list_overridden(&self, effective: &Effective, revision: &Revision) -> Vec<Overridden> {
         let mut lines = Vec::new();
         for key in Key::ALL {
-            let is_hidden = revision.is_complete() && is_decided_by_cluster(*key);
+            let authority = self.find_authority(*key, revision);
 
             for layer in self.own.list_layers(*key) {
                 let SetBy::File { path, .. } = &layer.origin else { continue };
@@ -200,19 +211,26 @@ impl Sources {
                 }
 
                 for (name, own) in flatten(*key, layer) {
-                    let winner = match find_setting(&effective.values, &name) {
-                        Some(counts) if counts.value == own.value => continue,
-                        // That has a warning of its own.
-                        Some(counts) if counts.origin == SetBy::Cluster => continue,
-                        Some(counts) if !is_hidden || counts.origin == SetBy::Override => {
+                    let winner = match (find_setting(&effective.values, &name), &authority) {
+                        // A permanent value has a warning of its own.
+                        (Some(counts), _) if counts.value == own.value || counts.origin == SetBy::Cluster => {
+                            continue;
+                        }
+                        (_, Some(SetBy::Imported)) if layer.origin != self.own.origin(*key) => {
+                            self.own.origin(*key)
+                        }
+                        (Some(counts), None) => counts.origin.clone(),
+                        (Some(counts), _)
+                            if matches!(counts.origin, SetBy::Override | SetBy::Revision(_)) =>
+                        {
                             counts.origin.clone()
                         }
-                        _ if is_hidden => SetBy::Revision(revision.number),
+                        (_, Some(authority)) => authority.clone(),
                         // An empty table is meant to drop the earlier flags.
                         _ if self.own.table(*key).is_empty() => continue,
                         _ => self.own.origin(*key),
                     };
-                    lines.push(Overridden::new(*key, &name, &layer.origin, &winner, path.clone()));
+                    lines.push(Overridden::new(*key, &name, &layer.origin, winner, path.clone()));
                 }
             }
         }
@@ -221,20 +239,19 @@ impl Sources {
 }
 
 impl Overridden {
-    fn new(key: Key, name: &str, line: &SetBy, winner: &SetBy, path: PathBuf) -> Self {
+    fn new(key: Key, name: &str, line: &SetBy, winner: SetBy, path: PathBuf) -> Self {
         let name = match name.rsplit_once('.').filter(|_| key.kind() == ValueKind::Table) {
             Some((table, flag)) => format!("{table}.{}", key_of(plain_key(flag))),
             None => name.to_owned(),
         };
-        let is_by_revision = matches!(winner, SetBy::Revision(_));
-        let advice = if is_by_revision {
+        let advice = if matches!(winner, SetBy::Revision(_) | SetBy::Imported) {
             "Change it with muster config set, or for this machine in /etc/muster/override.toml"
         } else {
             "Set it there"
         };
 
         let text = format!("{name} in {line} has no effect, because {winner} overrides it. {advice}");
-        Self { key: name, text, path, is_by_revision }
+        Self { key: name, text, path, winner }
     }
 }
 
@@ -246,7 +263,7 @@ fn is_needed_to_join(name: &str) -> bool {
     NEEDED_TO_JOIN.iter().any(|start| name.starts_with(start))
 }
 
-/// What is left of a cluster-wide key under a complete revision: the default of the image or of Muster, and the
+/// What is left of a key that the cluster decides: the default of the image or of Muster, and the
 /// flags that describe this machine, such as its external address.
 fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
     let last = own.get(key)?;
@@ -292,7 +309,7 @@ mod tests {
     use super::*;
     use crate::sources::fragment::parse;
 
-    fn read_sources(files: &[(&str, &str)]) -> Sources {
+    pub(super) fn read_sources(files: &[(&str, &str)]) -> Sources {
         let mut sources = Sources::default();
         for (path, text) in files {
             sources.own.lay_file(Path::new(path), parse(Path::new(path), text).unwrap());
@@ -349,7 +366,7 @@ mod tests {
             );
         }
 
-        assert!(effective.overridden.iter().all(|line| line.is_by_revision));
+        assert!(effective.overridden.iter().all(|line| line.winner == SetBy::Revision(2)));
         let hidden = BTreeSet::from_iter(effective.overridden.iter().map(|line| &*line.key));
         assert_eq!(
             hidden,

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use muster_core::config::revisions::Revision;
+use muster_core::config::revisions::{Imported, Revision};
 use muster_core::types::{Known, Secret};
 use muster_sys::edge::fs::{self, text};
 use muster_sys::edge::os::{self, MetadataExt};
@@ -181,6 +181,7 @@ pub(super) struct SourceValues {
     /// Lists that a file sets, and the empty variables of their names.
     pub(super) emptied: Vec<(Key, String)>,
     pub(super) revision: Revision,
+    pub(super) imported: Option<Imported>,
     /// The values of `override.toml`.
     pub(super) overrides: BTreeMap<String, serde_json::Value>,
 }

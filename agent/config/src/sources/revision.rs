@@ -180,14 +180,16 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watche
     if env.is_without_cluster {
         return;
     }
-    let SourceValues { merged, problems, revision, overrides, .. } = values;
+    let SourceValues { merged, problems, revision, imported, overrides, .. } = values;
     let unreadable = |path: &Path, cause: String| ConfigError::Unreadable {
         path: path.to_owned(),
         source: std::io::Error::other(cause),
     };
     let state = places.beneath(merged.state_dir());
     let path = FILE.path(&state);
-    *revision = match (&env.revision, FILE.read(&state)) {
+    let stored = FILE.read(&state);
+    *imported = stored.yes().and_then(|revisions| revisions.imported.clone());
+    *revision = match (&env.revision, stored) {
         (Some(proposed), _) => proposed.clone(),
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),
         // A user who cannot look into the state directory changes nothing.

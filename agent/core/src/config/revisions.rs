@@ -40,7 +40,7 @@ pub enum Stage {
 pub struct Stamp {
     pub number: u64,
     pub stage: Stage,
-    /// Counts the proposals for this number.
+    /// Counts the proposals for this number, and the imports since.
     pub attempt: u64,
     /// The server on which it was proposed.
     pub by: String,
@@ -99,6 +99,14 @@ impl Revision {
     }
 }
 
+/// The cluster-wide values in the files of all servers. Every revision lies on top of them, and a complete one hides them.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Imported {
+    pub values: BTreeMap<String, Value>,
+    /// Zero for those with which the cluster was created.
+    pub at_unix: i64,
+}
+
 /// A line of the history, without secrets.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
@@ -149,9 +157,38 @@ pub struct Revisions {
     /// Set in a command's request if its preview has named a pause, and the operator has confirmed the change.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub overrides_pause: bool,
+    /// `None` in a cluster that was adopted, or created before Muster 0.8.0. There each machine has its own values.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub imported: Option<Imported>,
 }
 
 impl Revisions {
+    /// Revision 0, which sets nothing on top of the founder's files.
+    pub fn of_new_cluster(ca: &CaHash, founder: &str, imported: Imported) -> Self {
+        Self {
+            ca: ca.clone(),
+            stamp: Stamp { number: 0, stage: Stage::Done, attempt: 0, by: founder.to_owned() },
+            since: None,
+            earlier: None,
+            before: Revision::default(),
+            after: Revision::default(),
+            history: Vec::new(),
+            is_partial: false,
+            older: Vec::new(),
+            is_undo: false,
+            checked_by: BTreeSet::new(),
+            overrides_pause: false,
+            imported: Some(imported),
+        }
+    }
+
+    /// A newer copy with the same revision. No undo takes an import back, because the servers' files would stay.
+    pub fn import(mut self, imported: Imported) -> Self {
+        self.stamp.attempt += 1;
+        self.imported = Some(imported);
+        self
+    }
+
     /// `None` while a change is on trial. A proposal that never began gives up its number. `highest` is the
     /// highest number that any machine has begun, which may be ahead of `known` after a restore.
     pub fn propose(
@@ -187,6 +224,7 @@ impl Revisions {
             is_undo: false,
             overrides_pause: false,
             checked_by: known.map(|known| known.checked_by.clone()).unwrap_or_default(),
+            imported: known.and_then(|known| known.imported.clone()),
         })
     }
 
@@ -211,7 +249,7 @@ impl Revisions {
         let mut all: Vec<&Revision> = self.older.iter().chain(&self.earlier).collect();
         if self.has_begun() && self.is_undo {
             all.pop();
-        } else if self.has_begun() {
+        } else if self.has_begun() && self.stamp.number > 0 {
             all.push(&self.before);
         }
         all
@@ -334,6 +372,9 @@ pub struct RevisionClaim {
     /// The keys whose value in a server's files is newer than the revision that overrides it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ignored_keys: Vec<String>,
+    /// A short digest of a server's files, if they hold a change that the cluster has not imported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub new_files: Option<String>,
     /// The release of k3s in a server's image, if its settings name none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_release: Option<String>,
@@ -399,6 +440,20 @@ mod tests {
 
         let rolling = propose(Some(&undone), "a", 7).unwrap().begin(vec![], 0);
         assert_eq!(undo_all(&rolling), [Some(5), Some(3), None]);
+    }
+
+    #[test]
+    fn an_import_wins_over_the_copy_before_it_and_is_no_step_of_an_undo() {
+        let files =
+            |servers: u8| Imported { values: [("servers".to_owned(), servers.into())].into(), at_unix: 0 };
+        let created = Revisions::of_new_cluster(&certificate(1).ca_hash, "a", files(3));
+        assert!(created.previous().is_none());
+
+        let changed = set_servers(Some(&created), 7);
+        let refreshed = changed.clone().import(files(5));
+        assert!(changed.stamp.number == 1 && refreshed.stamp > changed.stamp);
+        assert_eq!(undo_all(&refreshed), [None]);
+        assert!(refreshed.undo("a", 0, vec![], 0).unwrap().imported == Some(files(5)));
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::config::revisions::{Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::config::revisions::{Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::shared_settings;
 use muster_core::feature::{RevisionSeen, View};
 use muster_core::ledger::Data;
@@ -56,6 +56,8 @@ pub trait RevisionStore {
 pub struct RevisionKeeper {
     /// The values with which this agent runs.
     pub running: BTreeMap<String, Value>,
+    /// The imported values beneath them.
+    pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
     /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
     pub runs_failed: bool,
@@ -237,15 +239,18 @@ impl RevisionKeeper {
             store.place_files(in_force)?;
             self.placed_at = Some(seen.now);
         }
-        if in_force.values != self.running && self.reloads_at.is_none() && store.switch_to(in_force) {
-            self.running.clone_from(&in_force.values);
-        }
-        if in_force.values != self.running {
-            self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
-            if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
-                self.reloads_at = Some(seen.now);
+        let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
+        if in_force.values != self.running || imported != self.running_import.as_ref() {
+            if self.reloads_at.is_none() && store.switch_to(in_force) {
+                self.running.clone_from(&in_force.values);
+                self.running_import = imported.cloned();
+            } else {
+                self.reloads_at.get_or_insert_with(|| seen.now + progress::reload_delay(seen));
+                if progress::have_earlier_servers_reloaded(seen, self.claim.stamp.as_ref()) {
+                    self.reloads_at = Some(seen.now);
+                }
+                return Ok(());
             }
-            return Ok(());
         }
         self.reloads_at = None;
         let proposal = self.stored.as_ref().filter(|stored| is_due && stored.stamp.stage == Stage::Proposed);

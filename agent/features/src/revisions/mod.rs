@@ -2,6 +2,7 @@
 
 mod cure;
 mod ignored;
+pub mod import;
 mod keeper;
 pub mod progress;
 pub mod receipt;

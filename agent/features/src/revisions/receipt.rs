@@ -103,7 +103,10 @@ impl Snapshot<'_> {
 
         let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
             // Two commands on one server may have the same stamp.
-            if saved.stamp.at(stamp.stage) == *stamp && saved.after == *after {
+            let is_same = saved.stamp.at(stamp.stage) == *stamp;
+            // An import may follow the end of a change at once.
+            let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
+            if (is_same || has_ended && stamp.stage == Stage::Rolling) && saved.after == *after {
                 return Ok(saved);
             }
             let detail = format!("another change was made on {}, and that one counts", saved.stamp.by);

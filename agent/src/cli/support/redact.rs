@@ -72,6 +72,8 @@ impl Redactor {
         }
         // A change that went back has left its secrets in the journals.
         if let Some(all) = revision::FILE.read(&state_dir).assume_absent("their shape is still masked") {
+            let imported = all.imported.iter().flat_map(|imported| &imported.values);
+            mixed.extend(imported.map(|(name, value)| format!("{name}: {value}")));
             for one in all.older.into_iter().chain(all.earlier).chain([all.before, all.after]) {
                 mixed.extend(one.values.iter().map(|(name, value)| format!("{name}: {value}")));
                 mixed.extend(

@@ -1,0 +1,152 @@
+//! The settings that a cluster has imported from its servers' files, and the machines that follow them.
+//!
+//! ```text
+//! creation   the founder's files become the cluster's settings
+//! refresh    a server or spare with other files runs with them, so that they are checked and tried there first
+//!            once all servers have the same files, those are imported
+//! ```
+
+use std::collections::BTreeMap;
+
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::Revision;
+use muster_core::k3s::facts::digest_of;
+use serde_json::{Value as Json, json};
+
+use super::{MARKS_OF_NODE, Sources, flatten, is_decided_by_cluster};
+use crate::SetBy;
+use crate::keys::{Key, Scope};
+use crate::sources::revision::masked;
+
+/// These depend on a machine's hardware, addresses or job, so groups of machines may differ in them.
+const LOCAL: [&str; 6] =
+    ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices"];
+const DIGEST_LENGTH: usize = 8;
+
+pub(super) fn is_imported(key: Key) -> bool {
+    is_decided_by_cluster(key) && !LOCAL.iter().any(|start| key.name().starts_with(start))
+}
+
+impl Sources {
+    /// The values that the cluster gets if it imports this machine's files, flags and environment.
+    pub fn list_importable(&self) -> BTreeMap<String, Json> {
+        let mut own = self.own.clone();
+        self.inherited.apply(&mut own);
+
+        let mut values = BTreeMap::new();
+        for key in Key::ALL.iter().filter(|key| is_imported(**key)) {
+            let Some(set) = own.get(*key).filter(|set| set.origin != SetBy::Default) else { continue };
+            for (name, setting) in flatten(*key, set) {
+                let is_mark = MARKS_OF_NODE.iter().any(|flag| plain_key(&name).ends_with(flag));
+                if setting.scope == Scope::Cluster && !is_mark {
+                    values.insert(name, setting.value);
+                }
+            }
+        }
+        values
+    }
+
+    /// A short digest of this machine's files if they hold a change that the cluster has not imported. It is too
+    /// short to reveal a secret, and the values are masked first.
+    pub fn find_change_to_import(&self, revision: &Revision) -> Option<String> {
+        let imported = &self.imported.as_ref()?.values;
+        if revision.is_complete() || self.follows_import() {
+            return None;
+        }
+
+        let own = self.list_importable();
+        let mut names = own.keys().chain(imported.keys());
+        if !names.any(|name| own.get(name) != imported.get(name) && !revision.values.contains_key(name)) {
+            return None;
+        }
+        let shown: Vec<Json> = own.iter().map(|(name, value)| json!([name, masked(name, value)])).collect();
+        Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
+    }
+
+    /// Workers do, and so does every machine that says nothing about the cluster itself.
+    pub(super) fn follows_import(&self) -> bool {
+        let mut own =
+            Key::ALL.iter().filter(|key| is_imported(**key) && !self.own.origin(**key).is_default());
+        self.imported.is_some() && (self.own.text(Key::Role) == Some("agent") || own.next().is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use muster_core::config::revisions::Imported;
+
+    use super::super::tests::read_sources;
+    use super::*;
+
+    const FOUNDER: &str = "servers = 5\nseeds = ['10.0.0.1']\nhost.skip = ['swap']\npools.gpu.kubelet-arg = ['v=2']\n\
+                           k3s.agent-config.debug = true\n\
+                           k3s.server-config = { v = 1, node-label = ['a=b'], node-external-ip = '192.0.2.1' }";
+
+    /// A machine with this file, in the cluster that the founder has created.
+    fn join(text: &str) -> Sources {
+        let read = |text| read_sources(&[("/etc/muster/muster.toml", text)]);
+        let imported = Imported { values: read(FOUNDER).list_importable(), at_unix: 0 };
+        Sources { imported: Some(imported), ..read(text) }
+    }
+
+    fn value(sources: &Sources, revision: &Revision, name: &str) -> Option<Json> {
+        Some(sources.resolve(revision).values.remove(name)?.value)
+    }
+
+    #[test]
+    fn only_cluster_wide_values_are_imported() {
+        assert_eq!(
+            json!(join(FOUNDER).list_importable()),
+            json!({ "servers": 5, "pools.gpu.kubelet-arg": ["v=2"], "k3s.server-config.v": 1 })
+        );
+    }
+
+    #[test]
+    fn a_worker_follows_the_cluster_and_keeps_what_is_local() {
+        let worker = join(
+            "role = 'agent'\npool = 'gpu'\nservers = 3\nhealing.drain-s = 9\nhost.packages = ['nfs']\n\
+             k3s.agent-config.kubelet-arg = ['max-pods=9']",
+        );
+        let none = Revision::default();
+        for (name, expected) in [
+            ("servers", json!(5)),
+            ("healing.drain-s", value(&Sources::default(), &none, "healing.drain-s").unwrap()),
+            ("host.packages", json!(["nfs"])),
+            ("k3s.agent-config.kubelet-arg", json!(["max-pods=9", "v=2"])),
+        ] {
+            assert_eq!(value(&worker, &none, name), Some(expected), "{name}");
+        }
+
+        let lines = worker.resolve(&none).overridden;
+        assert_eq!(Vec::from_iter(lines.iter().map(|line| &*line.key)), ["servers", "healing.drain-s"]);
+        assert!(lines.iter().all(|line| line.winner == SetBy::Imported));
+        assert_eq!(worker.find_change_to_import(&none), None);
+    }
+
+    #[test]
+    fn a_server_without_settings_gets_the_clusters_and_never_replaces_them() {
+        let (bare, none) = (join("seeds = ['10.0.0.2']"), Revision::default());
+
+        assert_eq!(value(&bare, &none, "k3s.server-config.v"), Some(json!(1)));
+        assert_eq!(bare.find_change_to_import(&none), None);
+    }
+
+    #[test]
+    fn a_server_tries_its_new_files_until_they_are_imported_unless_a_command_has_decided() {
+        let none = Revision::default();
+        assert_eq!(join(FOUNDER).find_change_to_import(&none), None);
+
+        let refreshed = join(&FOUNDER.replace("v = 1, ", ""));
+        assert_eq!(value(&refreshed, &none, "k3s.server-config.v"), None);
+        assert!(refreshed.find_change_to_import(&none).is_some());
+
+        let mut revision = Revision { values: [("k3s.server-config.v".into(), json!(4))].into(), ..none };
+        assert_eq!(refreshed.find_change_to_import(&revision), None);
+        revision.values.clear();
+        revision.complete(BTreeSet::new());
+        assert_eq!(refreshed.find_change_to_import(&revision), None);
+        assert_eq!(value(&join("role = 'agent'"), &revision, "servers"), Some(json!(3)), "it is pruned");
+    }
+}

@@ -1,0 +1,75 @@
+//! Imports the servers' files, and finds the lines of this machine's files that the cluster's settings override.
+
+use std::os::unix::fs::MetadataExt;
+
+use muster_config::sources::revision::is_for_workers;
+use muster_config::{Loaded, Overridden, SetBy};
+use muster_core::config::k3s_flags::plain_key;
+use muster_core::config::revisions::{Imported, PRUNE, Revisions};
+use muster_core::feature::View;
+use muster_core::types::{Rule, Why};
+use muster_features::revisions::{RevisionKeeper, import};
+use muster_k3s::Paths;
+use muster_sys::edge::{clock, fs};
+
+/// A claim is small.
+const MOST_IGNORED_KEYS: usize = 4;
+
+/// The copy with this server's files, if it is time to import them.
+pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded) -> Option<Revisions> {
+    let read = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
+    let Some(stored) = keeper.stored() else {
+        let ca = &seen.record.certificate.as_ref()?.ca_hash;
+        return import::has_just_founded(seen)
+            .then(|| Revisions::of_new_cluster(ca, &seen.node.name, read(0)));
+    };
+
+    // The claim may be from before the last import.
+    let is_due = import::is_agreed(seen, &keeper.claim)
+        && stored.imported.as_ref()?.values != loaded.sources.list_importable();
+    is_due.then(|| stored.clone().import(read(clock::wall_seconds())))
+}
+
+/// The keys whose line in a file has no effect, although the file was written after the cluster's value last changed.
+pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
+    let mut keys = Vec::new();
+    for line in &loaded.overridden {
+        // Invitations and restores write seeds, and those lead a machine to the cluster before it has the revision.
+        if !matches!(line.winner, SetBy::Revision(_)) || line.key == "seeds" || keys.contains(&line.key) {
+            continue;
+        }
+        let concerns_it = |name: &String| plain_key(name) == line.key || name == PRUNE;
+        let mut changes = stored.history.iter().rev().filter(|change| change.undone.is_none());
+        let change = changes.find(|change| change.names.iter().any(concerns_it)).or(stored.history.first());
+
+        if change.is_some_and(|change| is_newer(paths, line, change.at_unix)) {
+            keys.push(line.key.clone());
+        }
+    }
+    keys.truncate(MOST_IGNORED_KEYS);
+    keys
+}
+
+/// Reports a worker's line that was written after the last import. An older one is only out of date.
+pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
+    let at_unix = loaded.sources.imported.as_ref()?.at_unix;
+    let line = loaded.overridden.iter().find(|line| {
+        let matters = line.key != "servers" && is_for_workers(&line.key, [].into_iter());
+        line.winner == SetBy::Imported && matters && is_newer(paths, line, at_unix)
+    })?;
+
+    let detail = format!("{} sets {}, and the cluster has another value", line.path.display(), line.key);
+    let next = format!(
+        "to change it for all machines, run on a server: muster config set {} VALUE. For this machine only, move the \
+         line to /etc/muster/override.toml. Otherwise remove it",
+        line.key
+    );
+    Some(Why::new(Rule::ChangeIgnored, detail, next))
+}
+
+fn is_newer(paths: &Paths, line: &Overridden, than_unix: i64) -> bool {
+    let file = paths.root.join(line.path.strip_prefix("/").unwrap_or(&line.path));
+    fs::known_metadata(&file)
+        .assume_absent("it only gives a warning")
+        .is_some_and(|file| file.mtime() > than_unix)
+}
