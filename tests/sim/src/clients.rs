@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use muster_core::types::Instant;
+use muster_features::address::election::ADVERT_INTERVAL;
 
 use crate::address::Switch;
 use crate::machine::Machine;
@@ -26,6 +27,8 @@ pub struct Clients {
     /// The machine to which the switch forwards the address.
     pub target: Option<u8>,
     outage: Option<Outage>,
+    /// Until when a second holder with a working link may know nothing of that machine.
+    unseen_until: Instant,
 }
 
 #[derive(Debug)]
@@ -57,6 +60,11 @@ impl World {
             if let Some(outage) = self.clients.outage.take() {
                 self.say(target, || format!("answers the clients after {:.1?}", now - outage.began));
             }
+            if self.machines.iter().any(|one| {
+                one.number != target && self.answers_clients(one.number) && self.is_cut(target, one.number)
+            }) {
+                self.clients.unseen_until = now + 2 * ADVERT_INTERVAL;
+            }
             return;
         }
 
@@ -69,6 +77,9 @@ impl World {
         let mut outage = match self.clients.outage.take() {
             Some(outage) if outage.faults == faults => outage,
             Some(outage) => Outage { faults, changed: now, ..outage },
+            None if now < self.clients.unseen_until => {
+                Outage { began: now, faults, changed: now, limit: HIDDEN_LIMIT }
+            }
             None => Outage { began: now, faults, changed: now, limit: LIMIT },
         };
 
