@@ -156,10 +156,16 @@ impl Election {
 
     /// Whether the address belongs on this machine's card.
     pub fn decide(&mut self, now: Instant, conditions: Conditions, is_held: bool, heard: Vec<Heard>) -> bool {
+        // After a hang or a suspension, nothing is known about the link, or about the time in between.
+        if now > self.now + DOWN_INTERVAL {
+            self.received_at = None;
+            self.neighbours.doubt_link(self.now);
+        }
         self.now = now;
         self.conditions = conditions;
         self.ranking.update(now, if self.is_unplugged() { None } else { conditions.fitness });
 
+        let (holders, had_deaf_holder) = (self.peers.count_holders(), self.peers.has_deaf_holder());
         self.peers.expire(now);
         self.neighbours.expire(now);
         for one in heard {
@@ -172,6 +178,11 @@ impl Election {
         }
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
+        // Another holder may have drawn the clients away. It is gone now, or hears nobody and will not give way.
+        let has_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
+        if self.is_held && (has_gone_deaf || self.peers.count_holders() < holders) {
+            self.neighbours.announce_from(now);
+        }
 
         self.state = self.next_state(is_held);
         self.state == State::Active
@@ -332,16 +343,14 @@ impl Election {
 
         match heard {
             Heard::Advert(advert) => {
-                let (holds, is_deaf) = (advert.holds, advert.is_deaf_holder());
-                let earlier = self.peers.insert(now, advert);
-                let held = earlier.as_ref().is_some_and(|earlier| earlier.holds);
-                let has_gone_deaf = is_deaf && !earlier.as_ref().is_some_and(Advert::is_deaf_holder);
+                let holds = advert.holds;
+                let held = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
                 if held && !holds {
                     self.monitor = HolderMonitor::new(now);
                 }
                 // The other holder may have drawn the clients away. A machine that was cut off is about to give way.
                 let is_challenged = holds && !held && !self.peers.was_alone(now);
-                if self.is_held && (is_challenged || has_gone_deaf || held && !holds) {
+                if self.is_held && is_challenged {
                     self.neighbours.announce_from(now);
                 }
             }
@@ -354,7 +363,7 @@ impl Election {
                 self.neighbours.note_rival(now, card);
             }
             Heard::InUse(card) => self.monitor.note_card(now, card),
-            Heard::Router(card) => self.neighbours.note_router(card),
+            Heard::Router(card) => self.neighbours.note_router(now, card),
             Heard::Noise => {}
         }
     }
@@ -372,12 +381,16 @@ impl Election {
 
     fn probe_interval(&self) -> Option<Duration> {
         let may_have_rival = self.is_held && self.conditions.misses_server;
+        let may_be_cut_off =
+            self.is_held && self.conditions.has_peers && self.peers.partners().next().is_none();
         let lacks_card = match self.holder() {
             Some(Holder::Mute(card)) => card.is_none() || self.monitor.may_have_moved(),
             Some(Holder::This | Holder::Peer(_)) | None => false,
         };
 
-        if self.is_isolated() || self.neighbours.rival().is_some() {
+        if matches!(self.state, State::Isolated | State::Deferring { .. }) {
+            Some(ADVERT_INTERVAL)
+        } else if self.neighbours.rival().is_some() || may_be_cut_off {
             Some(neighbours::FAST_PROBE_INTERVAL)
         } else if may_have_rival || lacks_card {
             Some(neighbours::SLOW_PROBE_INTERVAL)

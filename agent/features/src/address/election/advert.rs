@@ -53,11 +53,6 @@ impl Advert {
         (about == address).then_some(advert)
     }
 
-    /// Whether it has the address and hears nobody. It will not give way, and may not hear its clients either.
-    pub(super) fn is_deaf_holder(&self) -> bool {
-        self.holds && self.hears.is_empty()
-    }
-
     /// The highest gets a free address.
     pub(super) fn order_as_candidate(&self) -> (Option<Rank>, Reverse<IpAddr>) {
         (self.rank, Reverse(self.from.node))

@@ -29,7 +29,6 @@ const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs
 struct Rival {
     card: MacAddress,
     since: Instant,
-    heard_at: Instant,
 }
 
 #[derive(Debug, Default)]
@@ -38,12 +37,14 @@ pub(super) struct Neighbours {
     /// The card to which clients send, as far as this machine knows.
     holder: Option<MacAddress>,
     rival: Option<Rival>,
-    /// The last sign of a rival that is gone.
-    rival_left_at: Instant,
+    /// The last sign of a rival, also of one that is gone.
+    rival_heard_at: Instant,
     /// The end of the trial, if this machine has taken the address from a rival that may still live.
     trial_until: Option<Instant>,
     next_probe: Option<Instant>,
     probed_at: Instant,
+    /// Since when the link may be down: a probe that the gateway has not answered, a start or a hang.
+    unanswered_since: Option<Instant>,
     next_announcement: Instant,
     announcements_left: u32,
     partners: usize,
@@ -55,12 +56,28 @@ impl Neighbours {
     pub(super) fn new(now: Instant) -> Self {
         // The switch still counts the frames of the previous run.
         let first = now + ANNOUNCEMENT_INTERVAL;
-        Self { next_probe: Some(first), probed_at: now, next_announcement: first, ..Self::default() }
+        Self {
+            next_probe: Some(first),
+            probed_at: now,
+            unanswered_since: Some(now),
+            next_announcement: first,
+            ..Self::default()
+        }
     }
 
-    pub(super) fn note_router(&mut self, card: MacAddress) {
+    pub(super) fn doubt_link(&mut self, since: Instant) {
+        self.unanswered_since.get_or_insert(since);
+    }
+
+    pub(super) fn note_router(&mut self, now: Instant, card: MacAddress) {
         self.router = Some(card);
         self.rival.take_if(|rival| rival.card == card);
+
+        // Meanwhile another machine may have drawn the clients to itself, and died. If it lives, its adverts arrive
+        // before these announcements begin.
+        if self.unanswered_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
+            self.announce_from(now + ANNOUNCEMENT_INTERVAL);
+        }
     }
 
     pub(super) fn knows_router(&self) -> bool {
@@ -77,18 +94,16 @@ impl Neighbours {
     }
 
     pub(super) fn note_rival(&mut self, now: Instant, card: MacAddress) {
-        if let Some(rival) = &mut self.rival {
-            rival.heard_at = now;
-        } else {
-            self.rival = Some(Rival { card, since: now, heard_at: now });
+        self.rival_heard_at = now;
+        if self.rival.is_none() {
+            self.rival = Some(Rival { card, since: now });
             // RFC 5227 defends an address once.
             self.announcements_left = self.announcements_left.max(1);
         }
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        if let Some(gone) = self.rival.take_if(|rival| now >= rival.heard_at + RIVAL_LIFETIME) {
-            self.rival_left_at = gone.heard_at;
+        if now >= self.rival_heard_at + RIVAL_LIFETIME && self.rival.take().is_some() {
             self.announce_from(now);
         }
         if self.trial_until.take_if(|end| now >= *end).is_some() {
@@ -100,8 +115,8 @@ impl Neighbours {
         self.rival.map(|rival| rival.card)
     }
 
-    pub(super) fn rival_left_at(&self) -> Instant {
-        self.rival_left_at
+    pub(super) fn rival_heard_at(&self) -> Instant {
+        self.rival_heard_at
     }
 
     pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
@@ -109,7 +124,7 @@ impl Neighbours {
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.card);
 
         self.trial_until.is_some()
-            || rival.heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
+            || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
     }
 
     /// Next to a rival this is a trial: one announcement corrects a stale cache, and a live rival's defence brings its
@@ -180,6 +195,7 @@ impl Neighbours {
         if is_due {
             self.next_probe = None;
             self.probed_at = now;
+            self.doubt_link(now);
         }
         is_due
     }

@@ -23,15 +23,18 @@ pub(super) struct Peers {
     own: IpAddr,
     all: Vec<Peer>,
     alone_at: Instant,
+    /// The last advert of any machine.
+    heard_at: Instant,
 }
 
 impl Peers {
     pub(super) fn new(own: IpAddr) -> Self {
-        Self { own, all: Vec::new(), alone_at: Instant::ZERO }
+        Self { own, all: Vec::new(), alone_at: Instant::ZERO, heard_at: Instant::ZERO }
     }
 
     /// Returns the sender's previous advert.
     pub(super) fn insert(&mut self, now: Instant, advert: Advert) -> Option<Advert> {
+        self.heard_at = now;
         let node = advert.from.node;
         let peer = Peer { advert, heard_at: now };
         if let Some(known) = self.all.iter_mut().find(|known| known.advert.from.node == node) {
@@ -61,6 +64,10 @@ impl Peers {
 
     pub(super) fn was_alone(&self, now: Instant) -> bool {
         now < self.alone_at + 2 * DOWN_INTERVAL
+    }
+
+    pub(super) fn silent_since(&self) -> Instant {
+        self.heard_at
     }
 
     pub(super) fn list_heard(&self) -> Vec<IpAddr> {
@@ -93,6 +100,14 @@ impl Peers {
 
     pub(super) fn holder(&self) -> Option<&Peer> {
         self.hearing().find(|peer| peer.advert.holds)
+    }
+
+    pub(super) fn count_holders(&self) -> usize {
+        self.adverts().filter(|peer| peer.holds).count()
+    }
+
+    pub(super) fn has_deaf_holder(&self) -> bool {
+        self.adverts().any(|peer| peer.holds && peer.hears.is_empty())
     }
 
     pub(super) fn see_holder(&self) -> bool {

@@ -148,7 +148,7 @@ impl Switch {
         let misses_server = self.machines.iter().any(|one| one.election.is_none() || is_hidden(one));
         let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.card());
         let holder_may_be_member =
-            holder.is_some_and(|card| !self.machines[usize::from(card[5])].is_stranger);
+            holder.is_some_and(|card| card != ROUTER && !self.machines[usize::from(card[5])].is_stranger);
         let machine = &mut self.machines[index];
         if machine.hangs {
             machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;

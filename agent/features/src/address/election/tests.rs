@@ -241,6 +241,59 @@ fn a_second_power_cut_leaves_no_gap_of_three_seconds() {
 }
 
 #[test]
+fn the_last_machine_takes_the_address_soon_after_its_link_returns() {
+    for arp in SWITCHES {
+        for steps in (0..150).step_by(10) {
+            let switch = &mut Switch::new(arp, 3);
+            switch.machines[1].port = Port::Dead;
+            switch.run(5);
+            switch.cut_power(0);
+            switch.cut_power(2);
+            switch.run_steps(steps);
+            switch.machines[1].port = Port::Works;
+            expect(switch, &[1], 2_500);
+        }
+    }
+}
+
+#[test]
+fn a_holder_that_was_away_gets_its_clients_back_from_a_successor_that_has_died() {
+    for arp in SWITCHES {
+        for port in [Port::Dead, Port::Mute, Port::Deaf] {
+            let switch = &mut Switch::new(arp, 2);
+            switch.machines[0].port = port;
+            switch.run(20);
+            assert_eq!(switch.announced, Some(1), "{arp:?}, {port:?}");
+
+            switch.cut_power(1);
+            switch.run(5);
+            switch.machines[0].port = Port::Works;
+            expect(switch, &[0], 2_500);
+        }
+
+        let switch = &mut Switch::new(arp, 2);
+        switch.machines[0].hangs = true;
+        switch.run(4);
+        assert_eq!(switch.announced, Some(1), "{arp:?}");
+        switch.cut_power(1);
+        switch.machines[0].hangs = false;
+        expect(switch, &[0], 2_500);
+    }
+}
+
+#[test]
+fn a_machine_whose_link_fails_just_after_the_holder_does_not_keep_the_clients() {
+    for steps in (0..160).step_by(10) {
+        let switch = &mut Switch::new(Arp::Floods, 3);
+        switch.cut_power(0);
+        switch.run_steps(steps);
+        switch.machines[2].port = Port::Deaf;
+        switch.run(10);
+        assert_eq!(switch.announced, Some(1), "after {steps} steps");
+    }
+}
+
+#[test]
 fn a_machine_that_starts_as_the_holder_dies_delays_nobody() {
     for arp in SWITCHES {
         for steps in (0..180).step_by(10) {
@@ -340,7 +393,7 @@ fn a_holder_gives_way_to_a_machine_that_keeps_the_address_even_behind_a_firewall
         assert_eq!(switch.run(300).with_two_holders, Duration::ZERO, "{port:?}");
         assert_eq!(switch.election(0).holder(), Some(Holder::Mute(Some(identity(2).card))));
         switch.cut_power(2);
-        expect(switch, &[0], 5_000);
+        expect(switch, &[0], 3_000);
     }
 }
 

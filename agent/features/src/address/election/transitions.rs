@@ -70,7 +70,8 @@ impl Election {
 
     /// Whether a rival answers ARP, but no connection.
     fn has_silent_rival(&self) -> bool {
-        self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
+        let answers = self.now < self.neighbours.rival_heard_at() + DOWN_INTERVAL + ADVERT_INTERVAL;
+        answers && self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
     }
 
     /// Keepalived needs seconds to add the address, so it does that before a worse holder removes it.
@@ -94,11 +95,16 @@ impl Election {
             return self.state;
         }
 
-        // If everything fell silent together with the holder, the fault is here.
-        let silent_since = self.monitor.silent_since().max(self.neighbours.rival_left_at());
-        let receives = self.received_at > Some(silent_since + 2 * ADVERT_INTERVAL);
-        let has_partner = self.peers.partners().next().is_some();
-        if receives || has_partner || !self.conditions.has_peers { State::Active } else { State::Isolated }
+        if self.receives() || !self.conditions.has_peers { State::Active } else { State::Isolated }
+    }
+
+    /// If everything fell silent together with the holder, or with the last other machine, the fault is here.
+    fn receives(&self) -> bool {
+        let Some(received_at) = self.received_at else { return false };
+        let holder_left_at = self.monitor.silent_since().max(self.neighbours.rival_heard_at());
+        let silent_since = holder_left_at.max(self.peers.silent_since());
+
+        self.now < received_at + 2 * ADVERT_INTERVAL || received_at > silent_since + 2 * ADVERT_INTERVAL
     }
 
     fn keep_or_release(&self) -> State {
