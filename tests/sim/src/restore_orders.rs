@@ -31,11 +31,19 @@ pub enum Deed {
     MovesStore,
     /// The group scales to zero, and keeps the servers that have a local volume.
     KeepsMachines,
+    /// A person tries a file while the servers are off. The agents survive the loss, and still know of that copy.
+    Drills,
 }
 
 impl Deed {
-    pub const ALL: &[Deed] =
-        &[Deed::GoesBack, Deed::ChoosesOlder, Deed::Rehearses, Deed::MovesStore, Deed::KeepsMachines];
+    pub const ALL: &[Deed] = &[
+        Deed::GoesBack,
+        Deed::ChoosesOlder,
+        Deed::Rehearses,
+        Deed::MovesStore,
+        Deed::KeepsMachines,
+        Deed::Drills,
+    ];
 }
 
 impl World {
@@ -46,6 +54,7 @@ impl World {
             Deed::Rehearses => self.rehearse(dice),
             Deed::MovesStore => return self.move_store(),
             Deed::KeepsMachines => self.keep_machines(dice),
+            Deed::Drills => return self.lose_servers_after_drill(dice),
         }
         self.change_store(|store| store.restores = true);
         self.replace_all();
@@ -212,6 +221,20 @@ impl World {
         };
         self.await_state("the backup is restored", |world| machines.iter().all(|one| serves(world, one)));
         self.bucket().orders.clear();
+    }
+
+    fn lose_servers_after_drill(&mut self, dice: &mut Dice) {
+        let (servers, before) = (self.shuffled_voters(dice), Arc::clone(&self.settings[0]));
+        self.drill_with_file(dice);
+        for settings in self.settings.iter_mut().map(Arc::make_mut) {
+            settings.backups = before.backups.clone();
+            settings.founding = before.founding;
+        }
+        self.pass(HEARTBEAT_SILENCE);
+
+        self.cloud.get_or_insert_default().has_presumed_loss = false;
+        self.terminate(&servers);
+        self.launch(servers.len());
     }
 
     fn move_store(&mut self) {

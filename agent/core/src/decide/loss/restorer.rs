@@ -5,7 +5,8 @@ use crate::backup::{Restorer, StoreContents};
 use crate::config::Settings;
 use crate::decide::heal::GoneProof;
 use crate::decide::observed::Observed;
-use crate::gossip::Role;
+use crate::founding::RestoreKind;
+use crate::gossip::{Claim, Role};
 use crate::types::Instance;
 
 /// This machine's marker for the store.
@@ -55,7 +56,19 @@ pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     let store = store(seen)?;
     let next = match store.pending_restorer() {
         Some((marker, era)) if !is_abandoned(seen, marker) => era,
-        _ => store.next_era(),
+        _ => store.next_era().max(find_drill_era(seen).map_or(0, |era| era.saturating_add(1))),
     };
     Some(next - 1)
+}
+
+/// The era of a copy that was restored from a file, and that all live machines have left. The store does not know
+/// it, but its last claims still circulate, so a machine in that era would wait for the copy's founder.
+fn find_drill_era(seen: &Observed) -> Option<u64> {
+    let is_of_file =
+        |claim: &&Claim| claim.annulment.as_ref().is_some_and(|end| end.restore == Some(RestoreKind::Alone));
+    let era =
+        seen.heard().filter(is_of_file).filter_map(|claim| Some(claim.certificate.as_ref()?.era)).max()?;
+
+    let certificates = seen.live().map(|claim| &claim.certificate).chain([&seen.record.certificate]);
+    certificates.flatten().all(|certificate| certificate.era != era).then_some(era)
 }

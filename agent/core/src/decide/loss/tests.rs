@@ -7,8 +7,8 @@ use crate::config::testing::{cloud, restoring_store};
 use crate::decide::recover::ResetSeen;
 use crate::decide::tests::{address, alone, claim, heal_of, hears, record, rule, server, settings, view};
 use crate::decide::{Act, UnitSeen, decide, should_gossip};
-use crate::founding::PermissionClaim;
-use crate::founding::testing::{ballot, certificate};
+use crate::founding::testing::{ballot, certificate, id};
+use crate::founding::{Annulment, Certificate, PermissionClaim, RestoreKind};
 use crate::gossip::{BackupClaim, BackupData};
 use crate::ledger::Data;
 use crate::types::{Fate, Instant, Known, LogEnd};
@@ -351,6 +351,26 @@ fn a_restore_forgets_only_gone_servers_and_stops_for_a_new_heartbeat() {
 
     store_of(&mut seen).heartbeat.as_mut().unwrap().age = Duration::from_secs(5);
     assert_eq!(find_terms(&seen), None);
+}
+
+#[test]
+fn a_restore_skips_the_era_of_a_drills_copy_once_no_live_machine_belongs_to_that() {
+    let ours = restoring();
+    let copy = Arc::new(Certificate {
+        era: 2,
+        ca_hash: certificate(2).ca_hash.clone(),
+        ..(*certificate(7)).clone()
+    });
+    let end = |restore| Annulment { era: 1, cluster_id: None, by: id(7), reason: "a drill".into(), restore };
+
+    for (kind, is_live, lost_era) in
+        [(Some(RestoreKind::Alone), false, 2), (Some(RestoreKind::Alone), true, 1), (None, false, 1)]
+    {
+        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        hears(&mut seen, Claim { era: 2, annulment: Some(end(kind)), ..server(7, &copy, &ours) }, &ours);
+        view(&mut seen).peers.values_mut().for_each(|peer| peer.live = is_live);
+        assert_eq!(find_lost_era(&seen), Some(lost_era), "{kind:?} {is_live}");
+    }
 }
 
 #[test]
