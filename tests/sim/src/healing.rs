@@ -1,6 +1,7 @@
 //! One history of healing: a cluster forms and suffers faults. After the faults end, it must get all its
 //! servers back.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use muster_core::config::Settings;
@@ -15,6 +16,7 @@ use crate::machine::{Crash, Data, Machine};
 use crate::scene::{Heals, Scene};
 use crate::world::World;
 
+pub const FLOATING_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100));
 pub const FORMATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long all machines must stay at rest.
 pub const STABLE_PERIOD: Duration = Duration::from_secs(12);
@@ -90,7 +92,7 @@ pub fn one(at: usize, founders: usize, script: Script, dice: &mut Dice) -> Setti
                 | Control::SplitOverlooked
                 | Control::RivalForgotten
         );
-    settings.floating_address = floats.then(|| [10, 0, 0, 100].into());
+    settings.floating_address = floats.then_some(FLOATING_ADDRESS);
     settings
 }
 

@@ -13,7 +13,7 @@ use muster_core::types::{CaHash, ClusterId, Phase};
 use crate::cloud::Cloud;
 use crate::control::Control;
 use crate::dice::Dice;
-use crate::healing::{FORMATION_TIMEOUT, one, tell_ends, until};
+use crate::healing::{FLOATING_ADDRESS, FORMATION_TIMEOUT, one, tell_ends, until};
 use crate::history::{History, Script};
 use crate::machine::Crash;
 use crate::outage::Outage;
@@ -141,6 +141,11 @@ impl Loss {
     }
 }
 
+/// The seed's remainders choose the loss, so they cannot choose the address, too: some losses would never have one.
+fn draws_address(seed: u64) -> bool {
+    Dice::new(!seed).chance(250)
+}
+
 pub fn run(script: Script) -> History {
     let mut dice = Dice::new(script.seed.wrapping_mul(0xd6e8_feb8_6659_fd93));
     let loss = Loss::of(script);
@@ -148,7 +153,10 @@ pub fn run(script: Script) -> History {
     let agents =
         dice.below(2) as usize + if matches!(loss, Loss::ServersUnreplaced | Loss::Outdated) { 3 } else { 1 };
 
-    let settings = Settings { role: WantedRole::Auto, ..one(0, servers, script, &mut dice) };
+    let mut settings = Settings { role: WantedRole::Auto, ..one(0, servers, script, &mut dice) };
+    if draws_address(script.seed) {
+        settings.floating_address = Some(FLOATING_ADDRESS);
+    }
     let mut world = World::new(script.seed, vec![settings; servers], script.control, script.tell);
     world.longest_doze = Duration::from_secs(if dice.chance(50) { 0 } else { 2 + dice.below(3) });
 
@@ -485,18 +493,30 @@ mod tests {
     use super::*;
     use crate::history::Kind;
 
-    #[test]
-    fn one_cluster_counts_after_a_restore_from_a_file() {
-        for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice] {
-            let scripts = (0..1_000).map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
-            let chosen =
-                Vec::from_iter(scripts.filter(|script| Loss::of(*script) == Loss::AtSite(loss)).take(4));
-            assert_eq!(chosen.len(), 4, "too few seeds play {loss:?}");
+    /// Plays two histories of this loss that draw a floating address, and two that do not.
+    fn assert_clean(loss: Loss) {
+        for floats in [false, true] {
+            let seeds = (0..5_000).filter(|seed| draws_address(*seed) == floats);
+            let scripts = seeds.map(|seed| Script { kind: Kind::Losses, ..Script::of(seed) });
+            let chosen = Vec::from_iter(scripts.filter(|script| Loss::of(*script) == loss).take(2));
+            assert_eq!(chosen.len(), 2, "too few seeds play {loss:?}");
             for script in chosen {
                 let history = run(script);
                 assert!(history.violation.is_none() && !history.stuck, "{loss:?}: {}", history.verdict());
             }
         }
+    }
+
+    #[test]
+    fn one_cluster_counts_after_a_restore_from_a_file() {
+        for loss in [SiteLoss::Drill, SiteLoss::ReturnsAfterFile, SiteLoss::RestoredTwice] {
+            assert_clean(Loss::AtSite(loss));
+        }
+    }
+
+    #[test]
+    fn an_automatic_restore_does_not_wait_for_the_copy_of_a_drill() {
+        assert_clean(Loss::After(Deed::Drills));
     }
 
     #[test]
