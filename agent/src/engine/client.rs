@@ -61,3 +61,6 @@ impl Writer {
         KubeApi::local(http, *role, paths, locate_api(*loopback, *role))
     }
 }
+
+#[cfg(test)]
+mod tests;

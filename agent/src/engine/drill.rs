@@ -35,3 +35,47 @@ impl Real {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::engine::testing::{Idle, Machine};
+
+    const MINUTE: Duration = Duration::from_secs(60);
+
+    fn order(real: &Real, off: Off) {
+        let hold = Hold::begin(off, clock::now(), MINUTE);
+        requests::submit_for_this_boot(&real.settings.run_dir, &hold).unwrap();
+    }
+
+    #[test]
+    fn the_request_of_a_drill_goes_when_it_is_over() {
+        Machine::new(Idle(|_, _| None)).call_engine(async |real, _| {
+            let run_dir = &real.settings.run_dir;
+            order(real, Off::K3s);
+            for lasts in [true, false] {
+                real.delete_finished_drill();
+                assert_eq!(real.drill(clock::now()).is_some(), lasts);
+                assert_eq!(requests::path::<Hold>(run_dir).exists(), lasts);
+                tokio::time::sleep(2 * MINUTE).await;
+            }
+        });
+    }
+
+    #[test]
+    fn a_muster_that_ends_starts_k3s_only_if_a_drill_has_stopped_it() {
+        for (off, starts) in [(None, false), (Some(Off::Address), false), (Some(Off::K3s), true)] {
+            let machine = Machine::new(Idle(|_, _| None));
+            machine.call_engine(async |real, _| {
+                if let Some(off) = off {
+                    order(real, off);
+                }
+                real.end_drill().await;
+                assert_eq!(real.drill(clock::now()), None);
+            });
+            assert_eq!(machine.effects().iter().any(|call| call.starts_with("run systemctl start")), starts);
+        }
+    }
+}

@@ -68,3 +68,28 @@ async fn find_server(http: Arc<Http>, addresses: Vec<IpAddr>, before: Neighbours
     }
     before.update(answers)
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::testing::address;
+
+    use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
+
+    #[test]
+    fn a_server_is_found_among_many_machines_that_give_no_clear_answer() {
+        let machine = Machine::new(Idle(|outside, request| {
+            let is_server = request.uri().host()? == "10.0.0.70";
+            Some(if is_server { reply(200, outside.read("ca")?) } else { reply(503, "") })
+        }));
+        let ca = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
+        machine.with_story(|_, outside| outside.write("ca", ca));
+        let ask = |last: u8| {
+            let addresses = (2..=last).map(address).collect();
+            machine.call_api(async |_| find_server(Arc::default(), addresses, Neighbours::Unknown).await)
+        };
+
+        assert_eq!(ask(3), Neighbours::Silent([address(2), address(3)].into()));
+        assert!(matches!(ask(80), Neighbours::Server { address: found, .. } if found == address(70)));
+    }
+}

@@ -179,3 +179,6 @@ impl SettingsCheck {
         Ok(api.accepts_password(&base, &bundle, password).await.into_result()? == Some(true))
     }
 }
+
+#[cfg(test)]
+mod tests;

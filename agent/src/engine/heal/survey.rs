@@ -549,3 +549,6 @@ impl Surveyor {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -135,3 +135,6 @@ fn condition_patch(why: Option<&Why>, unix: i64) -> Value {
         "lastHeartbeatTime": now, "lastTransitionTime": now,
     }] } })
 }
+
+#[cfg(test)]
+mod tests;

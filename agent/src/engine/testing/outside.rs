@@ -15,6 +15,8 @@ pub struct Outside {
     pub api: Api,
     /// Whether a load balancer checks this machine's web ports.
     pub has_balancer: bool,
+    /// All requests so far, such as `GET /api/v1/nodes?limit=50`.
+    pub requests: Vec<String>,
     _root: TempDir,
 }
 
@@ -25,7 +27,8 @@ impl Outside {
             muster_host::disk_free(Path::new("/dev/shm")).yes().is_some_and(|free_mib| *free_mib > 1_024);
         let root = if has_room { tempfile::tempdir_in("/dev/shm") } else { tempfile::tempdir() }.unwrap();
         let paths = Paths::under(&root.path().canonicalize().unwrap());
-        let mut outside = Self { paths, api: Api::default(), has_balancer: false, _root: root };
+        let mut outside =
+            Self { paths, api: Api::default(), has_balancer: false, requests: Vec::new(), _root: root };
 
         let [(_, token), (_, seed)] = VARIABLES;
         outside.write("var/lib/muster/token", token);

@@ -163,3 +163,43 @@ impl HealthChecker {
         tokio::time::timeout(CHECK_INTERVAL, api.ready()).await == Ok(Known::Yes(true))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::testing::address;
+
+    use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
+
+    #[test]
+    fn a_server_gets_clients_if_its_api_is_ready_and_its_muster_does_not_object() {
+        // Server 2 leaves, server 3 has no API, and server 4 runs without Muster.
+        let machine = Machine::new(Idle(|_, request| match (request.uri().host()?, request.uri().path()) {
+            ("10.0.0.2", "/ready") | ("10.0.0.3", "/readyz") => Some(reply(503, "")),
+            ("10.0.0.4", "/ready") => None,
+            _ => Some(reply(200, "ok")),
+        }));
+        let who = Reader {
+            http: Arc::default(),
+            paths: machine.with_story(|_, outside| outside.paths.clone()),
+            own: address(1),
+            loopback: [127, 0, 0, 1].into(),
+            role: K3sRole::Server,
+            wake: Arc::default(),
+        };
+        let heard = watch::channel((2..=4).map(address).collect()).1;
+        let checker = HealthChecker { who, server_list: None, page: 7846, heard };
+
+        let results = machine.call_api(async |_| {
+            let mut results = Vec::new();
+            for server in checker.servers() {
+                results.push(checker.check(SocketAddr::new(server, API_PORT)).await);
+            }
+            results
+        });
+        assert_eq!(
+            results,
+            [CheckResult::Ready, CheckResult::Leaves, CheckResult::Silent, CheckResult::Ready]
+        );
+    }
+}

@@ -184,3 +184,6 @@ impl Sensor for HeartbeatWriter {
         MIN_PAUSE
     }
 }
+
+#[cfg(test)]
+mod tests;

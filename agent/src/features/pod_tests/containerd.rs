@@ -29,3 +29,25 @@ fn find_pause_image(config: &str) -> Option<String> {
 
     value.split(['"', '\'']).nth(1).map(str::to_owned)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::testing::{Idle, Machine};
+
+    #[test]
+    fn the_last_file_that_names_a_pause_image_counts() {
+        Machine::new(Idle(|_, _| None)).with_story(|_, outside| {
+            assert!(read_runtime(&outside.paths).is_none());
+            for (file, text, image) in [
+                ("config.toml", "root = 'x'\n  sandbox_image = \"main\"\n", "main"),
+                ("config-v3.toml.d/20-b.toml", "sandbox = 'second'", "second"),
+                ("config-v3.toml.d/10-a.toml", "sandbox = 'first'", "second"),
+                ("config-v3.toml.d/30-c.toml.bak", "sandbox = 'unused'", "second"),
+            ] {
+                outside.write(outside.paths.data_dir.join("agent/etc/containerd").join(file), text);
+                assert_eq!(read_runtime(&outside.paths).unwrap().pause_image, image, "{file}");
+            }
+        });
+    }
+}
