@@ -45,17 +45,17 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 
 /// The releases that make backups.
 const RELEASES: [&str; 7] = ["659c1a1", "3784cd8", "372f1c9", "ed035f2", "b2f0af2", "19546a3", "ff47d47"];
-pub(super) const RESTORE: &str =
+pub(crate) const RESTORE: &str =
     "cd /root; muster recover --from cluster.backup --token-file token --yes --wait";
 
 /// What the owner keeps outside the cluster.
-pub(super) struct Saved {
+pub(crate) struct Saved {
     backup: Vec<u8>,
     token: String,
 }
 
 impl Saved {
-    pub(super) fn from(server: &Host) -> Result<Self> {
+    pub(crate) fn from(server: &Host) -> Result<Self> {
         // As from cron: the second file replaces the first.
         for word in ["early", "saved"] {
             label(server, word)?;
@@ -67,7 +67,7 @@ impl Saved {
         })
     }
 
-    pub(super) fn put_on(&self, host: &Host) -> Result<()> {
+    pub(crate) fn put_on(&self, host: &Host) -> Result<()> {
         host.write("/root/cluster.backup", &self.backup)?;
         host.write("/root/token", &self.token)
     }

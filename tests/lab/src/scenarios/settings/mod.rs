@@ -3,6 +3,7 @@
 mod at_once;
 mod gitops;
 mod guides;
+mod import;
 mod pools;
 pub(super) mod revisions;
 mod revisions_carry;
@@ -14,6 +15,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     at_once::SCENARIOS,
     gitops::SCENARIOS,
     guides::SCENARIOS,
+    import::SCENARIOS,
     pools::SCENARIOS,
     revisions::SCENARIOS,
     revisions_carry::SCENARIOS,

@@ -20,6 +20,7 @@ use crate::scenarios::settings::revisions::wait_for;
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     Scenario::new("mixed-upgrade", "a cluster of the released program is upgraded machine by machine while a client uses its API; then one is put back", upgrade).with_released(PREVIOUS),
+    Scenario::new("mixed-settings", "machines of the released program keep their own labels, taints and flags through the upgrade, and k3s has no reason to restart", keep_settings).with_released(PREVIOUS),
     Scenario::new("mixed-formation", "machines of the released program and of this one found one cluster; a later machine of each joins", formation).with_released(PREVIOUS),
     Scenario::new("mixed-round-trip", "a cluster of the released program is upgraded by its command, restores its old backup, and goes back", round_trip).long().with_released(PREVIOUS),
     Scenario::new("mixed-rollback", "a failed upgrade of the released program rolls back; the next one succeeds, and renews an old unit", roll_back).long().with_released(PREVIOUS),
@@ -177,6 +178,51 @@ fn upgrade(ctx: &mut Context) -> Result<()> {
     put_back(ctx, &lab, &servers[1], &old, &new)?;
     ensure!(ctx.certificate(&lab.hosts)?.identity() == certificate.identity(), "the certificate changed");
     Ok(())
+}
+
+/// The worker differs from the server, as a second group did before there were pools.
+fn keep_settings(ctx: &mut Context) -> Result<()> {
+    const OF_K3S: &str =
+        "secrets-encryption: true\ntls-san: [k3s.example.org]\nkubelet-arg: [max-pods=150, v=1]\n";
+    let [old, new] = versions(ctx, PREVIOUS)?;
+    let kubelet = json!([ctx.conf().kubelet_args, vec!["max-pods=50".to_owned()]].concat());
+    let of_worker = format!(
+        "role = 'agent'\nhealing.drain-s = 9\n[k3s.agent-config]\nkubelet-arg = {kubelet}\nnode-label = ['disk=ssd']\n\
+         node-taint = ['gpu=true:NoSchedule']\n"
+    );
+    let install = |host: &Host| {
+        host.write("/etc/rancher/k3s/config.yaml", OF_K3S)?;
+        let own = if host.index == 1 { "labels.on-agents = ['tier=work']\n" } else { &of_worker };
+        host.write("/etc/muster/conf.d/60-own.toml", own)?;
+        old.put(host)
+    };
+    let lab = ctx.cluster().agents(1).each(install).start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let [server, worker] = &lab.hosts[..] else { bail!("two hosts") };
+    wait_for(ctx, server, "kubectl get node node2 -o json | grep '\"tier\"'", 60)?;
+
+    let read_k3s = || -> Result<Value> {
+        let node: Value = serde_json::from_str(&server.shell("kubectl get node node2 -o json")?)?;
+        let labels = &node["metadata"]["labels"];
+        let mut taints = node["spec"]["taints"].as_array().cloned().unwrap_or_default();
+        taints.retain(|taint| taint["key"] == "gpu");
+        let pids = [pid(server, "k3s.service")?, pid(worker, "k3s-agent.service")?];
+        Ok(json!([server.k3s_config(), worker.k3s_config(), pids, labels["disk"], labels["tier"], taints]))
+    };
+    let before = read_k3s()?;
+    ctx.fact("before", before.clone());
+
+    for host in &lab.hosts {
+        new.exchange(host)?;
+        ctx.formed(&lab, &lab.hosts, 1, 60)?;
+    }
+    ctx.throughout(30, || {
+        let now = read_k3s()?;
+        ensure!(now == before, "k3s had {before}, and now has {now}");
+        Ok(())
+    })?;
+    worker.shell("muster config get healing.drain-s | grep -x 9")?;
+    worker.shell("muster config get k3s.agent-config.kubelet-arg | grep 'v=1.*max-pods=50'").map(drop)
 }
 
 /// Follows `docs/upgrades.md` in both directions.
