@@ -8,9 +8,9 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> 
     if !has_flannel(wanted) {
         return None;
     }
-    if live.are_pods_detached {
+    if live.has_detached_pod {
         return Some(RowResult::missing(
-            "a network manager has taken the pods' interfaces (veth*) off their bridge cni0",
+            "a network manager has taken pods' interfaces (veth*) off their bridge cni0",
             "exclude veth*, cni* and flannel* from it, then reboot. ConnMan: add veth,cni,flannel to \
              NetworkInterfaceBlacklist in /etc/connman/main.conf. systemd-networkd: add Name=!veth* cni* flannel* to \
              [Match] in the file that networkctl status cni0 shows",
@@ -52,14 +52,16 @@ mod tests {
     }
 
     #[test]
-    fn pods_are_detached_only_if_their_bridge_has_lost_them_all() {
+    fn only_the_interface_of_a_running_pod_counts_as_detached() {
+        const ATTACHMENT: &str = r#"{ "cniArgs": [["K8S_POD_NAME", "web"]],
+            "result": { "interfaces": [{ "name": "cni0" }, { "name": "veth12ab34cd" }, { "name": "eth0" }] } }"#;
         for (files, is_reported) in [
-            (&["cni0/mtu", "veth12ab34cd/mtu"][..], true),
-            (&["cni0/mtu", "veth12ab34cd/mtu", "veth56ef78ab/master"], false),
-            (&["cni0/mtu", "veth0/mtu"], false),
-            (&["veth12ab34cd/mtu"], false),
+            (&["veth12ab34cd/mtu", "veth56ef78ab/master"][..], true),
+            (&["veth12ab34cd/master", "veth56ef78ab/mtu"], false),
+            (&["cni0/mtu"], false),
         ] {
             let tree = copy_of(VM);
+            put(tree.path(), "/var/lib/cni/results/cbr0-1-eth0", ATTACHMENT);
             for file in files {
                 put(tree.path(), &format!("/sys/class/net/{file}"), "1450\n");
             }

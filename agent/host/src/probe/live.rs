@@ -9,6 +9,7 @@ use muster_core::types::{Known, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
 use muster_k3s::service::host_ports::list_host_ports;
+use muster_k3s::service::pod_network::has_detached_pod;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::mounts::Mount;
 use muster_sys::edge::net::link::{LinkKind, kind_of};
@@ -81,7 +82,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         clock: Known::Yes(clock::wall_seconds()),
         cgroups: cgroups(tree),
         command_line_file: command_line_file(tree),
-        are_pods_detached: are_pods_detached(tree),
+        has_detached_pod: has_detached_pod(tree.root()),
         sources_toward_pods: sources_toward_pods(tree, &routes4),
         route4: default_route(&routes4),
         route6: default_route(&routes6),
@@ -148,17 +149,6 @@ fn vxlan_peers(tree: &Tree) -> Known<Vec<IpAddr>> {
         return Known::Absent;
     }
     Known::of_result("flannel's peers", vxlan::list_peers())
-}
-
-/// The plug-in `bridge` names a pod's interface `veth` and eight digits, and attaches it a moment later.
-fn are_pods_detached(tree: &Tree) -> bool {
-    let names =
-        tree.names("/sys/class/net").assume_absent("it is reported only on proof").unwrap_or_default();
-    let of_pods = Vec::from_iter(names.iter().filter(|name| name.starts_with("veth") && name.len() == 12));
-
-    names.iter().any(|name| name == "cni0")
-        && !of_pods.is_empty()
-        && of_pods.iter().all(|name| tree.there(&format!("/sys/class/net/{name}/master")).is_absent())
 }
 
 /// `routes` has only the main table. The kernel's own choice also follows the routing rules.

@@ -159,6 +159,26 @@ pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
     list_attachments(root).into_iter().find(is_wanted).map(|attachment| attachment.netns)
 }
 
+/// Whether the host's end of a pod's interface has left its bridge. The CNI library writes its file only after the
+/// plug-in has attached that interface.
+pub fn has_detached_pod(root: &Path) -> bool {
+    for attachment in list_attachments(root).iter().filter(|attachment| attachment.is_of_pod()) {
+        // The plug-in lists the bridge, then the host's end. A pod's further networks may have no bridge.
+        let interfaces = &attachment.result["interfaces"];
+        let (Some("cni0"), Some(name)) = (interfaces[0]["name"].as_str(), interfaces[1]["name"].as_str())
+        else {
+            continue;
+        };
+
+        // In this order, a pod that ends meanwhile does not count.
+        let link = root.join("sys/class/net").join(name);
+        if fs::known_there(&link.join("master")).is_absent() && fs::known_there(&link).yes().is_some() {
+            return true;
+        }
+    }
+    false
+}
+
 /// No pod may run. A plug-in's failure does not stop the rest, and the first one is returned.
 pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let mut plugins = Plugins::new(root, data_dir);
