@@ -89,6 +89,18 @@ fn output_and_exit_codes_are_those_of_the_machine() {
 }
 
 #[test]
+fn help_opens_no_connection() {
+    let workstation = Workstation::new();
+
+    for (code, output, _) in
+        [workstation.run(&["status", "--help"]), workstation.run_with("me@node4", &["backup", "-h"])]
+    {
+        assert!(code == Some(0) && output.contains("Usage:"), "{output}");
+    }
+    assert!(fs::read(workstation.path("ssh.log")).is_err());
+}
+
+#[test]
 fn what_the_user_types_reaches_no_shell() {
     let workstation = Workstation::new();
     let typed = "a'b\" $(echo c) `echo d`; \\e";

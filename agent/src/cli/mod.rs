@@ -108,6 +108,11 @@ fn report_usage(error: &clap::Error) -> ExitCode {
 pub fn main() -> ExitCode {
     muster_sys::edge::secrecy::no_dumps();
     let parsed = parse(std::env::args_os());
+    if let Err(help) = &parsed
+        && help.kind() == clap::error::ErrorKind::DisplayHelp
+    {
+        help.exit();
+    }
     let is_service = parsed.as_ref().is_ok_and(|cli| cli.command.is_of_a_service());
 
     let through_ssh = ssh::run_if_asked(Env::of_process().ssh().filter(|_| !is_service));

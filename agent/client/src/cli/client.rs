@@ -15,11 +15,17 @@ use super::{
 };
 
 pub fn main() -> ExitCode {
+    let parsed = args::command().try_get_matches();
+    if let Err(help) = &parsed
+        && help.kind() == ErrorKind::DisplayHelp
+    {
+        help.exit();
+    }
     if let Some(code) = ssh::run_if_asked(Env::of_process().ssh()) {
         return code;
     }
 
-    let matches = match args::command().try_get_matches() {
+    let matches = match parsed {
         Ok(matches) => matches,
         Err(error) if error.kind() == ErrorKind::InvalidSubcommand => {
             eprintln!(
