@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use futures_util::{StreamExt as _, stream};
 use muster_core::types::labels::FAST_FAILOVER;
 use muster_core::types::{Known, NodeReady, url_encoded};
 use muster_features::failover::{
@@ -22,6 +23,8 @@ use super::{KubeApi, KubeError, KubeReader, NodeInfo};
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces";
 const API_SLICE: &str = "default/kubernetes";
+/// A machine may have pods in a hundred namespaces, and each patch waits for etcd's disks.
+const PARALLEL_REQUESTS: usize = 12;
 
 type Service = Object<ServiceSpec, IgnoredAny, Namespaced>;
 
@@ -45,6 +48,11 @@ pub struct BackendObjects {
     pub seen: Backends,
     pods: Vec<Pod>,
     slices: Vec<EndpointSlice>,
+}
+
+/// The results are in the order of the requests.
+async fn run_in_parallel<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
+    stream::iter(requests).buffered(PARALLEL_REQUESTS).collect().await
 }
 
 fn full_name(metadata: &Namespaced) -> String {
@@ -152,17 +160,23 @@ impl KubeReader<'_> {
         found.seen.pods = found.pods.iter().map(describe_pod).collect();
         let mut namespaces = BTreeSet::from(["default"]);
         namespaces.extend(found.pods.iter().map(|pod| pod.metadata.namespace.as_str()));
-        for namespace in namespaces {
-            let slices: Vec<EndpointSlice> =
-                self.read_items(&format!("{SLICES}/{namespace}/endpointslices")).await?;
-            let services: Vec<Service> =
-                self.read_items(&format!("/api/v1/namespaces/{namespace}/services")).await?;
-            let services =
-                services.into_iter().map(|service| (service.metadata.name, service.spec)).collect();
+        let reads = Vec::from_iter(namespaces.into_iter().map(|namespace| self.read_services(namespace)));
+        for read in run_in_parallel(reads).await {
+            let (slices, services) = read?;
             found.seen.slices.extend(slices.iter().filter_map(|slice| describe_slice(slice, &services)));
             found.slices.extend(slices);
         }
         Ok(found)
+    }
+
+    async fn read_services(
+        &self,
+        namespace: &str,
+    ) -> Result<(Vec<EndpointSlice>, BTreeMap<String, ServiceSpec>), KubeError> {
+        let slices = self.read_items(&format!("{SLICES}/{namespace}/endpointslices")).await?;
+        let services: Vec<Service> =
+            self.read_items(&format!("/api/v1/namespaces/{namespace}/services")).await?;
+        Ok((slices, services.into_iter().map(|service| (service.metadata.name, service.spec)).collect()))
     }
 }
 
@@ -192,16 +206,21 @@ impl KubeApi<'_> {
             "type": "Ready", "status": "False", "reason": "MachineUnreachable",
             "message": format!("Muster: {cause}."), "lastTransitionTime": clock::wall_text(),
         });
-        for pod in found.pods.iter().filter(|pod| marks.pods.contains(&full_name(&pod.metadata))) {
+        let pods =
+            Vec::from_iter(found.pods.iter().filter(|pod| marks.pods.contains(&full_name(&pod.metadata))));
+        let mut patches = Vec::new();
+        for pod in &pods {
             let Namespaced { namespace, name, uid, resource_version, .. } = &pod.metadata;
             let patch = json!({
                 "metadata": { "uid": uid, "resourceVersion": resource_version },
                 "status": { "conditions": [condition] },
             });
             let path = format!("/api/v1/namespaces/{namespace}/pods/{name}/status");
-            let patched = self.patch_unchanged(WriteMode::StrategicMerge, &path, &patch).await;
+            patches.push(self.patch_unchanged(WriteMode::StrategicMerge, path, patch));
+        }
+        for (pod, patched) in pods.iter().zip(run_in_parallel(patches).await) {
             if patched.is_err() {
-                unmarked.push(uid.as_str());
+                unmarked.push(pod.metadata.uid.as_str());
             }
             outcome = outcome.and(patched);
         }
@@ -214,19 +233,19 @@ impl KubeApi<'_> {
         marks: &Marks,
         unmarked: &[&str],
     ) -> Result<(), KubeError> {
-        let mut outcome = Ok(());
+        let mut patches = Vec::new();
         for slice in slices {
             let Some(patch) = build_slice_patch(slice, marks, unmarked) else { continue };
             let path =
                 format!("{SLICES}/{}/endpointslices/{}", slice.metadata.namespace, slice.metadata.name);
-            outcome = outcome.and(self.patch_unchanged(WriteMode::Merge, &path, &patch).await);
+            patches.push(self.patch_unchanged(WriteMode::Merge, path, patch));
         }
-        outcome
+        run_in_parallel(patches).await.into_iter().collect()
     }
 
     /// Another server or a controller may be faster. The next reading shows what is left.
-    async fn patch_unchanged(&self, mode: WriteMode, path: &str, patch: &Value) -> Result<(), KubeError> {
-        match self.put(mode, path, patch, path).await {
+    async fn patch_unchanged(&self, mode: WriteMode, path: String, patch: Value) -> Result<(), KubeError> {
+        match self.put(mode, &path, &patch, &path).await {
             Err(KubeError::Status { status: 404 | 409, .. }) => Ok(()),
             result => result,
         }
