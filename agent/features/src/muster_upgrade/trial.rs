@@ -6,6 +6,8 @@ use muster_core::types::Instant;
 
 /// How long the new program must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);
+/// The same once a machine of this role has passed with it. The program must still write a second status.
+const SHORT_SOAK_PERIOD: Duration = Duration::from_secs(4);
 const DEADLINE: Duration = Duration::from_secs(180);
 
 /// The facts from the new program's status. The default stands for a missing status.
@@ -24,6 +26,7 @@ pub struct TrialStatus<'a> {
 #[derive(Debug)]
 pub struct MusterTrial {
     began: Instant,
+    soak_period: Duration,
     /// Whether the installed program heard any peer.
     had_peers: bool,
     /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
@@ -36,10 +39,16 @@ impl MusterTrial {
     pub fn new(now: Instant, installed: TrialStatus<'_>) -> Self {
         Self {
             began: now,
+            soak_period: SOAK_PERIOD,
             had_peers: installed.hears_peers,
             was_joining: installed.joins,
             serves_since: None,
         }
+    }
+
+    /// For a program that another machine of this role has installed.
+    pub fn shorten(&mut self) {
+        self.soak_period = SHORT_SOAK_PERIOD;
     }
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
@@ -48,7 +57,7 @@ impl MusterTrial {
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // A program that hangs leaves its last status behind.
-        let has_soaked = |(at, written)| now - at >= SOAK_PERIOD && written != status.written_unix;
+        let has_soaked = |(at, written)| now - at >= self.soak_period && written != status.written_unix;
         if self.serves_since.is_some_and(has_soaked) {
             return Some(Ok(()));
         }
