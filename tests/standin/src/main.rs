@@ -99,6 +99,18 @@ fn refuses_argument(parsed: &Parsed) -> bool {
     false
 }
 
+/// With `kube-scheduler-arg: crash-after=SECONDS`, the server ends as k3s does when one of its components exits.
+fn schedule_crash(parsed: &Parsed) {
+    for argument in parsed.list("kube-scheduler-arg") {
+        let Some(Ok(seconds)) = argument.strip_prefix("crash-after=").map(str::parse) else { continue };
+        std::thread::spawn(move || {
+            std::thread::sleep(std::time::Duration::from_secs(seconds));
+            logs::error(format!("Shutdown request received: \"scheduler exited: crash-after={seconds}\""));
+            let _ = nix::sys::signal::kill(nix::unistd::getpid(), nix::sys::signal::SIGTERM);
+        });
+    }
+}
+
 async fn dispatch(name: &str, arguments: &[String]) -> Result<(), String> {
     match name {
         "kubectl" => {
@@ -124,6 +136,7 @@ async fn dispatch(name: &str, arguments: &[String]) -> Result<(), String> {
                 return Ok(());
             }
             let settings = settings::server(&parsed)?;
+            schedule_crash(&parsed);
             return server::run(settings).await;
         }
         "agent" => {

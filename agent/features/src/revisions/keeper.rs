@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::config::revisions::{Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::config::revisions::{
+    Failure, Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp,
+};
 use muster_core::decide::shared_settings;
 use muster_core::feature::{RevisionSeen, View};
 use muster_core::ledger::Data;
 use muster_core::status::StatusRevision;
-use muster_core::types::{Instant, Why};
+use muster_core::types::{Instant, Why, brief};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -31,6 +33,8 @@ pub struct Applied {
     worked_before: bool,
     /// Whether k3s had gone back to earlier flags before the change.
     failed_before: bool,
+    /// Whether k3s had to restart while the change was rolling.
+    restarts: bool,
     done: bool,
     /// The proposal during whose check this machine worked. It may be booting when that change begins.
     worked_at: Option<Stamp>,
@@ -216,7 +220,7 @@ impl RevisionKeeper {
                 rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
             let worked_before = was_checked || Self::is_well(seen);
             let failed_before = seen.restart.settings.failed.is_some();
-            let applied = Applied { since, worked_before, failed_before, done: false, worked_at: None };
+            let applied = Applied { since, worked_before, failed_before, ..Applied::default() };
             store.save_applied(&applied)?;
             self.applied = applied;
             self.trial = if self.is_untouched { RevisionTrial::needless() } else { RevisionTrial::default() };
@@ -263,9 +267,18 @@ impl RevisionKeeper {
         self.is_untouched |= !self.is_ordered();
 
         let Some(stored) = &self.stored else { return Ok(()) };
-        let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
+        let result = self.rollout.find_result(seen, &self.claim, stored);
+        let Some(result) = result.or(self.find_late_failure(seen, stored).map(Err)) else { return Ok(()) };
         let ended = stored.clone().end(result);
         self.take(seen, store, ended)
+    }
+
+    /// A change can be done while a server's trial still lasts. That server takes it back if the trial fails.
+    fn find_late_failure(&self, seen: View<'_>, stored: &Revisions) -> Option<Failure> {
+        let is_done = stored.stamp.stage == Stage::Done && !stored.is_undo;
+        let has_failed = self.applied.restarts && self.claim.progress == Progress::Failed;
+        (is_done && has_failed && seen.record.is_member_server())
+            .then(|| Failure { machine: seen.node.name.clone(), cause: brief(&self.claim.cause) })
     }
 
     /// Whether a fault from now on may be blamed on a change.
@@ -286,11 +299,18 @@ impl RevisionKeeper {
     fn judge<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let (progress, cause) = if self.is_ordered() {
             let has_failed = seen.restart.settings.failed.is_some() && !self.applied.failed_before;
+            self.trial.restarts |= self.applied.restarts;
             self.trial.observe(seen, self.applied.worked_before || has_failed)
         } else {
             Default::default()
         };
-        if progress == Progress::Applied && self.is_ordered() {
+        let is_rolling = self.stored.as_ref().is_some_and(|stored| stored.stamp.stage == Stage::Rolling);
+        if self.trial.restarts && is_rolling && !self.applied.restarts {
+            let applied = Applied { restarts: true, ..self.applied.clone() };
+            store.save_applied(&applied)?;
+            self.applied = applied;
+        }
+        if progress == Progress::Applied && self.trial.is_over && self.is_ordered() {
             let applied = Applied { done: true, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;

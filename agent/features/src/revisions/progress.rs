@@ -14,8 +14,8 @@ use muster_core::types::{Instant, Rule, Why, brief};
 
 use super::ignored;
 
-/// How long a machine must be well if k3s does not restart. It takes some seconds until changed files show as a restart that is due.
-const WELL_FOR: Duration = Duration::from_secs(12);
+/// The shortest trial if k3s does not restart. It takes some seconds until changed files show as a restart that is due.
+const SHORTEST_TRIAL: Duration = Duration::from_secs(12);
 /// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// The parameters in which old and new machines may differ during a refresh.
@@ -62,8 +62,13 @@ pub fn works(seen: View<'_>) -> bool {
 pub struct RevisionTrial {
     began: Option<Instant>,
     well_since: Option<Instant>,
-    restarts: bool,
+    /// Whether k3s restarts for the change.
+    pub(super) restarts: bool,
     is_needless: bool,
+    /// Whether it has been healthy with the change, and unhealthy afterwards.
+    has_relapsed: bool,
+    /// A server may report the change as applied before this.
+    pub(super) is_over: bool,
 }
 
 impl RevisionTrial {
@@ -88,7 +93,7 @@ impl RevisionTrial {
         }
         let lasts = seen.age(*self.began.get_or_insert(seen.now));
         if let Some(unwell) = restart.wellness.unwell.as_ref().filter(|_| worked) {
-            self.well_since = None;
+            self.has_relapsed |= self.well_since.take().is_some();
             let (limit, cause) = limit_and_cause(seen, &unwell.cause);
             return if lasts >= limit {
                 (Progress::Failed, cause)
@@ -96,11 +101,31 @@ impl RevisionTrial {
                 (Progress::Trying, String::new())
             };
         }
-        let needed = if self.restarts { PROVEN_AFTER } else { WELL_FOR };
-        let is_proven = self.is_needless || seen.age(*self.well_since.get_or_insert(seen.now)) >= needed;
-        let is_over = is_proven && restart.settings.tried.is_none();
-        (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
+        let well_for = seen.age(*self.well_since.get_or_insert(seen.now));
+        let is_proven = if self.restarts {
+            well_for >= PROVEN_AFTER
+        } else {
+            self.is_needless || lasts >= SHORTEST_TRIAL
+        };
+        self.is_over = is_proven && restart.settings.tried.is_none();
+
+        let is_healthy = self.restarts && restart.wellness.unwell.is_none() && !self.has_relapsed;
+        let is_applied = self.is_over || is_healthy && role == Role::Server && !is_canary(seen);
+        (if is_applied { Progress::Applied } else { Progress::Trying }, String::new())
     }
+}
+
+/// Whether this is the first server to try a change that other machines still have to apply. They wait for its whole
+/// trial, so that settings with which k3s crashes late reach no second machine.
+fn is_canary(seen: View<'_>) -> bool {
+    let copy = own(seen).and_then(|own| own.stamp.as_ref());
+    let has_applied = |claim: &Claim| {
+        of(claim).is_some_and(|its| its.stamp.as_ref() == copy && its.progress == Progress::Applied)
+    };
+
+    copy.is_none_or(|copy| copy.stage == Stage::Rolling)
+        && !seen.other_servers().any(has_applied)
+        && !members(seen).all(has_applied)
 }
 
 /// The settings that must be the same on all servers, and that a peer has with another value.

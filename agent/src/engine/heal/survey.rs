@@ -284,7 +284,7 @@ impl Sensor for Round {
             last.began = began;
             changed
         });
-        if steady { STEADY_INTERVAL } else { ALERT_INTERVAL }
+        if steady && !questions.turn_wanted { STEADY_INTERVAL } else { ALERT_INTERVAL }
     }
 
     /// The turn stays until it is too old.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::trial_limits::{READY_WITHIN, can_pass, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, is_barred, restarted_within};
+use crate::config::revisions::Progress;
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -125,8 +126,14 @@ pub fn may_have_changed(seen: View<'_>) -> bool {
     settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
 }
 
-/// The next server may get the same settings, so it waits for the verdict on them.
+/// The next server may get the same settings, so it waits for the verdict on them. A revision decides by itself when
+/// the next server may follow.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unwell> {
+    let revision = &seen.condition.revision;
+    if revision.ordered && revision.claim.as_ref().is_some_and(|claim| claim.progress == Progress::Applied) {
+        return None;
+    }
+
     let lasts = seen.age(seen.heal.restart.settings.tried?);
     let cause = "k3s must work for a minute with its changed settings";
     (lasts < READY_WITHIN + PROVEN_AFTER).then(|| Unwell { cause: cause.to_owned(), lasts: false })

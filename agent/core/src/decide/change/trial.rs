@@ -22,7 +22,8 @@ pub use crate::decide::change::facts::Wellness;
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// The same if nothing has changed and no workload is awaited. A k3s that keeps ending is ready for moments.
+/// The same if nothing has changed, and either no workload is awaited or only Muster has restarted. A k3s that keeps
+/// ending is ready for moments.
 const SHORTEST_SETTLING: Duration = Duration::from_secs(4);
 /// How long reads may fail after the trial before that counts. They fail briefly whenever etcd's leader
 /// changes.
@@ -56,6 +57,9 @@ pub struct Trial {
     ready: Option<Instant>,
     /// Whether that start has another release or other settings than the last one that passed.
     is_changed: bool,
+    /// Whether that start was already ready when Muster started.
+    predates_muster: bool,
+    has_observed: bool,
     in_turn: bool,
     passed: bool,
     checked: Option<Instant>,
@@ -78,7 +82,10 @@ impl Trial {
         let is_stale = new_release && kubelet.and_then(Release::parse) != runs.and_then(Release::parse);
         let is_ready = matches!(seen.record.data, Data::Member { role, .. } if seen.is_ready(role));
         let was_changed = self.is_changed;
+        let is_first = !self.has_observed;
         self.follow(seen.now, (runs.map(str::to_owned), heal.restart.restarted), is_ready && !is_stale);
+        self.predates_muster |= is_first && self.ready.is_some();
+        self.has_observed = true;
         self.is_changed = new_release || !heal.restart.changed.is_empty() || was_changed && !self.passed;
         self.in_turn |= !self.passed && (new_release || heal.own.order == Some(Order::Reboot));
         self.pods.clone_from(&seen.condition.pods);
@@ -149,7 +156,7 @@ impl Trial {
         }
         self.fault = None;
         let good_since = *self.good_since.get_or_insert(now);
-        let awaits_nothing = working.iter().all(|name| name == TEST_POD);
+        let awaits_nothing = self.predates_muster || working.iter().all(|name| name == TEST_POD);
         let needed = if awaits_nothing && !self.is_changed { SHORTEST_SETTLING } else { SETTLING_TIME };
         self.passed |= now - good_since >= needed && self.pods != PodResult::Pending;
         if self.passed {
@@ -392,6 +399,22 @@ mod tests {
         (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
         machine.0.observe(&seen, &heal, None);
         assert_eq!([100, 114, 115].map(|second| machine.is_well(second, &[])), [false, false, true]);
+    }
+
+    #[test]
+    fn a_restart_of_muster_alone_has_the_shortest_trial() {
+        for (was_ready, passes) in [(true, true), (false, false)] {
+            let (mut seen, _) = crate::decide::heal::tests::healer(&crate::decide::tests::settings(&[]));
+            let mut machine = Machine(Trial::default(), [DNS.to_owned()].into());
+            seen.now = Instant::ZERO;
+            for is_ready in [was_ready, true] {
+                seen.k3s.ready = Known::Yes(is_ready);
+                machine.0.observe(&seen, &HealSeen::default(), None);
+            }
+
+            machine.is_well(1, &[(DNS, true)]);
+            assert_eq!(machine.is_well(5, &[(DNS, true)]), passes);
+        }
     }
 
     #[test]

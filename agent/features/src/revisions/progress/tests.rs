@@ -192,6 +192,50 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
 }
 
 #[test]
+fn only_the_first_of_several_servers_makes_the_others_wait_for_its_whole_trial() {
+    let progress = |others: [Progress; 2], health: &[bool]| {
+        let (mut seen, mut trial) = (member(others.map(at)), RevisionTrial::default());
+        trial.restarts = true;
+        let mut last = Progress::Unknown;
+        for is_well in health {
+            heal_of(&mut seen).restart.wellness.unwell =
+                (!is_well).then(|| Unwell { cause: "k3s is not ready".into(), lasts: false });
+            last = trial.observe(seen.view(), true).0;
+        }
+        last
+    };
+    let (first, second) = ([Progress::Waiting; 2], [Progress::Applied, Progress::Waiting]);
+
+    assert_eq!(progress(first, &[false, true]), Progress::Trying);
+    assert_eq!(progress(second, &[false]), Progress::Trying);
+    assert_eq!(progress(second, &[false, true]), Progress::Applied);
+    assert_eq!(progress(second, &[true, false, true]), Progress::Trying, "it has crashed once");
+}
+
+#[test]
+fn a_crash_within_a_minute_takes_back_a_change_that_is_done() {
+    for (well_for, expected) in [(59, Stage::Undone), (60, Stage::Done)] {
+        let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
+        let mut disk = Some(checked_by(&[]));
+        let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+        let mut advance = |seen: &mut Observed, seconds| {
+            seen.now += Duration::from_secs(seconds);
+            keeper.advance(seen.view(), &mut disk).unwrap();
+            disk.as_ref().unwrap().stamp.stage
+        };
+
+        heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+        assert_eq!(advance(&mut seen, 0), Stage::Rolling);
+        heal_of(&mut seen).restart.changed.clear();
+        assert_eq!(advance(&mut seen, 0), Stage::Done);
+        advance(&mut seen, well_for);
+
+        heal_of(&mut seen).restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        assert_eq!(advance(&mut seen, 300), expected);
+    }
+}
+
+#[test]
 fn a_machine_that_is_behind_waits_and_is_not_promoted() {
     let mut seen = member([at(Progress::Applied), RevisionClaim::default()]);
     let mut current: Vec<bool> = members(seen.view()).map(|claim| is_current(seen.view(), claim)).collect();

@@ -21,7 +21,7 @@ const IDLE_SECONDS: u64 = 75;
 const LIMIT: Duration = Duration::from_secs(12);
 
 /// Muster keeps its process ID when it restarts itself, so only its log shows that.
-fn count_starts(hosts: &[Host]) -> Result<usize> {
+pub(crate) fn count_starts(hosts: &[Host]) -> Result<usize> {
     let mut starts = 0;
     for host in hosts {
         starts += host.journal(Some("muster"), &[])?.matches("node address").count();

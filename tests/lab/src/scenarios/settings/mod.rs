@@ -1,9 +1,10 @@
 //! Changes of the cluster's settings.
 
-mod at_once;
+pub(super) mod at_once;
 mod gitops;
 mod guides;
 mod import;
+mod late_crash;
 mod pools;
 pub(super) mod revisions;
 mod revisions_carry;
@@ -16,6 +17,7 @@ pub(super) const FILES: &[&[Scenario]] = &[
     gitops::SCENARIOS,
     guides::SCENARIOS,
     import::SCENARIOS,
+    late_crash::SCENARIOS,
     pools::SCENARIOS,
     revisions::SCENARIOS,
     revisions_carry::SCENARIOS,
