@@ -2,6 +2,7 @@
 
 pub mod carry;
 mod crowd;
+pub mod everyday;
 pub mod failover;
 pub mod founding;
 pub mod gossip;

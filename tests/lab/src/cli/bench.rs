@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use serde_json::Value;
 
 use super::{Output, Source, prepare};
+use crate::bench::everyday::{self, EverydayBench};
 use crate::bench::group::{self, GroupBench};
 use crate::bench::{
     Bench, HealingBench, HostBench, carry, failover, founding, gossip, healing, probes, rejoin,
@@ -65,6 +66,14 @@ enum What {
         /// Leave out the idle cluster.
         #[arg(long)]
         no_idle: bool,
+    },
+    /// An operator's everyday operations, each next to its baseline and its target: settings, upgrades, the README.
+    #[command(mut_arg("profile", |profile| profile.default_value("release")))]
+    Everyday {
+        #[command(flatten)]
+        source: Source,
+        #[command(flatten)]
+        options: everyday::Options,
     },
     /// A group's daily events, each next to its baseline: workers come and go, and all servers are replaced.
     #[command(mut_arg("profile", |profile| profile.default_value("release")))]
@@ -212,6 +221,13 @@ impl BenchArgs {
                 };
                 let result = bench.run()?;
                 let text = table(&result);
+                (result, text)
+            }
+            What::Everyday { source, options } => {
+                let (binaries, rootfs) = prepare(source, &tell)?;
+                let result =
+                    EverydayBench { binaries: &binaries, rootfs: &rootfs, options, tell: &tell }.run()?;
+                let text = everyday::render_table(&result);
                 (result, text)
             }
             What::Group { source, only, runs, side, baseline } => {

@@ -26,9 +26,16 @@ pub mod share;
 mod upgrades;
 mod workload;
 
+pub(crate) use backups::without_store::boot_bare;
+pub(crate) use commands::invite::{join as join_by_invitation, run as run_command};
 pub use context::Context;
 pub(crate) use datastore::large_database;
 pub(crate) use healing::heal::quick;
+pub(crate) use settings::at_once::count_starts;
+pub(crate) use settings::revisions::invite_host;
+pub(crate) use upgrades::upgrade::{
+    good as upgrade_target, put as put_release, source as locate_release, sources as release_sources,
+};
 
 use std::iter::successors;
 

@@ -37,6 +37,11 @@ pub struct Options {
     no_false_alarms: bool,
 }
 
+impl Options {
+    pub(super) const ONE_CUT_EACH: Self =
+        Self { only: Vec::new(), runs: 1, side: None, no_false_alarms: true };
+}
+
 /// Records the figures of one side as facts.
 ///
 /// # Errors

@@ -1,9 +1,9 @@
-//! A client of the default namespace. Unlike kubectl, it takes almost no processor time from the hosts.
+//! A client of the API. Unlike kubectl, it takes almost no processor time from the hosts.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use muster_core::types::Secret;
 use muster_sys::edge::http::{ClientCertificate, Credentials, HttpRequest, WriteMode};
 use serde_json::{Value, json};
@@ -28,14 +28,14 @@ pub(super) struct Written<T> {
     pub longest_gap: Duration,
 }
 
-pub(super) struct Api {
+pub(in crate::bench) struct Api {
     pub net: Net,
     admin: ClientCertificate,
     requests: AtomicU64,
 }
 
-fn locate(server: &Host, resource: &str) -> String {
-    format!("https://{}:6443/api/v1/namespaces/default/{resource}", server.address())
+fn locate(server: &Host, path: &str) -> String {
+    format!("https://{}:6443/{path}", server.address())
 }
 
 impl Api {
@@ -48,13 +48,36 @@ impl Api {
     }
 
     pub fn list(&self, server: &Host, resource: &str) -> Result<Vec<Value>> {
-        let url = locate(server, resource);
+        self.list_at(server, &format!("api/v1/namespaces/default/{resource}"))
+    }
+
+    pub fn list_at(&self, server: &Host, path: &str) -> Result<Vec<Value>> {
+        let url = locate(server, path);
         let body = wire::get_as(Credentials::Certificate(&self.admin), &self.net, None, &url, TIMEOUT)?;
         Ok(serde_json::from_value(serde_json::from_slice::<Value>(&body)?["items"].take())?)
     }
 
+    /// Returns the object as the API has stored it.
+    pub fn create(&self, server: &Host, path: &str, object: &Value) -> Result<Value> {
+        wire::on_switch(&self.net, || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            let url = locate(server, path);
+            let credentials = Credentials::Certificate(&self.admin);
+            let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 1 << 20) };
+
+            let body = object.to_string().into_bytes();
+            let answer = runtime.block_on(wire::client().write(WriteMode::Create, &request, body))?;
+            ensure!(answer.status == 201, "{url} answers {}", answer.status);
+            Ok(serde_json::from_slice(&answer.body)?)
+        })
+    }
+
     /// Writes through each of the hosts until the event ends.
-    pub fn write_during<T>(&self, hosts: &[Host], event: impl FnOnce() -> Result<T>) -> Result<Written<T>> {
+    pub(super) fn write_during<T>(
+        &self,
+        hosts: &[Host],
+        event: impl FnOnce() -> Result<T>,
+    ) -> Result<Written<T>> {
         let stop = AtomicBool::new(false);
         let mut writes = Vec::new();
         let mut moments = vec![Instant::now()];
@@ -83,7 +106,7 @@ impl Api {
         wire::on_switch(&self.net, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             let http = wire::client();
-            let url = locate(host, "configmaps");
+            let url = locate(host, "api/v1/namespaces/default/configmaps");
             let credentials = Credentials::Certificate(&self.admin);
             let request = HttpRequest { credentials, ..HttpRequest::anonymous(&url, TIMEOUT, 1 << 20) };
 

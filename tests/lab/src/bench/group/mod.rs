@@ -1,6 +1,6 @@
 //! What the daily events of a group cost, each next to its baseline.
 
-mod api;
+pub(super) mod api;
 mod downloads;
 mod learner;
 mod servers;

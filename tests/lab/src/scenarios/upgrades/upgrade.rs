@@ -51,7 +51,7 @@ pub(crate) fn short(release: &str) -> &str {
 }
 
 /// The directory in which Muster looks for a release.
-fn source(release: &str) -> String {
+pub(crate) fn source(release: &str) -> String {
     format!("{K3S_SOURCE}-{}", release.split('+').next().unwrap_or_default())
 }
 
