@@ -77,8 +77,7 @@ fn run_without_flannel(ctx: &mut Context) -> Result<()> {
     }
 
     agent.shell(&format!("rm {PLUGINS}/bridge"))?;
-    let done = agent.exits_with(&[4], "muster up")?;
-    let said = done.stdout + &done.stderr;
+    let said = agent.refuses("muster up")?;
     ensure!(said.contains("pods-do-not-start") && said.contains("failed to find plugin"), "{said}");
     ctx.fact("up_said", said);
     Ok(())
