@@ -1,7 +1,7 @@
 //! The flags that k3s gets in one role. Each layer wins over those before it: the operator's `config.yaml`, Muster's
 //! table for the role, and this machine's node pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_core::config::k3s_flags::{is_for_agents, plain_key};
 use muster_core::config::pools::{AGENTS, POOL_LABEL, SERVERS, STARTUP_TAINT, is_applied_through_api};
@@ -11,6 +11,9 @@ use super::{Setting, SettingsByName, find_setting};
 use crate::check::k3s_keys::refused;
 use crate::keys::{Key, Scope};
 use crate::{OperatorsFile, SetBy, items, texts};
+
+/// By their plain names. Each has the spelling of its last layer.
+type Flags = BTreeMap<String, (String, Setting)>;
 
 /// The entries of a table, without its name.
 pub(super) fn list_entries<'a>(values: &'a SettingsByName, table: &str) -> Vec<(&'a str, &'a Setting)> {
@@ -33,28 +36,31 @@ pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&
 
     let prefix = format!("{}.", table.name());
     values.retain(|name, _| !name.starts_with(&prefix));
-    for (flag, setting) in flags {
+    for (flag, setting) in flags.into_values() {
         values.insert(format!("{prefix}{flag}"), setting);
     }
 }
 
 /// Leaves out the flags that Muster manages, and those with which an agent would not start.
-fn read_file(file: &OperatorsFile, table: Key) -> BTreeMap<String, Setting> {
-    let managed = refused(&file.keys);
-    let mut flags = BTreeMap::new();
+fn read_file(file: &OperatorsFile, table: Key) -> Flags {
+    let managed = BTreeSet::from_iter(refused(&file.keys).into_iter().map(|(flag, _)| flag));
+    let names = file.text.lines().map(|line| plain_key(line.split(':').next().unwrap_or_default()));
+    let lines: BTreeMap<&str, usize> = names.zip(1..).collect();
+    let mut flags = Flags::new();
 
     for (flag, value) in &file.keys {
         let fits_role = table == Key::K3sServerConfig || is_for_agents(flag);
-        if fits_role && managed.iter().all(|(other, _)| other != flag) {
-            let origin = SetBy::File { path: file.path.clone(), line: file.line_of(flag) };
-            flags.insert(flag.clone(), Setting { value: value.clone(), origin, scope: Scope::Machine });
+        if fits_role && !managed.contains(flag.as_str()) {
+            let line = lines.get(flag.as_str()).copied().unwrap_or(1);
+            let origin = SetBy::File { path: file.path.clone(), line };
+            lay(&mut flags, flag, Setting { value: value.clone(), origin, scope: Scope::Machine });
         }
     }
     flags
 }
 
 /// A machine keeps the flags of its pool in both roles, because its hardware and its pods stay the same.
-fn lay_pool(flags: &mut BTreeMap<String, Setting>, values: &SettingsByName, role: &str) {
+fn lay_pool(flags: &mut Flags, values: &SettingsByName, role: &str) {
     let with_item = |cause: &Setting, item: &str| Setting { value: json!([item]), ..cause.clone() };
     let pool = values.get(Key::Pool.name());
 
@@ -81,18 +87,17 @@ fn lay_pool(flags: &mut BTreeMap<String, Setting>, values: &SettingsByName, role
 
 /// A later value replaces an earlier one. In a list, it replaces only the items of the same name, and none if its flag
 /// ends in `+`.
-fn lay(flags: &mut BTreeMap<String, Setting>, flag: &str, mut later: Setting) {
-    let spelling = flags.keys().find(|other| plain_key(other) == plain_key(flag)).cloned();
+fn lay(flags: &mut Flags, flag: &str, mut later: Setting) {
     let appends = flag.ends_with('+');
 
-    if let Some(earlier) = spelling.and_then(|spelling| flags.remove(&spelling))
+    if let Some((_, earlier)) = flags.get(plain_key(flag))
         && (appends || earlier.value.is_array() || later.value.is_array())
     {
         let replaced: Vec<&str> = items(&later.value).filter_map(name_of).filter(|_| !appends).collect();
         let stays = |item: &&Json| name_of(item).is_none_or(|name| !replaced.contains(&name));
         later.value = items(&earlier.value).filter(stays).chain(items(&later.value)).cloned().collect();
     }
-    flags.insert(flag.to_owned(), later);
+    flags.insert(plain_key(flag).to_owned(), (flag.to_owned(), later));
 }
 
 fn name_of(item: &Json) -> Option<&str> {
