@@ -17,7 +17,7 @@ use toml::de::{DeTable, DeValue};
 pub use self::cluster::{Applied, Cluster, Mode, insert_value};
 use crate::SetBy;
 use crate::effective::{SettingsByName, Sources};
-use crate::files::content::{Flaw, check_content, detect_kind};
+use crate::files::content::{Flaw, check_content, check_named, detect_kind};
 use crate::files::file_kinds::{DROP_INS, Directories, REGISTRIES, path_of};
 use crate::files::yaml;
 use crate::flag_files::NamedFiles;
@@ -242,7 +242,9 @@ impl Description {
 
             ensure!(file.path.iter().all(|part| part != ".."), "{} cannot have .. in its path", file.setting);
             let name = file.name_in_revision(self);
-            self.add(DescribedFile { source, path: file.path, name, text: read_file(&place)? })?;
+            let text = read_file(&place)?;
+            check_named(&file.setting, &text).with_context(|| source.clone())?;
+            self.add(DescribedFile { source, path: file.path, name, text })?;
         }
         Ok(())
     }

@@ -169,6 +169,14 @@ fn a_policy_is_carried_once_it_changes_and_stays_while_a_flag_names_it() {
 }
 
 #[test]
+fn a_policy_with_which_the_api_would_not_start_is_refused() {
+    for text in [String::new(), format!("```yaml\n{POLICY}```\n")] {
+        let refused = refusal(read_bytes(AUDIT_FLAG.as_bytes(), &[("policy.yaml", text.as_bytes())]));
+        assert!(refused.starts_with("policy.yaml: "), "{refused}");
+    }
+}
+
+#[test]
 fn a_permanent_key_must_match_and_an_option_is_not_pruned_by_accident() {
     let server = Server::created_from(&read("cluster = 'shop'\nservers = 5", &[]));
     let apply = |toml: &str, mode| server.cluster().apply(&Revision::default(), &read(toml, &[]), mode);

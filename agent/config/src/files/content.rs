@@ -190,6 +190,17 @@ pub fn check_content<'a>(
     Ok(())
 }
 
+/// Refuses a file that a flag names, wherever it lies, if the API server would not start with it.
+pub fn check_named(setting: &str, text: &str) -> anyhow::Result<()> {
+    if setting == "audit-policy-file"
+        && let Err(Flaw::Unusable(cause)) =
+            check_content(FileKind::AuditPolicy.prefix(), text, [].into_iter())
+    {
+        anyhow::bail!(cause);
+    }
+    Ok(())
+}
+
 /// Checks a `config.yaml`, or one of its drop-ins, that several machines get.
 pub fn check_flags(text: &str) -> Result<(), Flaw> {
     yaml::check_characters(text).and_then(|()| yaml::check_tabs(text)).map_err(unusable)?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use muster_config::description::Description;
-use muster_config::files::content::{Flaw, check_content, check_flags, detect_kind};
+use muster_config::files::content::{Flaw, check_content, check_flags, check_named, detect_kind};
 use muster_config::files::file_kinds::{Directories, FileKind, path_of};
 use muster_config::files::yaml;
 use muster_config::flag_files::{named_by_flags, named_by_registries};
@@ -217,7 +217,9 @@ impl Collector<'_> {
             return Ok(());
         }
         if let Some(source) = self.unplaced.remove(file_name(path)).or(nearby) {
-            return self.add(path, &source);
+            self.add(path, &source)?;
+            return check_named(setting, &self.files[path].content)
+                .with_context(|| source.display().to_string());
         }
 
         // The image may have it, or the user may append it to the user-data.

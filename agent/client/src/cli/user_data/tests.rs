@@ -299,6 +299,9 @@ fn the_files_that_k3s_needs_are_included_or_named() {
         );
     }
 
+    workstation.write("audit.yaml", "");
+    assert!(workstation.run("").is_err(), "the API would not start with an empty policy");
+
     workstation.write("audit.yaml", "kind: Policy\n");
     workstation.write("registries.yaml", "configs: {hub: {tls: {ca_file: /etc/ssl/hub.pem}}}\n");
     workstation.write("hub.pem", "a certificate\n");
