@@ -6,7 +6,7 @@ use std::fmt::Write;
 use muster_core::decide::admission::{Hazard, Operation, Verdict};
 use muster_core::types::SECTIONS;
 use muster_sys::edge::fs;
-use muster_sys::manual::{sources, stands};
+use muster_sys::manual::{assert_section, sources};
 
 /// The sections whose rules affect a cluster or its data. The page has those of their rules that need a
 /// person.
@@ -23,7 +23,7 @@ fn the_page_holds_the_generated_tables() {
                 let _ = writeln!(text, "| `{rule}` | {happened} | {advice} |");
             }
         }
-        stands("rules.md", title, &text);
+        assert_section("rules.md", title, &text);
     }
 }
 
@@ -62,7 +62,7 @@ fn the_page_holds_the_admission_table() {
         let _ =
             writeln!(text, "| {} | {} | {} |", hazard.describe(), cell(Verdict::Wait), cell(Verdict::Refuse));
     }
-    stands("development/admission.md", "The admission table", &text);
+    assert_section("development/admission.md", "The admission table", &text);
 }
 
 #[test]

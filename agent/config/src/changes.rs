@@ -33,7 +33,7 @@ pub struct ConfigWatcher {
     env: Env,
     flags: Flags,
     started_with: Vec<ShownSetting>,
-    standing: Vec<Why>,
+    warnings: Vec<Why>,
     fingerprint: SourceStamps,
     looked: Option<Instant>,
     changed: Option<Why>,
@@ -53,7 +53,7 @@ impl ConfigWatcher {
             env: env.with_revision(loaded.revision.clone()),
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
-            standing: loaded.why(),
+            warnings: loaded.why(),
             fingerprint: loaded.fingerprint.clone(),
             looked: None,
             changed: None,
@@ -68,7 +68,7 @@ impl ConfigWatcher {
             self.looked = Some(now);
             self.check();
         }
-        self.changed.iter().chain(&self.standing).cloned().collect()
+        self.changed.iter().chain(&self.warnings).cloned().collect()
     }
 
     /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
@@ -86,7 +86,7 @@ impl ConfigWatcher {
         self.is_invalid = loaded.is_err();
         match loaded {
             Ok(now) => {
-                self.standing = now.why();
+                self.warnings = now.why();
                 self.changed = changed(&self.started_with, &now.shown);
                 self.fingerprint = now.fingerprint;
             }

@@ -164,13 +164,13 @@ pub fn load_with(
         imported,
         overrides,
     } = places.merge(env, flags, &mut fingerprint);
-    let past = Past::of(&places, &own);
+    let past = MachineHistory::of(&places, &own);
     let inherited = Inherited::read(k3s_files, &places, &own, &mut fingerprint).unwrap_or_else(|problem| {
         problems.push(problem);
         Inherited::default()
     });
     for (key, name) in emptied.into_iter().filter(|(key, _)| !revision.values.contains_key(key.name())) {
-        let counts = if past == Past::Ran {
+        let counts = if past == MachineHistory::Ran {
             own.set(key, Value::List(Vec::new()), SetBy::Environment(name.clone()));
             format!(
                 "as an empty {}, as in Muster 0.1.0. Remove it, and what the files set counts",
@@ -181,7 +181,7 @@ pub fn load_with(
         };
         notes.push(format!("the environment variable {name} is empty, and counts {counts}"));
     }
-    let permanent = if past == Past::Ran { read_permanent(k3s_files, &places, &own) } else { None };
+    let permanent = if past == MachineHistory::Ran { read_permanent(k3s_files, &places, &own) } else { None };
     let has_database = permanent.as_ref().is_some_and(|flags| flags.contains_key(DATABASE_FLAG));
     let sources =
         Sources { own, inherited, imported, overrides, k3s_file: read_k3s_file(k3s_files, root), permanent };
@@ -329,7 +329,7 @@ pub(super) fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, Conf
 
 /// A machine's history. It decides whether settings that the previous version accepted are errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Past {
+enum MachineHistory {
     /// It has a ledger. A new version's stricter checks only warn, and the value is accepted as before.
     Ran,
     /// It is new and may only join. Its cluster may already use the doubtful values.
@@ -338,7 +338,7 @@ enum Past {
     None,
 }
 
-impl Past {
+impl MachineHistory {
     fn of(places: &Places, merged: &Merged) -> Self {
         let ledger = places.beneath(&merged.state_dir().join("ledger.json"));
         // Another user's file could name any state directory, so only a ledger that root owns counts.

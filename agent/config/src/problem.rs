@@ -10,7 +10,7 @@ use super::merge::{Merged, SetBy};
 use super::show::{ShownSetting, escaped};
 use super::sources::fingerprint::SourceStamps;
 use super::sources::trust::InsecurePermissions;
-use super::token::token_file::Around;
+use super::token::token_file::SurroundingText;
 
 /// A message about one setting.
 #[derive(Debug, Clone)]
@@ -103,7 +103,7 @@ pub enum ConfigError {
     NextToken { unread: muster_core::types::Unread, advice: &'static str },
     /// A token with surrounding characters that are probably not part of it.
     #[error("{what} {}", around.words())]
-    TokenAround { what: String, around: Around },
+    TokenAround { what: String, around: SurroundingText },
     /// A pod network that is too small for the wanted servers.
     #[error("k3s.cluster-cidr = \"{value}\" ({place}): {fact}. Take a larger network, such as {larger}")]
     NoRoom { value: String, place: SetBy, fact: String, larger: &'static str },

@@ -19,8 +19,8 @@ pub(super) struct Exec {
 #[async_trait]
 impl Source for Exec {
     fn kind(&self) -> SourceKind {
-        let deadline = self.timeout + Duration::from_secs(1);
-        let pace = Pace { deadline, ..Pace::of(0, 1_000, 30, 600) };
+        let timeout = self.timeout + Duration::from_secs(1);
+        let pace = Pace { timeout, ..Pace::of(0, 1_000, 30, 600) };
         SourceKind { name: "exec", origin: Origin::Maintained, pace }
     }
 
@@ -33,7 +33,7 @@ impl Source for Exec {
             ("MUSTER_NODE_ADDRESS", context.own.ip().to_string()),
             ("MUSTER_GOSSIP_PORT", self.port.to_string()),
         ];
-        let bounds = exec::Bounds { deadline: self.timeout, most_bytes: lines::MOST_BYTES };
+        let bounds = exec::Bounds { timeout: self.timeout, most_bytes: lines::MOST_BYTES };
         // Errors name the program, but not its arguments, because they may contain a secret.
         let output = exec::bounded(program, args, &environment, bounds)
             .await
@@ -92,7 +92,7 @@ mod tests {
             cluster: String::new(),
             port: 1,
         };
-        let bounds = exec::Bounds { deadline: missing.timeout, most_bytes: 10 };
+        let bounds = exec::Bounds { timeout: missing.timeout, most_bytes: 10 };
         let error = exec::bounded(&missing.command[0], &missing.command[1..], &[], bounds).await.unwrap_err();
         assert!(!error.to_string().contains("canary"), "{error}");
     }

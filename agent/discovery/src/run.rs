@@ -155,17 +155,17 @@ impl Poller {
         let mut times = 0;
         loop {
             let answer = ask(source.as_mut(), &self.context).await;
-            let wish = match &answer {
+            let retry_after = match &answer {
                 Ok(found) => found.good_for,
                 Err(failure) => failure.again,
             };
             self.note(answer);
             let settled = *self.settled.borrow_and_update();
-            let pause = pace::pause(&source.kind().pace, times, settled, wish, (self.dice)());
+            let pause = pace::pause(&source.kind().pace, times, settled, retry_after, (self.dice)());
             times = if settled { 0 } else { times.saturating_add(1) };
             let until = Instant::now() + pause;
             // If peers are lost, the search begins at once, unless the source asked for a pause.
-            let left_alone = Instant::now() + wish.unwrap_or_default();
+            let left_alone = Instant::now() + retry_after.unwrap_or_default();
             loop {
                 tokio::select! {
                     () = tokio::time::sleep_until(until) => break,
@@ -228,10 +228,10 @@ impl Poller {
 
 /// Queries a source once, within its deadline.
 pub(super) async fn ask(source: &mut dyn Source, context: &LookupContext) -> Result<Found, Failure> {
-    let deadline = source.kind().pace.deadline;
-    match tokio::time::timeout(deadline, source.lookup(context)).await {
+    let timeout = source.kind().pace.timeout;
+    match tokio::time::timeout(timeout, source.lookup(context)).await {
         Ok(answer) => answer,
-        Err(_) => Err(Failure::new(format!("no answer within {:.1} s", deadline.as_secs_f64()))),
+        Err(_) => Err(Failure::new(format!("no answer within {:.1} s", timeout.as_secs_f64()))),
     }
 }
 

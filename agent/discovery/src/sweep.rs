@@ -116,7 +116,7 @@ impl Source for Sweep {
         // The largest network that is not refused, at this pace, and the wait for its last answers.
         let longest =
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
-        let pace = Pace { deadline: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
+        let pace = Pace { timeout: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
         SourceKind { name: "sweep", origin: Origin::Sealed, pace }
     }
 

@@ -1,7 +1,7 @@
 //! Everything that Muster decides beyond membership. Each folder is one [`muster_core::feature::Feature`], and
 //! imports no other. Its driver has the same name in the program's `features/`.
 //!
-//! Like the kernel, this crate touches no file, socket, process or clock.
+//! Like the core, this crate touches no file, socket, process or clock.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), forbid(clippy::disallowed_methods, clippy::disallowed_types))]

@@ -1,9 +1,9 @@
-//! The kernel's scenes, with every feature in them.
+//! The core's scenes, with every feature in them.
 
 use std::sync::Arc;
 
 use muster_core::config::Settings;
-use muster_core::decide::testing as kernel;
+use muster_core::decide::testing as scenes;
 use muster_core::decide::{Act, Observed, Plan};
 use muster_core::feature::{Feature, FeatureStep, Situation, Step, View};
 use muster_core::founding::Certificate;
@@ -22,25 +22,25 @@ fn with_features(mut seen: Observed) -> Observed {
 }
 
 pub fn alone(ours: &Settings) -> Observed {
-    with_features(kernel::alone(ours))
+    with_features(scenes::alone(ours))
 }
 
 pub fn certified(ours: &Settings) -> (Observed, Arc<Certificate>) {
-    let (seen, born) = kernel::certified(ours);
+    let (seen, born) = scenes::certified(ours);
     (with_features(seen), born)
 }
 
 pub fn healer(ours: &Settings) -> (Observed, Arc<Certificate>) {
-    let (seen, born) = kernel::healer(ours);
+    let (seen, born) = scenes::healer(ours);
     (with_features(seen), born)
 }
 
 pub fn in_its_turn() -> Observed {
-    with_features(kernel::in_its_turn())
+    with_features(scenes::in_its_turn())
 }
 
 pub fn leaving(servers: u8) -> Observed {
-    with_features(kernel::leaving(servers))
+    with_features(scenes::leaving(servers))
 }
 
 pub fn facts_of<F: Feature>(seen: &mut Observed) -> &mut F {
@@ -68,7 +68,7 @@ pub fn serving_situation() -> Situation<'static> {
         phase: Phase::Serving,
         role: Role::Server,
         remains_server: true,
-        tends_cluster: true,
+        manages_cluster: true,
         discarded_by: None,
         reasons: &[],
     }

@@ -34,12 +34,12 @@ pub trait Network: Send + Sync + 'static {
 }
 
 /// Decides the fate of a datagram by returning the delay of each copy. An empty list drops it.
-pub type Fate = dyn FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send;
+pub type DeliveryPolicy = dyn FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send;
 
 #[derive(Default)]
 struct Switch {
     ports: HashMap<SocketAddr, mpsc::UnboundedSender<(SocketAddr, Vec<u8>)>>,
-    fate: Option<Box<Fate>>,
+    policy: Option<Box<DeliveryPolicy>>,
     next_port: u16,
 }
 
@@ -50,11 +50,11 @@ pub struct MemoryNetwork(Arc<Mutex<Switch>>);
 
 impl MemoryNetwork {
     /// Sets the function that decides the fate of each later datagram (from, to, bytes).
-    pub fn set_fate(
+    pub fn set_delivery(
         &self,
-        fate: impl FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send + 'static,
+        policy: impl FnMut(SocketAddr, SocketAddr, &[u8]) -> Vec<Duration> + Send + 'static,
     ) {
-        self.switch().fate = Some(Box::new(fate));
+        self.switch().policy = Some(Box::new(policy));
     }
 
     fn switch(&self) -> std::sync::MutexGuard<'_, Switch> {
@@ -95,8 +95,8 @@ impl Wire for MemoryWire {
 
     async fn send_to(&self, bytes: &[u8], to: SocketAddr) -> io::Result<()> {
         let mut switch = self.network.switch();
-        let delays = match &mut switch.fate {
-            Some(fate) => fate(self.address, to, bytes),
+        let delays = match &mut switch.policy {
+            Some(policy) => policy(self.address, to, bytes),
             None => vec![Duration::ZERO],
         };
         let Some(port) = switch.ports.get(&to).cloned() else { return Ok(()) };

@@ -75,20 +75,20 @@ const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 /// Decides when this node starts a new session. A virtual machine that was restored with its memory repeats
 /// counters, which its peers drop as replays.
 pub(super) struct Renewal {
-    apart: i64,
+    clock_offset: i64,
     since: types::Instant,
 }
 
 impl Renewal {
     pub(super) fn new(now: types::Instant, wall: i64) -> Self {
-        Self { apart: apart(now, wall), since: now }
+        Self { clock_offset: clock_offset(now, wall), since: now }
     }
 
     /// Whether a new session is due. `wall` is the wall clock in milliseconds.
     pub(super) fn is_due(&mut self, now: types::Instant, wall: i64) -> bool {
-        let apart = apart(now, wall);
-        let leapt =
-            apart.abs_diff(std::mem::replace(&mut self.apart, apart)) > MAX_CLOCK_JUMP_MS.unsigned_abs();
+        let clock_offset = clock_offset(now, wall);
+        let leapt = clock_offset.abs_diff(std::mem::replace(&mut self.clock_offset, clock_offset))
+            > MAX_CLOCK_JUMP_MS.unsigned_abs();
         let due = leapt || now - self.since >= SESSION_LIFETIME;
         if due {
             self.since = now;
@@ -97,7 +97,7 @@ impl Renewal {
     }
 }
 
-fn apart(now: types::Instant, wall: i64) -> i64 {
+fn clock_offset(now: types::Instant, wall: i64) -> i64 {
     wall.saturating_sub(i64::try_from(now.since_origin().as_millis()).unwrap_or(i64::MAX))
 }
 

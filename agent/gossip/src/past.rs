@@ -12,11 +12,11 @@ use super::note::Purpose;
 const PAST: Purpose = Purpose { salt: b"muster past v1", label: b"key" };
 
 /// A gossip key.
-pub type Raw = [u8; 32];
+pub type KeyBytes = [u8; 32];
 
 /// Seals an old key with the current sealing key. The same input gives the same text, so that a claim does
 /// not change on every tick.
-pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
+pub fn seal(keys: &GossipKeys, cluster: &str, old: &KeyBytes) -> Option<String> {
     // The nonce depends only on the old key, so each key has its own.
     let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &keys.seal), &[PAST.salt, old].concat());
     let nonce: [u8; NONCE_LEN] = tag.as_ref().get(..NONCE_LEN)?.try_into().ok()?;
@@ -24,7 +24,7 @@ pub fn seal(keys: &GossipKeys, cluster: &str, old: &Raw) -> Option<String> {
 }
 
 /// Opens a sealed old key with any key of the ring.
-pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<Raw> {
+pub fn open(keys: &GossipKeys, cluster: &str, text: &str) -> Option<KeyBytes> {
     PAST.open(keys, cluster, &URL_SAFE_NO_PAD.decode(text).ok()?)
 }
 

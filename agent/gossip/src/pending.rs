@@ -16,7 +16,7 @@ const MAX_ADDRESSES: usize = 1_024;
 /// Maximum total size of remembered messages.
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
-struct Last {
+struct SentMessage {
     counters: RangeInclusive<u64>,
     message: Vec<u8>,
     at: Instant,
@@ -25,7 +25,7 @@ struct Last {
 
 #[derive(Default)]
 pub(super) struct Pending {
-    by_address: HashMap<SocketAddr, Last>,
+    by_address: HashMap<SocketAddr, SentMessage>,
     bytes: usize,
 }
 
@@ -41,7 +41,8 @@ impl Pending {
     ) {
         let earlier = self.remove(&to).filter(|last| is_waiting(last, now));
         let first = earlier.map_or(*counters.start(), |last| *last.counters.start());
-        let last = Last { counters: first..=*counters.end(), message: message.to_vec(), at: now, repeats: 0 };
+        let last =
+            SentMessage { counters: first..=*counters.end(), message: message.to_vec(), at: now, repeats: 0 };
         self.insert(now, to, last);
     }
 
@@ -68,14 +69,14 @@ impl Pending {
         repeat: Repeat,
     ) {
         let Repeat { message, repeats } = repeat;
-        self.insert(now, to, Last { counters, message, at: now, repeats });
+        self.insert(now, to, SentMessage { counters, message, at: now, repeats });
     }
 
-    fn insert(&mut self, now: Instant, to: SocketAddr, last: Last) {
+    fn insert(&mut self, now: Instant, to: SocketAddr, last: SentMessage) {
         self.bytes += last.message.len();
         self.by_address.insert(to, last);
         if self.by_address.len() > MAX_ADDRESSES || self.bytes > MAX_BYTES {
-            let waiting = |last: &Last| is_waiting(last, now);
+            let waiting = |last: &SentMessage| is_waiting(last, now);
             self.by_address.retain(|_, last| waiting(last));
             self.bytes = self.by_address.values().map(|last| last.message.len()).sum();
         }
@@ -86,7 +87,7 @@ impl Pending {
         }
     }
 
-    fn remove(&mut self, address: &SocketAddr) -> Option<Last> {
+    fn remove(&mut self, address: &SocketAddr) -> Option<SentMessage> {
         let last = self.by_address.remove(address)?;
         self.bytes -= last.message.len();
         Some(last)
@@ -106,7 +107,7 @@ impl std::ops::Deref for Repeat {
     }
 }
 
-fn is_waiting(last: &Last, now: Instant) -> bool {
+fn is_waiting(last: &SentMessage, now: Instant) -> bool {
     now - last.at <= CHALLENGE_TIMEOUT
 }
 

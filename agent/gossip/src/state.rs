@@ -47,7 +47,7 @@ pub(super) struct GossipState {
     pub(super) directory: Option<DirectoryKeys>,
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
-    pub(super) speaks: watch::Sender<bool>,
+    pub(super) gossips: watch::Sender<bool>,
     pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
     pub(super) clients: Mutex<Clients>,
     pub(super) invited: Mutex<Invited>,
@@ -96,7 +96,7 @@ impl GossipState {
         self.clients().join(&mut view, &self.node, &members);
         let poll_results = *lock(&self.poll_results);
         (view.invited, view.unanswered) = (poll_results.invited, poll_results.unanswered);
-        view.asks = !*self.speaks.borrow();
+        view.asks = !*self.gossips.borrow();
         view.retired = self.link.is_retired();
         self.view.send_if_modified(|shown| {
             view.counters = shown.counters;

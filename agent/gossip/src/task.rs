@@ -56,7 +56,7 @@ pub struct GossipConfig {
     /// The keys for polls and their replies.
     pub directory: Option<DirectoryKeys>,
     /// Whether it gossips from the start.
-    pub speaks: bool,
+    pub gossips: bool,
     /// The key that signs claims. Its node ID is this node's.
     pub signer: Signer,
     /// Time between rounds when nothing happens.
@@ -125,7 +125,7 @@ impl Gossip {
             link: Arc::new(TransportState::new(members, clients, sender, config.interval)),
             directory: config.directory,
             address: advertise,
-            speaks: watch::Sender::new(config.speaks),
+            gossips: watch::Sender::new(config.gossips),
             post: tokio::sync::Mutex::new(post),
             clients: Mutex::default(),
             invited: Mutex::default(),
@@ -199,8 +199,8 @@ impl Gossip {
     }
 
     /// Switches between gossiping and polling. A switch takes a new generation.
-    pub fn speak(&self, speaks: bool) {
-        if self.shared.speaks.send_if_modified(|now| std::mem::replace(now, speaks) != speaks) {
+    pub fn speak(&self, gossips: bool) {
+        if self.shared.gossips.send_if_modified(|now| std::mem::replace(now, gossips) != gossips) {
             *lock(&self.shared.poll_results) = PollResults::default();
             self.shared.show();
         }
@@ -216,8 +216,8 @@ impl Gossip {
     }
 
     /// Addresses from which members have sent in the last half minute. Each has answered a challenge there.
-    pub fn speakers(&self) -> BTreeSet<IpAddr> {
-        self.shared.link.speakers()
+    pub fn recent_senders(&self) -> BTreeSet<IpAddr> {
+        self.shared.link.recent_senders()
     }
 
     /// Greets an address now. Its own address is skipped.
@@ -298,7 +298,7 @@ impl Supervisor {
             if started.elapsed() > HEALTHY_RUN_TIME {
                 backoff = BACKOFF.0;
             }
-            if turns && !*self.shared.speaks.borrow() {
+            if turns && !*self.shared.gossips.borrow() {
                 continue;
             }
             if !turns {
@@ -331,7 +331,7 @@ impl Supervisor {
         let run = Run { shared: Arc::clone(&self.shared), listen: self.listen, generation, dice: self.dice };
         let mut tasks = JoinSet::new();
         let commands = Arc::clone(&self.commands);
-        if *self.shared.speaks.borrow() {
+        if *self.shared.gossips.borrow() {
             tasks.spawn(run::run(run, wire, commands));
         } else {
             tasks.spawn(poller::run(run, wire, commands));

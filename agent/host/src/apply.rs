@@ -97,7 +97,7 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
 /// no error.
 pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
     let journal = JournalFile::load(machine)?;
-    if plan.steps.is_empty() && !journal.journal.is_unsettled() {
+    if plan.steps.is_empty() && !journal.journal.has_unfinished_work() {
         return Ok(Vec::new());
     }
     machine.lock()?;
@@ -130,7 +130,7 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
         reports.push(report(step, outcome));
         steps = &steps[1..];
     }
-    reports.extend(reload_owed(machine, &mut journal).await?);
+    reports.extend(run_pending_reloads(machine, &mut journal).await?);
     Ok(reports)
 }
 
@@ -146,12 +146,12 @@ fn report(step: &HostStep, outcome: StepOutcome) -> StepReport {
 }
 
 /// Runs the pending reloads, and reports those that fail.
-pub(super) async fn reload_owed<M: Machine>(
+pub(super) async fn run_pending_reloads<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
 ) -> Result<Vec<StepReport>, HostError> {
     let mut reports = Vec::new();
-    for what in journal.journal.owed().clone() {
+    for what in journal.journal.pending_reloads().clone() {
         let outcome = reload(machine, journal, what).await?;
         let name = match what {
             Reload::Units => "swap",
@@ -159,7 +159,7 @@ pub(super) async fn reload_owed<M: Machine>(
             Reload::Firewalld => "firewall",
             Reload::Logind => "shutdown",
         };
-        let level = row(name).map_or(Level::Wished, |row| row.level);
+        let level = row(name).map_or(Level::Recommended, |row| row.level);
         reports.push(StepReport {
             row: name.into(),
             level,
@@ -175,7 +175,7 @@ async fn reload<M: Machine>(
     journal: &mut JournalFile,
     what: Reload,
 ) -> Result<StepOutcome, HostError> {
-    if !journal.journal.owed().contains(&what) {
+    if !journal.journal.pending_reloads().contains(&what) {
         return Ok(StepOutcome::AlreadySo);
     }
     match machine.reload(what).await {

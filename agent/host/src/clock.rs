@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use muster_core::types::Known;
-use muster_sys::edge::clock::{Discipline, discipline};
+use muster_sys::edge::clock::{ClockSync, read_sync_state};
 use muster_sys::edge::systemd::transient;
 use muster_sys::edge::{exec, fs};
 
@@ -22,7 +22,7 @@ const CONFINED: [&str; 5] = [
     "ReadWritePaths=/run/muster",
 ];
 
-pub async fn clock() -> Known<Discipline> {
+pub async fn clock() -> Known<ClockSync> {
     let of_kernel = ask_kernel().await;
     if of_kernel.yes().is_none_or(|clock| clock.synchronised) {
         return of_kernel;
@@ -36,7 +36,7 @@ pub async fn clock() -> Known<Discipline> {
 }
 
 /// `None` unless chrony has a time source.
-fn parse_tracking(line: &str) -> Option<Discipline> {
+fn parse_tracking(line: &str) -> Option<ClockSync> {
     let fields: Vec<&str> = line.trim().split(',').collect();
     let [_, _, _, _, offset, .., leap_status] = fields[..] else { return None };
     if leap_status == "Not synchronised" {
@@ -44,13 +44,13 @@ fn parse_tracking(line: &str) -> Option<Discipline> {
     }
 
     let seconds: f64 = offset.parse().ok()?;
-    Some(Discipline { synchronised: true, offset_micros: (seconds.abs() * 1e6) as u64 })
+    Some(ClockSync { synchronised: true, offset_micros: (seconds.abs() * 1e6) as u64 })
 }
 
 /// `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
 /// transient unit of this program makes it, without any capability.
-async fn ask_kernel() -> Known<Discipline> {
-    let refused = match discipline() {
+async fn ask_kernel() -> Known<ClockSync> {
+    let refused = match read_sync_state() {
         Ok(discipline) => return Known::Yes(discipline),
         Err(error) => error.to_string(),
     };
@@ -69,7 +69,7 @@ async fn ask_kernel() -> Known<Discipline> {
 }
 
 /// Parses the output of `muster clock`.
-fn parse(text: &str) -> anyhow::Result<Discipline> {
+fn parse(text: &str) -> anyhow::Result<ClockSync> {
     serde_json::from_str(text).context("an answer that is none")
 }
 
@@ -85,14 +85,14 @@ mod tests {
         let alone = "00000000,,0,0.000000000,0.000000000,0.000000000,0.000000000,0.000,0.000,0.000,\
                      1.000000000,1.000000000,0.0,Not synchronised\n";
 
-        assert_eq!(parse_tracking(ahead), Some(Discipline { synchronised: true, offset_micros: 60_000_003 }));
+        assert_eq!(parse_tracking(ahead), Some(ClockSync { synchronised: true, offset_micros: 60_000_003 }));
         assert_eq!(parse_tracking(alone), None);
         assert_eq!(parse_tracking(""), None);
     }
 
     #[test]
     fn what_the_other_process_prints_is_what_was_asked() {
-        let seen = Discipline { synchronised: true, offset_micros: 1_234 };
+        let seen = ClockSync { synchronised: true, offset_micros: 1_234 };
         let printed = serde_json::to_string(&seen).unwrap();
         assert_eq!(parse(&(printed + "\n")).unwrap(), seen);
         for bad in ["", "{}", "muster: what?", "{\"synchronised\":true,\"offset_micros\":-1}"] {

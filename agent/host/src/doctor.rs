@@ -14,7 +14,7 @@ use crate::{Examined, HostFacts, HostFinding, HostPlan, HostVerdict, HostWanted,
 /// The roles that a machine can take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Fit {
+pub enum SuitableRole {
     /// A server, and so an agent, too.
     Server,
     Agent,
@@ -59,7 +59,7 @@ impl Identity {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnosis {
     /// The roles that this machine can take.
-    pub fit: Fit,
+    pub fit: SuitableRole,
     /// The role in its configuration.
     pub asked: WantedRole,
     /// Whether it is configured as a balancer, which runs no k3s.
@@ -88,9 +88,9 @@ impl Diagnosis {
     /// Whether the machine can have its configured role: server, unless it is configured as an agent.
     pub fn suffices(&self) -> bool {
         match self.fit {
-            Fit::Server => true,
-            Fit::Agent => self.asked == WantedRole::Agent,
-            Fit::Neither => false,
+            SuitableRole::Server => true,
+            SuitableRole::Agent => self.asked == WantedRole::Agent,
+            SuitableRole::Neither => false,
         }
     }
 
@@ -113,9 +113,9 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
     let new = |why: &&Why| judged.findings.iter().all(|finding| finding.why.rule != why.rule);
     judged.findings.extend(wanted.shared.iter().filter(new).filter_map(agents_finding).collect::<Vec<_>>());
     let fit = match judged.blocks() {
-        Blocks::Nothing => Fit::Server,
-        Blocks::Server => Fit::Agent,
-        Blocks::Everything => Fit::Neither,
+        Blocks::Nothing => SuitableRole::Server,
+        Blocks::Server => SuitableRole::Agent,
+        Blocks::Everything => SuitableRole::Neither,
     };
     Diagnosis {
         fit,
@@ -200,16 +200,18 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
         _ if diagnosis.is_open() => {
             "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor"
         }
-        Fit::Neither if diagnosis.balances => "This machine cannot be a balancer yet, for the reasons below.",
+        SuitableRole::Neither if diagnosis.balances => {
+            "This machine cannot be a balancer yet, for the reasons below."
+        }
         _ if diagnosis.balances => "This machine can be a balancer. It needs no k3s.",
-        Fit::Server => "This machine can run k3s as a server or as an agent.",
-        Fit::Agent => "This machine can run k3s as an agent, but not as a server.",
-        Fit::Neither
+        SuitableRole::Server => "This machine can run k3s as a server or as an agent.",
+        SuitableRole::Agent => "This machine can run k3s as an agent, but not as a server.",
+        SuitableRole::Neither
             if diagnosis.worst.as_ref().is_some_and(|worst| worst.verdict == HostVerdict::Unknown) =>
         {
             "Muster cannot tell whether this machine can run k3s, for the reasons below."
         }
-        Fit::Neither => "This machine cannot run k3s yet, for the reasons below.",
+        SuitableRole::Neither => "This machine cannot run k3s yet, for the reasons below.",
     };
     push_wrapped(&mut text, "", "", verdict);
     push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
@@ -258,7 +260,7 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
 #[cfg(test)]
 mod tests {
     use muster_core::types::{Known, Rule, Why};
-    use muster_sys::edge::clock::Discipline;
+    use muster_sys::edge::clock::ClockSync;
 
     use super::*;
     use crate::testing::{copy_of, put};
@@ -271,7 +273,7 @@ mod tests {
             measured: Known::Yes(measured),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
-            clock: Known::Yes(Discipline { synchronised: true, offset_micros: 12 }),
+            clock: Known::Yes(ClockSync { synchronised: true, offset_micros: 12 }),
             peers: vec![],
             paths: vec![],
             certificates: Known::Absent,
@@ -285,7 +287,7 @@ mod tests {
         facts
     }
 
-    fn summary_of(facts: &HostFacts, wanted: &HostWanted) -> (Fit, bool, Option<String>) {
+    fn summary_of(facts: &HostFacts, wanted: &HostWanted) -> (SuitableRole, bool, Option<String>) {
         let diagnosis = diagnose(facts, wanted, "10.0.0.5 on eth0".into());
         (diagnosis.fit, diagnosis.suffices(), diagnosis.worst.map(|finding| finding.row))
     }
@@ -324,20 +326,34 @@ mod tests {
                 "the configured interface is missing",
                 &facts,
                 &cardless,
-                Fit::Neither,
+                SuitableRole::Neither,
                 false,
                 Some("node-address"),
             ),
-            ("well", &facts, &auto, Fit::Server, true, None),
-            ("a slow disk yields and is no bar", &slow, &auto, Fit::Server, true, Some("disk.latency")),
-            ("little memory", &small, &auto, Fit::Agent, false, Some("memory.server")),
-            ("little memory, told to be an agent", &small, &agent, Fit::Agent, true, Some("memory.server")),
-            ("no API", &silent(6443), &auto, Fit::Neither, false, Some("peer.6443")),
-            ("no etcd", &silent(2380), &auto, Fit::Agent, false, Some("peer.2380")),
-            ("no kubelet", &silent(10250), &auto, Fit::Server, true, Some("peer.10250")),
-            ("a copied machine", &facts, &copied, Fit::Server, true, Some("machine-id")),
-            ("configuration", &facts, &broken(false), Fit::Neither, false, Some("configuration")),
-            ("no token yet", &facts, &broken(true), Fit::Server, true, Some("configuration")),
+            ("well", &facts, &auto, SuitableRole::Server, true, None),
+            (
+                "a slow disk yields and is no bar",
+                &slow,
+                &auto,
+                SuitableRole::Server,
+                true,
+                Some("disk.latency"),
+            ),
+            ("little memory", &small, &auto, SuitableRole::Agent, false, Some("memory.server")),
+            (
+                "little memory, told to be an agent",
+                &small,
+                &agent,
+                SuitableRole::Agent,
+                true,
+                Some("memory.server"),
+            ),
+            ("no API", &silent(6443), &auto, SuitableRole::Neither, false, Some("peer.6443")),
+            ("no etcd", &silent(2380), &auto, SuitableRole::Agent, false, Some("peer.2380")),
+            ("no kubelet", &silent(10250), &auto, SuitableRole::Server, true, Some("peer.10250")),
+            ("a copied machine", &facts, &copied, SuitableRole::Server, true, Some("machine-id")),
+            ("configuration", &facts, &broken(false), SuitableRole::Neither, false, Some("configuration")),
+            ("no token yet", &facts, &broken(true), SuitableRole::Server, true, Some("configuration")),
         ] {
             assert_eq!(summary_of(facts, wanted), (fit, suffices, worst.map(ToOwned::to_owned)), "{name}");
         }
@@ -367,7 +383,12 @@ mod tests {
         let why = Why::new(Rule::HostSysctlNetIpv4IpForward, "it was 0, and was set again", "find who");
         let with_shared = HostWanted { shared: vec![why], ..serving };
         let diagnosis = diagnose(&facts, &with_shared, String::new());
-        assert_eq!((diagnosis.fit, diagnosis.findings.len()), (Fit::Server, 1), "{:?}", diagnosis.findings);
+        assert_eq!(
+            (diagnosis.fit, diagnosis.findings.len()),
+            (SuitableRole::Server, 1),
+            "{:?}",
+            diagnosis.findings
+        );
     }
 
     #[test]
@@ -386,7 +407,7 @@ mod tests {
         // A fact that needs no root gives a verdict.
         put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
         let diagnosis = diagnose(&seen(tree.path()), &wanted, String::new());
-        assert!(!diagnosis.is_open() && diagnosis.fit == Fit::Neither);
+        assert!(!diagnosis.is_open() && diagnosis.fit == SuitableRole::Neither);
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub fn examine(data_dir: &Path) -> Examined {
         measured: measure(data_dir),
         disk_free_mib: disk_free(data_dir),
         largest: Vec::new(),
-        clock: Known::of_result("the discipline of the clock", clock::discipline()),
+        clock: Known::of_result("the discipline of the clock", clock::read_sync_state()),
         peers: Vec::new(),
         paths: Vec::new(),
         certificates: certificates(data_dir),

@@ -16,6 +16,6 @@ pub fn host_journal(data: &[u8]) {
     assert!(!journal.wants_rewriting() || journal.entries().next().is_some());
     let again = Journal::parse(&rewritten).unwrap_or_else(|error| panic!("{error}: {rewritten}"));
     assert!(again.entries().eq(before.entries()));
-    assert_eq!(again.owed(), before.owed(), "{rewritten}");
+    assert_eq!(again.pending_reloads(), before.pending_reloads(), "{rewritten}");
     assert!(again.next() > 0);
 }

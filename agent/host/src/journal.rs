@@ -193,7 +193,7 @@ pub struct Journal {
     newer: Vec<String>,
     /// The changes that those lines refer to.
     beyond: BTreeSet<u64>,
-    owed: BTreeSet<Reload>,
+    pending_reloads: BTreeSet<Reload>,
     last: u64,
     records: usize,
     torn: bool,
@@ -257,17 +257,17 @@ impl Journal {
             JournalRecord::Done { n } => {
                 let entry = self.entries.get_mut(&n).ok_or(n)?;
                 entry.done = true;
-                self.owed.extend(entry.change.reload());
+                self.pending_reloads.extend(entry.change.reload());
             }
             JournalRecord::Undone { n } => {
                 let entry = self.entries.remove(&n).ok_or(n)?;
-                self.owed.extend(entry.change.reload());
+                self.pending_reloads.extend(entry.change.reload());
             }
             JournalRecord::Reloaded { what } => {
-                self.owed.remove(&what);
+                self.pending_reloads.remove(&what);
             }
             JournalRecord::Owed { what } => {
-                self.owed.insert(what);
+                self.pending_reloads.insert(what);
             }
         }
         Ok(())
@@ -281,7 +281,7 @@ impl Journal {
     /// Whether the journal has no change and no pending reload, so that the file may be removed. Changes of a
     /// newer version count, though only that version can undo them.
     pub fn is_empty(&self) -> bool {
-        self.entries.is_empty() && self.owed.is_empty() && self.newer.is_empty()
+        self.entries.is_empty() && self.pending_reloads.is_empty() && self.newer.is_empty()
     }
 
     /// How many lines a newer version wrote that this one does not know.
@@ -290,8 +290,8 @@ impl Journal {
     }
 
     /// Programs that must still reload their files.
-    pub fn owed(&self) -> &BTreeSet<Reload> {
-        &self.owed
+    pub fn pending_reloads(&self) -> &BTreeSet<Reload> {
+        &self.pending_reloads
     }
 
     /// The number of the next change.
@@ -300,8 +300,8 @@ impl Journal {
     }
 
     /// Whether a crash left something to check: a change without its end, a pending reload, or a torn line.
-    pub fn is_unsettled(&self) -> bool {
-        self.torn || !self.owed.is_empty() || self.entries.values().any(|entry| !entry.done)
+    pub fn has_unfinished_work(&self) -> bool {
+        self.torn || !self.pending_reloads.is_empty() || self.entries.values().any(|entry| !entry.done)
     }
 
     /// Whether the text must be rewritten before anything is added: its last line is torn, or it has grown
@@ -331,10 +331,10 @@ impl Journal {
             .filter(|entry| entry.done)
             .filter_map(|entry| entry.change.reload())
             .collect();
-        for what in again.difference(&self.owed) {
+        for what in again.difference(&self.pending_reloads) {
             text += &line(&JournalRecord::Reloaded { what: *what })?;
         }
-        for what in self.owed.difference(&again) {
+        for what in self.pending_reloads.difference(&again) {
             text += &line(&JournalRecord::Owed { what: *what })?;
         }
         self.torn = false;
@@ -373,7 +373,7 @@ mod tests {
         let seen: Vec<_> = journal.entries().map(|entry| (entry.n, entry.done)).collect();
         assert_eq!(seen, [(1, true), (2, false)]);
         assert_eq!(journal.next(), 4);
-        assert!(journal.is_unsettled());
+        assert!(journal.has_unfinished_work());
     }
 
     #[test]
@@ -397,12 +397,15 @@ mod tests {
         let mut records =
             vec![JournalRecord::Intent { n: 1, row: "swap".into(), change }, JournalRecord::Done { n: 1 }];
         let mut journal = Journal::parse(&text(&records)).unwrap();
-        assert!(journal.owed().contains(&Reload::Units));
-        assert_eq!(Journal::parse(&journal.rewritten().unwrap()).unwrap().owed(), journal.owed());
+        assert!(journal.pending_reloads().contains(&Reload::Units));
+        assert_eq!(
+            Journal::parse(&journal.rewritten().unwrap()).unwrap().pending_reloads(),
+            journal.pending_reloads()
+        );
         records.push(JournalRecord::Reloaded { what: Reload::Units });
         let mut journal = Journal::parse(&text(&records)).unwrap();
-        assert!(journal.owed().is_empty() && !journal.is_unsettled());
-        assert!(Journal::parse(&journal.rewritten().unwrap()).unwrap().owed().is_empty());
+        assert!(journal.pending_reloads().is_empty() && !journal.has_unfinished_work());
+        assert!(Journal::parse(&journal.rewritten().unwrap()).unwrap().pending_reloads().is_empty());
     }
 
     #[test]
@@ -415,13 +418,13 @@ mod tests {
             JournalRecord::Undone { n: 1 },
         ]);
         let mut journal = Journal::parse(&(undone + "{\"record\":")).unwrap();
-        assert!(journal.owed().contains(&Reload::Units));
+        assert!(journal.pending_reloads().contains(&Reload::Units));
         let rewritten = journal.rewritten().unwrap();
         let again = Journal::parse(&rewritten).unwrap();
-        assert_eq!(again.owed(), journal.owed(), "{rewritten}");
+        assert_eq!(again.pending_reloads(), journal.pending_reloads(), "{rewritten}");
         assert_eq!(again.entries().count(), 0);
         let done = rewritten + &line(&JournalRecord::Reloaded { what: Reload::Units }).unwrap();
-        assert!(Journal::parse(&done).unwrap().owed().is_empty());
+        assert!(Journal::parse(&done).unwrap().pending_reloads().is_empty());
     }
 
     #[test]
@@ -459,13 +462,13 @@ mod tests {
             if journal.wants_rewriting() {
                 longest = longest.max(journal.records);
                 let again = Journal::parse(&journal.rewritten().unwrap()).unwrap();
-                assert_eq!((again.owed(), again.next()), (journal.owed(), 1));
+                assert_eq!((again.pending_reloads(), again.next()), (journal.pending_reloads(), 1));
             }
             journal.add(JournalRecord::Intent { n, row: "swap".into(), change: change.clone() }).unwrap();
             journal.add(JournalRecord::Undone { n }).unwrap();
         }
         assert!(longest > 0 && longest < 70 && journal.records < 70, "{longest}");
-        assert!(journal.owed().contains(&Reload::Units));
+        assert!(journal.pending_reloads().contains(&Reload::Units));
     }
 
     #[test]

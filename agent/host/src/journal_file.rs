@@ -77,7 +77,7 @@ impl JournalFile {
         }
         // In an image no program has the files in memory.
         if machine.scope() == Scope::Image {
-            for what in self.journal.owed().clone() {
+            for what in self.journal.pending_reloads().clone() {
                 self.write(machine, JournalRecord::Reloaded { what })?;
             }
         }

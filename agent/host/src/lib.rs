@@ -55,7 +55,7 @@ mod tests;
 pub use apply::{Prepared, StepOutcome, StepReport, apply, prepare};
 pub use clock::clock;
 pub use content::{Content, FileState};
-pub use doctor::{Diagnosis, Fit, Identity, diagnose, render_diagnosis};
+pub use doctor::{Diagnosis, Identity, SuitableRole, diagnose, render_diagnosis};
 pub use error::HostError;
 pub use examine::{
     Obstacles, ProbeTarget, before_start, certificates, check_ports, disk_free, examine, paths,

@@ -103,13 +103,13 @@ impl LocalMachine {
 
     /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
     /// write to `/usr`.
-    async fn outside(&self, line: &[String], deadline: Duration) -> Result<(), exec::ExecError> {
+    async fn outside(&self, line: &[String], timeout: Duration) -> Result<(), exec::ExecError> {
         let words: Vec<&str> = line.iter().map(String::as_str).collect();
         if self.tree.there("/run/systemd/system").yes().is_some() {
-            return transient::run(&[], &words, deadline).await.map(drop);
+            return transient::run(&[], &words, timeout).await.map(drop);
         }
         let (program, arguments) = words.split_first().unwrap_or((&"true", &[]));
-        exec::run(program, arguments, deadline).await.map(drop)
+        exec::run(program, arguments, timeout).await.map(drop)
     }
 
     fn journal_path(&self) -> PathBuf {

@@ -377,7 +377,7 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
     for name in wanted.skip.iter().filter(|name| row(name).is_none()) {
         plan.findings.push(HostFinding {
             row: "host.skip".into(),
-            level: Level::Wished,
+            level: Level::Recommended,
             verdict: HostVerdict::Unknown,
             blocks: Blocks::Nothing,
             why: Why::new(
@@ -414,7 +414,7 @@ fn judge(row: &Row, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult>
         RowKind::Swap => Some(swap::judge(facts)),
         RowKind::Module(name, _) => kernel::module(name, &facts.files, facts.live.as_ref()?),
         RowKind::KeepModules => Some(kernel::keep_modules(facts, wanted)),
-        RowKind::Sysctl(key, wish) => kernel::sysctl(key, wish, facts, wanted),
+        RowKind::Sysctl(key, wanted_value) => kernel::sysctl(key, wanted_value, facts, wanted),
         RowKind::KeepSysctls => Some(kernel::keep_sysctls(facts, wanted)),
         RowKind::NetworkManager => kernel::network_manager(facts),
         RowKind::Logind => machine::logind(facts, wanted.shutdown_period),

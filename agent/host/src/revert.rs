@@ -5,7 +5,7 @@ use muster_core::profile::{Level, METADATA_ROW, row};
 use muster_core::types::chain;
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 
-use crate::apply::{outcome_of, reload_owed};
+use crate::apply::{outcome_of, run_pending_reloads};
 use crate::change_state::{ChangeState, change_state};
 use crate::journal_file::JournalFile;
 use crate::probe::read_metadata_block;
@@ -46,18 +46,18 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
             journal.write(machine, JournalRecord::Undone { n: entry.n })?;
         }
         reports.push(StepReport {
-            level: row(&entry.row).map_or(Level::Wished, |row| row.level),
+            level: row(&entry.row).map_or(Level::Recommended, |row| row.level),
             what: format!("restore {}", entry.change),
             row: entry.row,
             outcome,
         });
     }
-    reports.extend(reload_owed(machine, &mut journal).await?);
+    reports.extend(run_pending_reloads(machine, &mut journal).await?);
     if journal.journal.newer() > 0 {
         let cause = "a newer version of muster made changes that this one does not know: run that version's muster revert";
         reports.push(StepReport {
             row: "journal".into(),
-            level: Level::Wished,
+            level: Level::Recommended,
             what: "undo everything".into(),
             outcome: StepOutcome::Failed(cause.into()),
         });

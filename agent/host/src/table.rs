@@ -10,7 +10,7 @@ use crate::{HostAct, HostFinding, HostPlan, HostVerdict, Scope, StepOutcome, Ste
 fn level(level: Level) -> &'static str {
     match level {
         Level::Needed => "needed",
-        Level::Wished => "wished",
+        Level::Recommended => "wished",
     }
 }
 

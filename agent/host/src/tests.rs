@@ -285,7 +285,7 @@ fn a_wished_step_that_fails_is_reported_and_stops_nothing() {
     let reports = run(apply(&mut machine, &judged)).unwrap();
     let failed: Vec<_> = reports.iter().filter(|report| !report.succeeded()).collect();
     assert_eq!(failed.len(), 1);
-    assert_eq!((failed[0].row.as_str(), failed[0].level), ("swap", Level::Wished));
+    assert_eq!((failed[0].row.as_str(), failed[0].level), ("swap", Level::Recommended));
     assert_eq!(judged.blocks(), Blocks::Nothing);
 }
 
@@ -484,7 +484,7 @@ fn an_image_gets_files_only_and_its_journal_travels_with_it() {
     let modules = fs::read_text(&image.path().join("etc/modules-load.d/muster.conf")).unwrap().unwrap();
     assert!(modules.ends_with("overlay\nbr_netfilter\nnf_conntrack\n"), "{modules}");
     let journal = fs::read_text(&image.path().join("state").join(JOURNAL_NAME)).unwrap().unwrap();
-    assert!(!Journal::parse(&journal).unwrap().is_unsettled());
+    assert!(!Journal::parse(&journal).unwrap().has_unfinished_work());
     let mut other = LocalMachine::image(image.path(), Path::new("/state"));
     run(revert(&mut other)).unwrap();
     assert_eq!(differences(&snapshot(image.path()), &before), NONE);
@@ -536,8 +536,8 @@ fn a_sysctl_of_this_kernel_is_set_and_restored_in_a_namespace_of_its_own() {
 
 #[test]
 fn the_document_holds_the_generated_tables() {
-    muster_sys::manual::stands("host-rows.md", "rows", &document_table());
-    muster_sys::manual::stands("host.md", "ports", &document_ports());
+    muster_sys::manual::assert_section("host-rows.md", "rows", &document_table());
+    muster_sys::manual::assert_section("host.md", "ports", &document_ports());
 }
 
 /// Every fact, made unknown one at a time.

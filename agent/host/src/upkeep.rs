@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, Wish, row};
+use muster_core::profile::{FORWARDING, IPV6_FORWARDING, Level, ROWS, Row, RowKind, SysctlValue, row};
 use muster_core::types::{Instant, Known, Why};
 use muster_sys::edge::net::metadata_block::MetadataBlock;
 use muster_sys::edge::net::netif::routes::RouteTable;
@@ -91,7 +91,7 @@ fn fault(of: &Row, repaired: &Repaired) -> Option<Why> {
     let (row, subject) = (of.name, subject(of));
     let detail = match &repaired.failed {
         // Swap on a container's host is not this machine's fault.
-        Some(_) if of.level == Level::Wished => return None,
+        Some(_) if of.level == Level::Recommended => return None,
         Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
             let Repaired { times, what, .. } = repaired;
@@ -153,8 +153,8 @@ fn is_watched(row: &Row) -> bool {
 pub fn switched_off(tree: &Tree, wanted: &HostWanted) -> BTreeSet<&'static str> {
     let asked = |row: &&Row| is_watched(row) && wanted.asks(row) && !wanted.skip.contains(row.name);
     let is_off = |row: &&Row| match row.kind {
-        RowKind::Sysctl(key, Wish::Exactly(wish)) => {
-            sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wish)
+        RowKind::Sysctl(key, SysctlValue::Exactly(wanted_value)) => {
+            sysctl_value(tree, key).yes().is_some_and(|value| plain(value) != wanted_value)
                 || is_closed(key, tree, wanted)
         }
         RowKind::Swap => tree

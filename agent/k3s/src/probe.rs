@@ -34,7 +34,7 @@ use super::release::fetch::{AskVersion, sum_of_file};
 use super::service::exits::Exits;
 use super::service::logtext::{self, JournalFinding};
 use super::service::{foreign_service, permit};
-use super::supervisor::{DEADLINE, SupervisorApi};
+use super::supervisor::{SupervisorApi, TIMEOUT};
 use super::{Paths, loopbacks};
 
 /// Lines of the journal that are read: two starts of k3s, at about 600 lines each.
@@ -320,7 +320,7 @@ impl Probe {
     async fn etcd_health(&self) -> Known<bool> {
         for at in loopbacks(self.ports.etcd_health) {
             let url = format!("http://{at}/health?exclude=NOSPACE&exclude=CORRUPT");
-            let ask = HttpRequest::anonymous(&url, DEADLINE, 4096);
+            let ask = HttpRequest::anonymous(&url, TIMEOUT, 4096);
             return match self.http.get(&ask).await {
                 // etcd answers 503 with the same body when it is not healthy.
                 Ok(answer) => match parse_health(&answer.body) {
@@ -501,7 +501,7 @@ pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
         config,
         disk,
         foreign: foreign(paths),
-        database_is_right: permit::stands(paths),
+        database_is_right: permit::is_granted(paths),
         missing_mount: data_mounts::missing(paths),
     }
 }

@@ -12,7 +12,7 @@ use super::ca::CaBundle;
 use super::facts::{ListedMember, parse_members};
 
 /// The timeout of one call.
-pub const DEADLINE: Duration = Duration::from_secs(3);
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// etcd's error while its leader changes, and the delay before a retry.
 const LEADER_CHANGED: &str = "etcdserver: leader changed";
 const LEADS_SOON: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ impl<'a> SupervisorApi<'a> {
 
     /// The answer, if its status is 200. Absent when nothing listens.
     async fn get(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Known<HttpResponse> {
-        let request = HttpRequest { url, trust, credentials, deadline: DEADLINE, most_bytes: 1024 * 1024 };
+        let request = HttpRequest { url, trust, credentials, timeout: TIMEOUT, most_bytes: 1024 * 1024 };
         match self.http.get(&request).await {
             Ok(answer) if answer.status == 200 => Known::Yes(answer),
             Ok(answer) => Known::unknown(url.to_owned(), format!("{}: {}", answer.status, answer.excerpt())),
@@ -76,7 +76,7 @@ impl<'a> SupervisorApi<'a> {
             url: &url,
             trust: &Trust::Only(ca.pinned()),
             credentials: Credentials::Password { user: "server", password },
-            deadline: DEADLINE,
+            timeout: TIMEOUT,
             most_bytes: 1024 * 1024,
         };
         match self.http.get(&request).await.map(|answer| answer.status) {

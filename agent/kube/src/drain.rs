@@ -118,13 +118,13 @@ impl KubeApi<'_> {
         &self,
         node: &str,
         uid: &str,
-        at_most: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
-        let pods = rehearse(self, node, at_most).await?;
+        let pods = rehearse(self, node, timeout).await?;
         if holds_reboot(&pods).is_some() {
             return Ok(pods);
         }
-        self.drain(node, uid, false, &[], at_most).await
+        self.drain(node, uid, false, &[], timeout).await
     }
 
     /// Keeps new pods away from a machine and moves its own away, for at most this long. Returns the pods that
@@ -136,17 +136,17 @@ impl KubeApi<'_> {
         uid: &str,
         ends: bool,
         kept: &[String],
-        at_most: Duration,
+        timeout: Duration,
     ) -> Result<Vec<Pod>, KubeError> {
         self.edit_node(node, uid, cordoned).await?;
-        evict_all(self, node, ends, kept, at_most).await
+        evict_all(self, node, ends, kept, timeout).await
     }
 }
 
 /// Waits until Kubernetes would grant every eviction, and returns the pods with its last answers. Otherwise each
 /// attempt at a reboot that a budget holds would stop the machine's other pods, even those with local volumes.
-async fn rehearse(api: &impl Evictions, node: &str, at_most: Duration) -> Result<Vec<Pod>, KubeError> {
-    let end = Instant::now() + at_most;
+async fn rehearse(api: &impl Evictions, node: &str, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
+    let end = Instant::now() + timeout;
     loop {
         let mut pods = api.movable_pods(node).await?;
         if holds_reboot(&pods).is_some() {
@@ -169,9 +169,9 @@ async fn evict_all(
     node: &str,
     ends: bool,
     kept: &[String],
-    at_most: Duration,
+    timeout: Duration,
 ) -> Result<Vec<Pod>, KubeError> {
-    let end = Instant::now() + at_most;
+    let end = Instant::now() + timeout;
     let moves = |pod: &Pod| pod.controlled || ends;
     let mut left = api.movable_pods(node).await?;
     while left.iter().any(moves) {

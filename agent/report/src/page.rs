@@ -43,7 +43,7 @@ pub fn policy() -> String {
 /// The state of the cluster, in three levels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HealthLevel {
-    Well,
+    Healthy,
     Fixed,
     You,
 }
@@ -54,14 +54,14 @@ impl HealthLevel {
         match () {
             () if age > OLD || status.phase == Phase::Parked || is(FixedBy::You) => Self::You,
             () if status.phase != Phase::Serving || is(FixedBy::Muster) => Self::Fixed,
-            () => Self::Well,
+            () => Self::Healthy,
         }
     }
 
     /// The level's class in the style sheet, its sign, its meaning, and the colour of its icon.
     fn shown(self) -> (&'static str, &'static str, &'static str, &'static str) {
         match self {
-            Self::Well => ("well", "✓", "Healthy", "%23226e49"),
+            Self::Healthy => ("well", "✓", "Healthy", "%23226e49"),
             Self::Fixed => ("coming", "…", "Muster is at work", "%238a5a00"),
             Self::You => ("unwell", "!", "Needs you", "%23b3322a"),
         }

@@ -11,7 +11,7 @@ use muster_core::types::{Phase, Rule, Why, brief, columns, listed, server_url, s
 use muster_sys::wrap::wrap;
 
 use super::survival::survival_lines;
-use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_well, queue_line};
+use super::table::{LISTED, backup_line, datastore_line, holder, is_about, is_healthy, queue_line};
 
 /// The most problems that are shown in full.
 const MOST_PROBLEMS: usize = 5;
@@ -45,8 +45,9 @@ pub fn summary(status: &Status, width: usize) -> String {
 
 fn table(status: &Status, machines: &[StatusPeer]) -> String {
     let is_own = |machine: &StatusPeer| machine.id == status.node.id;
-    let (counted, shown): (Vec<_>, Vec<_>) =
-        machines.iter().partition(|machine| machines.len() > LISTED && is_well(machine) && !is_own(machine));
+    let (counted, shown): (Vec<_>, Vec<_>) = machines
+        .iter()
+        .partition(|machine| machines.len() > LISTED && is_healthy(machine) && !is_own(machine));
     let known = |text: Option<&String>| text.map_or_else(|| "-".to_owned(), |text| brief(text));
     let has_pools = machines.iter().any(|machine| !machine.pool.is_empty());
     let rows = shown.into_iter().map(|machine| {

@@ -34,7 +34,7 @@ pub fn status_table(status: &Status) -> String {
         .peers
         .iter()
         .filter(|peer| peer.live || !live.contains(&*peer.name))
-        .partition(|peer| many && is_well(peer));
+        .partition(|peer| many && is_healthy(peer));
     shown.sort_by_cached_key(|peer| peer.sort_key());
     let row = |name: String, peer: &StatusPeer| {
         let phase = match (peer.live, peer.in_other_cluster) {
@@ -212,7 +212,7 @@ fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
 }
 
 /// Whether an agent is healthy.
-pub(super) fn is_well(peer: &StatusPeer) -> bool {
+pub(super) fn is_healthy(peer: &StatusPeer) -> bool {
     peer.serves() && peer.role == Role::Agent && peer.why.is_empty()
 }
 

@@ -64,8 +64,8 @@ fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
     let all: Vec<&K3sFlags> = machines.filter_map(|one| one.flags.as_ref()).collect();
     let is_personal = |name: &str, value: &str| {
         // Pods on a new machine reach the others only through the same VPN.
-        let is_own_card = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
-        name.starts_with("node-") || is_own_card || value.contains("provider-id")
+        let is_own_mac = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
+        name.starts_with("node-") || is_own_mac || value.contains("provider-id")
     };
     Some((*all.first()?).clone().only(|name, value| match all.len() {
         1 => !is_personal(name, value),

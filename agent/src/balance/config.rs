@@ -43,7 +43,7 @@ pub struct Keepalived<'a> {
     pub floating: IpAddr,
     /// This machine's address.
     pub own: IpAddr,
-    pub card: &'a str,
+    pub interface: &'a str,
     pub others: &'a [IpAddr],
     pub muster: &'a str,
 }
@@ -52,7 +52,7 @@ impl Keepalived<'_> {
     /// The whole file. The address goes to a machine whose HAProxy reaches the API, and moves only if that
     /// fails.
     pub fn text(&self) -> String {
-        let Self { floating, own, card, others, muster } = self;
+        let Self { floating, own, interface, others, muster } = self;
         let higher = others.iter().filter(|other| *other > own).count().min(100);
         let peers: String = others.iter().map(|other| format!("        {other}\n")).collect();
         let peers = match others.is_empty() {
@@ -64,15 +64,15 @@ impl Keepalived<'_> {
         // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address
         // (`vrrp.c`). No other machine uses this one.
         let first = match others.is_empty() && floating.is_ipv6() {
-            true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {card}\n", router(*floating)),
+            true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {interface}\n", router(*floating)),
             false => String::new(),
         };
         format!(
             "{KEPT}global_defs {{\n    enable_script_security\n    script_user root\n}}\n\n\
              vrrp_script api {{\n    script \"{muster} address check\"\n    interval 1\n    timeout 3\n    fall 2\n    rise 2\n    init_fail\n}}\n\n\
-             vrrp_instance api {{\n    state BACKUP\n    nopreempt\n    interface {card}\n    virtual_router_id {}\n\
+             vrrp_instance api {{\n    state BACKUP\n    nopreempt\n    interface {interface}\n    virtual_router_id {}\n\
              \x20   priority {}\n    advert_int 1\n{peers}\
-             \x20   virtual_ipaddress {{\n{first}        {floating}/{prefix} dev {card}\n    }}\n\
+             \x20   virtual_ipaddress {{\n{first}        {floating}/{prefix} dev {interface}\n    }}\n\
              \x20   track_script {{\n        api\n    }}\n}}\n",
             router(*floating),
             200 - higher,
@@ -134,7 +134,7 @@ mod tests {
             Keepalived {
                 floating: ip("10.0.0.100"),
                 own: all[at],
-                card: "eth0",
+                interface: "eth0",
                 others: &others,
                 muster: "/m",
             }
@@ -146,7 +146,7 @@ mod tests {
         let alone = Keepalived {
             floating: ip("fd00::100"),
             own: ip("fd00::1"),
-            card: "eth0",
+            interface: "eth0",
             others: &[],
             muster: "/m",
         };

@@ -46,13 +46,13 @@ enum Side {
 
 /// How busy a connection is.
 #[derive(Debug, Default)]
-struct Talk {
+struct Activity {
     /// When the last bytes were sent, in milliseconds since the boot.
     last: AtomicU64,
     awaits_response: AtomicBool,
 }
 
-impl Talk {
+impl Activity {
     fn note(&self, side: Side) {
         self.last.store(clock::since_boot().as_millis() as u64, Ordering::Relaxed);
         self.awaits_response.store(side == Side::Client, Ordering::Relaxed);
@@ -97,10 +97,10 @@ impl Proxy {
 
     /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
     /// otherwise it may wait for half a minute.
-    pub async fn end(mut self, patience: Duration) {
+    pub async fn end(mut self, drain_timeout: Duration) {
         // The kernel also knows the clients that k3s accepted at this address while no proxy listened.
         let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
-        quiet::wait_until(is_quiet, patience).await;
+        quiet::wait_until(is_quiet, drain_timeout).await;
         drop(self.end);
         let _ = (&mut self.task.0).await;
     }
@@ -156,7 +156,7 @@ async fn carry(client: &TcpStream, pool: &Arc<Pool>) {
             tracing::debug!(%error, "a connection is carried without a look whether its ends live");
         }
     }
-    let talk = Talk::default();
+    let talk = Activity::default();
     // A client connects to send something.
     talk.note(Side::Client);
     let (asks, answers) = (|| talk.note(Side::Client), || talk.note(Side::Server));
@@ -191,7 +191,7 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Completes when the connection should move to another server and no response is pending on it.
-async fn left(place: &ConnectionSlot, talk: &Talk) {
+async fn left(place: &ConnectionSlot, talk: &Activity) {
     place.left().await;
     quiet::wait_until(|| talk.is_quiet(), MOVE_TIMEOUT).await;
 }

@@ -35,8 +35,8 @@ fn may_await_response(connection: &Activity) -> bool {
     }
 }
 
-pub(super) async fn wait_until(is_quiet: impl Fn() -> bool, at_most: Duration) {
-    let until = clock::now() + at_most;
+pub(super) async fn wait_until(is_quiet: impl Fn() -> bool, timeout: Duration) {
+    let until = clock::now() + timeout;
     while clock::now() < until && !is_quiet() {
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

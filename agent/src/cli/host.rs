@@ -11,7 +11,9 @@ use muster_config::{ConfigError, Env};
 use muster_core::config::Settings;
 use muster_core::ledger::Data;
 use muster_core::types::{Known, chain};
-use muster_host::{Fit, HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, Tree};
+use muster_host::{
+    HostFacts, HostWanted, LocalMachine, Prepared, ProbeTarget, Scope, StepReport, SuitableRole, Tree,
+};
 use muster_k3s::Paths;
 use muster_k3s::config::memory_reserve;
 use muster_k3s::service::network_probe;
@@ -75,7 +77,7 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
         let tree = Tree::new(root);
         let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled;
         let starts = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
-        let depends = Depends {
+        let depends = K3sState {
             runs: muster_host::k3s_process(&tree),
             has_data: has_data(&state_dir),
             starts: starts("k3s.service") || starts("k3s-agent.service"),
@@ -98,7 +100,7 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
 }
 
 /// The state of k3s, which depends on the host's settings.
-struct Depends {
+struct K3sState {
     /// A process of k3s.
     runs: Known<String>,
     /// Whether k3s has data of Muster's cluster here.
@@ -107,7 +109,7 @@ struct Depends {
     starts: bool,
 }
 
-impl Depends {
+impl K3sState {
     /// The reason to refuse the revert, if there is one.
     fn refuses(&self, yes: bool) -> Option<String> {
         let lose = "without these settings its pods lose their network";
@@ -213,7 +215,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
 /// probe.
 fn foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
     let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
-    Some(address_in_use(settings.floating_address?, occupant.card))
+    Some(address_in_use(settings.floating_address?, occupant.mac))
 }
 
 /// A machine may be checked before it has a token, and an ordinary user may not read one.
@@ -226,11 +228,11 @@ fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
 }
 
 /// The doctor's exit code: what the machine can be, and whether that is what its configuration asks for.
-fn code(fit: Fit, suffices: bool) -> u8 {
+fn code(fit: SuitableRole, suffices: bool) -> u8 {
     match fit {
         _ if suffices => DONE,
-        Fit::Server | Fit::Agent => AGENT_ONLY,
-        Fit::Neither => NEITHER,
+        SuitableRole::Server | SuitableRole::Agent => AGENT_ONLY,
+        SuitableRole::Neither => NEITHER,
     }
 }
 
@@ -253,7 +255,7 @@ fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
 
 /// Prints the kernel's clock state for the agent.
 pub(super) fn clock() -> anyhow::Result<u8> {
-    print_json(&muster_sys::edge::clock::discipline()?)?;
+    print_json(&muster_sys::edge::clock::read_sync_state()?)?;
     Ok(DONE)
 }
 
@@ -322,9 +324,12 @@ mod tests {
     /// Uses the literal numbers that scripts rely on, not the constants.
     #[test]
     fn the_doctors_exit_codes_are_those_of_the_page() {
-        for (fit, suffices, number) in
-            [(Fit::Server, true, 0), (Fit::Agent, true, 0), (Fit::Agent, false, 5), (Fit::Neither, false, 6)]
-        {
+        for (fit, suffices, number) in [
+            (SuitableRole::Server, true, 0),
+            (SuitableRole::Agent, true, 0),
+            (SuitableRole::Agent, false, 5),
+            (SuitableRole::Neither, false, 6),
+        ] {
             assert_eq!(code(fit, suffices), number, "{fit:?}, {suffices}");
         }
     }
@@ -346,7 +351,7 @@ mod tests {
         );
         let report = |outcome| StepReport {
             row: "swap".into(),
-            level: muster_core::profile::Level::Wished,
+            level: muster_core::profile::Level::Recommended,
             what: "mask x".into(),
             outcome,
         };
@@ -379,7 +384,7 @@ mod tests {
                 Some("Muster cannot tell"),
             ),
         ] {
-            let message = Depends { runs, has_data, starts }.refuses(yes);
+            let message = K3sState { runs, has_data, starts }.refuses(yes);
             match words {
                 None => assert_eq!(message, None, "{what}"),
                 Some(words) => {

@@ -115,7 +115,7 @@ fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>
     let status = ctx.status().ok().filter(|status| status.node.role != Role::Server)?;
     let mut servers: Vec<_> =
         status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).collect();
-    servers.sort_by_key(|server| (!server.serves(), server.unwell));
+    servers.sort_by_key(|server| (!server.serves(), server.unhealthy));
 
     // In an outage, this machine may have the only copy of a backup.
     let reads_backups = matches!(command, Command::Backup(backup) if !matches!(backup, BackupCommand::Now | BackupCommand::Note));

@@ -14,7 +14,7 @@ use muster_sys::edge::clock;
 use muster_sys::edge::http::Http;
 use serde::{Deserialize, Serialize};
 
-use super::Gathering;
+use super::DrillParticipants;
 
 /// Name of the Lease in `kube-system`.
 const LEASE: &str = "muster-drill";
@@ -147,11 +147,11 @@ impl DrillClient {
             let (seen, lives) = self.holder_now().await?;
             let holder = seen.as_ref().and_then(|seen| seen.holder.as_deref());
             let waiting = match holder.filter(|_| lives) {
-                Some(holder) => match Gathering::read(holder).filter(|found| !found.begins) {
+                Some(holder) => match DrillParticipants::read(holder).filter(|found| !found.begins) {
                     Some(found) => found,
                     None => bail!("another drill runs now: {holder}"),
                 },
-                None => Gathering::default(),
+                None => DrillParticipants::default(),
             };
             if self.write(seen.as_ref(), &waiting.with(node, needed).text()).await? {
                 return Ok(());

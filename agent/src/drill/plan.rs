@@ -11,7 +11,7 @@ pub fn shortfall(voters: usize) -> usize {
 
 /// The machines of a drill that breaks the quorum, as listed in the drill Lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gathering {
+pub struct DrillParticipants {
     /// Their names.
     pub nodes: BTreeSet<String>,
     /// Whether there are enough, and they begin.
@@ -21,7 +21,7 @@ pub struct Gathering {
 const WAITS: &str = "quorum waits:";
 const BEGINS: &str = "quorum begins:";
 
-impl Gathering {
+impl DrillParticipants {
     /// Parses the holder of the Lease. `None` if another drill holds it.
     pub fn read(holder: &str) -> Option<Self> {
         let (names, begins) = match (holder.strip_prefix(WAITS), holder.strip_prefix(BEGINS)) {
@@ -60,14 +60,14 @@ mod tests {
 
     #[test]
     fn the_last_machine_that_is_needed_begins() {
-        let none = Gathering::default();
+        let none = DrillParticipants::default();
         let one = none.with("node2", 2);
         assert_eq!(one.text(), "quorum waits: node2");
-        assert_eq!(Gathering::read(&one.text()), Some(one.clone()));
+        assert_eq!(DrillParticipants::read(&one.text()), Some(one.clone()));
         assert!(!one.clone().with("node2", 2).begins, "the same machine twice is one");
         let two = one.with("node1", 2);
         assert_eq!(two.text(), "quorum begins: node1 node2");
-        assert_eq!(Gathering::read(&two.text()), Some(two));
-        assert_eq!(Gathering::read("server node1"), None);
+        assert_eq!(DrillParticipants::read(&two.text()), Some(two));
+        assert_eq!(DrillParticipants::read("server node1"), None);
     }
 }

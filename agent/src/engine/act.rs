@@ -12,10 +12,10 @@ use muster_k3s::config::spec::{K3sSpec, NodeNames, SpecError};
 use muster_k3s::etcd::learner;
 use muster_sys::edge::net::netif;
 
-use super::Real;
+use super::RealWorld;
 use super::host::pods;
 
-impl Real {
+impl RealWorld {
     pub(super) async fn act(&mut self, act: Admitted<Act>, seen: &Observed) -> anyhow::Result<Outcome> {
         Ok(match act.get().clone() {
             Act::Feature(step) => {
@@ -72,7 +72,7 @@ impl Real {
                 Some(K3sRole::Agent) if !self.peers.listener.has_traffic_left() => Outcome::Begun,
                 Some(role) => {
                     self.peers.listener.ready.stopped();
-                    self.drivers.step_aside().await;
+                    self.drivers.prepare_for_k3s_stop().await;
                     self.k3s.retire(role).await
                 }
                 None => Outcome::AlreadySo,
@@ -83,7 +83,7 @@ impl Real {
             },
             Act::Repair { role, cause, .. } => match K3sRole::of(role) {
                 Some(role) => {
-                    self.drivers.step_aside().await;
+                    self.drivers.prepare_for_k3s_stop().await;
                     self.k3s.repair(role, cause).await?
                 }
                 None => undecided(),
@@ -122,7 +122,7 @@ impl Real {
             Act::Seal { backup, folder } => self.seal(&backup, folder.as_deref()).await,
             Act::Discard { number } => {
                 self.k3s.disarm()?;
-                self.drivers.step_aside().await;
+                self.drivers.prepare_for_k3s_stop().await;
                 self.k3s.discard(number).await
             }
             Act::RemoveNode { name, by, seen_dead, is_agent, .. } => {
@@ -212,7 +212,7 @@ impl Real {
     }
 
     async fn stop(&mut self, role: K3sRole) -> Outcome {
-        self.drivers.step_aside().await;
+        self.drivers.prepare_for_k3s_stop().await;
         let is_given_up = lock(&self.ledger).record().goes_back_to_a_backup();
         if is_given_up { self.k3s.abort(role).await } else { self.k3s.stop(role).await }
     }

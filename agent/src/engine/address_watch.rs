@@ -10,7 +10,7 @@ use std::time::Duration;
 use muster_core::types::{Instant, Rule, Why};
 use muster_sys::edge::net::netif::{self, Address, Choice};
 
-use super::Real;
+use super::RealWorld;
 use super::start::choose_address;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -61,7 +61,7 @@ impl AddressWatch {
     }
 }
 
-impl Real {
+impl RealWorld {
     pub(super) fn watch_address(&mut self, now: Instant) {
         let (node, watch) = (&self.node, &mut self.address_watch);
         if watch.first.is_some() && now < watch.checked + INTERVAL {

@@ -18,7 +18,7 @@ use muster_k3s::config::{own, place};
 use muster_k3s::service::foreign_service;
 use muster_sys::edge::fs;
 
-use super::Real;
+use super::RealWorld;
 use crate::adopt::flags::K3sFlags;
 use crate::adopt::originals::Originals;
 use crate::adopt::{service, settings, sqlite};
@@ -35,7 +35,7 @@ pub(super) fn interrupted_copy() -> Work {
 /// How long an agent that must stop keeps working to start k3s. systemd allows it 15 s in all.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
-impl Real {
+impl RealWorld {
     /// Starts a k3s that is stopped for its move to etcd. Without an agent, the gate would stay closed.
     pub(super) async fn end_move(&mut self) {
         let step = |real: &Self| {

@@ -88,8 +88,8 @@ impl Context<'_> {
     }
 
     /// Why this host must not start a release of k3s.
-    pub(crate) fn unfit_for(&self, release: &str) -> Option<String> {
-        self.host.unfit_for(release)
+    pub(crate) fn find_host_blocker(&self, release: &str) -> Option<String> {
+        self.host.find_host_blocker(release)
     }
 
     /// A client with a server's certificate.
@@ -106,14 +106,14 @@ impl Context<'_> {
 }
 
 #[async_trait(?Send)]
-pub(super) trait StepAside {
-    async fn step_aside(&self);
+pub(super) trait PrepareForK3sStop {
+    async fn prepare_for_k3s_stop(&self);
 }
 
-/// The context of a step, with what the kernel does on its behalf.
+/// The context of a step, with what the core does on its behalf.
 pub(crate) struct Controls<'a> {
     pub(super) context: Context<'a>,
-    pub(super) others: &'a dyn StepAside,
+    pub(super) others: &'a dyn PrepareForK3sStop,
     pub(super) job: Option<StepWork>,
 }
 
@@ -129,7 +129,7 @@ impl Controls<'_> {
     /// Leaves the rest of this step to the runner, as a job. The runner does not repeat the step while the job runs. It
     /// reports a failure, and tries again as the step declares. After a success, `keep` gives the result to the driver.
     #[must_use]
-    pub(crate) fn begin_job<D: 'static, T: Send + 'static>(
+    pub(crate) fn start_job<D: 'static, T: Send + 'static>(
         &mut self,
         work: impl Future<Output = anyhow::Result<T>> + Send + 'static,
         keep: impl FnOnce(&mut D, T) + Send + 'static,
@@ -154,13 +154,13 @@ impl Controls<'_> {
     }
 
     /// Tells the other features that k3s is about to stop.
-    pub(crate) async fn step_aside(&self) {
-        self.others.step_aside().await;
+    pub(crate) async fn prepare_for_k3s_stop(&self) {
+        self.others.prepare_for_k3s_stop().await;
     }
 
     /// See [`K3s::stop_out_of_turn`].
     pub(crate) async fn stop_server(&mut self) -> Outcome {
-        self.step_aside().await;
+        self.prepare_for_k3s_stop().await;
         self.context.k3s.stop_out_of_turn().await
     }
 

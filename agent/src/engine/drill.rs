@@ -1,14 +1,14 @@
 //! A drill that a command asked for. The agent carries it out, so that it ends even if the command is killed.
 
-use muster_core::decide::heal::{Hold, Off};
+use muster_core::decide::heal::{DrillTarget, Hold};
 use muster_core::k3s::K3sRole;
 use muster_core::types::{Instant, chain};
 use muster_sys::edge::{clock, fs};
 
-use super::Real;
+use super::RealWorld;
 use crate::engine::requests;
 
-impl Real {
+impl RealWorld {
     /// The current drill, if any.
     pub(super) fn drill(&self, now: Instant) -> Option<Hold> {
         let text = fs::known_text(&requests::path::<Hold>(&self.settings.run_dir));
@@ -28,7 +28,7 @@ impl Real {
     pub(super) async fn end_drill(&self) {
         let Some(hold) = self.drill(clock::now()) else { return };
         requests::finish::<Hold>(&self.settings.run_dir);
-        if hold.off != Off::Address
+        if hold.off != DrillTarget::Address
             && let Err(error) = self.k3s.init.start(K3sRole::Server.service()).await
         {
             tracing::warn!(error = %chain(&error), "k3s was not started after a drill");
@@ -45,7 +45,7 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    fn order(real: &Real, off: Off) {
+    fn order(real: &RealWorld, off: DrillTarget) {
         let hold = Hold::begin(off, clock::now(), MINUTE);
         requests::submit_for_this_boot(&real.settings.run_dir, &hold).unwrap();
     }
@@ -54,7 +54,7 @@ mod tests {
     fn the_request_of_a_drill_goes_when_it_is_over() {
         Machine::new(Idle(|_, _| None)).call_engine(async |real, _| {
             let run_dir = &real.settings.run_dir;
-            order(real, Off::K3s);
+            order(real, DrillTarget::K3s);
             for lasts in [true, false] {
                 real.delete_finished_drill();
                 assert_eq!(real.drill(clock::now()).is_some(), lasts);
@@ -66,7 +66,9 @@ mod tests {
 
     #[test]
     fn a_muster_that_ends_starts_k3s_only_if_a_drill_has_stopped_it() {
-        for (off, starts) in [(None, false), (Some(Off::Address), false), (Some(Off::K3s), true)] {
+        for (off, starts) in
+            [(None, false), (Some(DrillTarget::Address), false), (Some(DrillTarget::K3s), true)]
+        {
             let machine = Machine::new(Idle(|_, _| None));
             machine.call_engine(async |real, _| {
                 if let Some(off) = off {

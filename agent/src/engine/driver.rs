@@ -22,7 +22,7 @@ use super::context::{Context, Controls};
 use super::listen::Route;
 use super::requests::RequestFile;
 
-/// A tick calls `read`, `steer`, `supply`, `perform` for each step, and `show`.
+/// A tick calls `read`, `update_sensors`, `supply`, `perform` for each step, and `show`.
 pub(crate) trait Driver: Sized + 'static {
     type Feature: Feature;
     /// The engine reports those that are damaged.
@@ -35,9 +35,9 @@ pub(crate) trait Driver: Sized + 'static {
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Self::Feature;
 
     /// Starts and stops its sensors.
-    fn steer(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
+    fn update_sensors(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
 
-    /// The loop waits for it, so slow work belongs in [`Controls::begin_job`].
+    /// The loop waits for it, so slow work belongs in [`Controls::start_job`].
     async fn perform(
         &mut self,
         step: Admitted<<Self::Feature as Feature>::Step>,
@@ -48,7 +48,7 @@ pub(crate) trait Driver: Sized + 'static {
     // Most drivers need none of the rest.
 
     /// Whether the runner must forget its last attempt at this step: it ends the job, or the pause after a failure.
-    /// The engine asks before `steer`.
+    /// The engine asks before `update_sensors`.
     fn is_obsolete(
         &self,
         _step: &<Self::Feature as Feature>::Step,
@@ -74,7 +74,7 @@ pub(crate) trait Driver: Sized + 'static {
     }
 
     /// k3s is about to stop.
-    async fn step_aside(&self) {}
+    async fn prepare_for_k3s_stop(&self) {}
 
     /// Muster is about to stop. Probes and jobs end by themselves.
     async fn shut_down(&mut self, _is_rebooting: bool) {}
@@ -88,7 +88,7 @@ pub(crate) struct Launch<'a> {
     pub(crate) signer: Arc<Signer>,
 }
 
-/// The kernel's readings that a driver needs for its own.
+/// The core's readings that a driver needs for its own.
 #[derive(Clone, Copy)]
 pub(crate) struct Tick<'a> {
     pub(crate) now: Instant,

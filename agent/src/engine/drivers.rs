@@ -12,7 +12,7 @@ use muster_core::feature::{Feature, FeatureStep, Features};
 use muster_core::status::Status;
 use muster_sys::edge::fs::state::AnyStateFile;
 
-use super::context::{Context, Controls, StepAside};
+use super::context::{Context, Controls, PrepareForK3sStop};
 use super::driver::{Driver, Launch, Supplies, Tick};
 use super::jobs::StepJobs;
 use super::listen::Route;
@@ -104,7 +104,7 @@ impl Drivers {
         features
     }
 
-    pub(super) fn steer(&mut self, seen: &Observed, context: Context<'_>) {
+    pub(super) fn update_sensors(&mut self, seen: &Observed, context: Context<'_>) {
         let attempted = Vec::from_iter(context.retries.attempts().iter().map(|attempt| attempt.step.clone()));
         for step in &attempted {
             if self.running[self.find_place(step)].is_obsolete(step, seen, &context) {
@@ -116,7 +116,7 @@ impl Drivers {
 
         self.supplies = Supplies::default();
         for driver in &mut self.running {
-            driver.steer(seen, &context, &mut self.supplies);
+            driver.update_sensors(seen, &context, &mut self.supplies);
         }
     }
 
@@ -148,9 +148,9 @@ impl Drivers {
         self.running.iter().any(|driver| driver.is_outdated())
     }
 
-    pub(super) async fn step_aside(&self) {
+    pub(super) async fn prepare_for_k3s_stop(&self) {
         for driver in &self.running {
-            driver.step_aside().await;
+            driver.prepare_for_k3s_stop().await;
         }
     }
 
@@ -168,10 +168,10 @@ struct Others<'a> {
 }
 
 #[async_trait(?Send)]
-impl StepAside for Others<'_> {
-    async fn step_aside(&self) {
+impl PrepareForK3sStop for Others<'_> {
+    async fn prepare_for_k3s_stop(&self) {
         for driver in self.before.iter().chain(self.after) {
-            driver.step_aside().await;
+            driver.prepare_for_k3s_stop().await;
         }
     }
 }
@@ -181,7 +181,7 @@ impl StepAside for Others<'_> {
 trait AnyDriver: Any {
     fn is_obsolete(&self, step: &FeatureStep, seen: &Observed, context: &Context<'_>) -> bool;
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>, features: &mut Features);
-    fn steer(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies);
+    fn update_sensors(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies);
     async fn perform(
         &mut self,
         act: &Admitted<Act>,
@@ -191,7 +191,7 @@ trait AnyDriver: Any {
     fn show(&mut self, seen: &Observed, context: &Context<'_>, status: &mut Status);
     fn route(&self, context: &Context<'_>) -> Option<Route>;
     fn is_outdated(&self) -> bool;
-    async fn step_aside(&self);
+    async fn prepare_for_k3s_stop(&self);
     async fn shut_down(&mut self, is_rebooting: bool);
 }
 
@@ -207,9 +207,9 @@ impl<D: Driver> AnyDriver for D {
         *features.get_mut() = Driver::read(self, tick, context).await;
     }
 
-    fn steer(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies) {
+    fn update_sensors(&mut self, seen: &Observed, context: &Context<'_>, supplies: &mut Supplies) {
         if let Some(seen) = seen.view_of() {
-            Driver::steer(self, seen, context);
+            Driver::update_sensors(self, seen, context);
             self.supply(seen, supplies);
         }
     }
@@ -238,8 +238,8 @@ impl<D: Driver> AnyDriver for D {
         Driver::is_outdated(self)
     }
 
-    async fn step_aside(&self) {
-        Driver::step_aside(self).await;
+    async fn prepare_for_k3s_stop(&self) {
+        Driver::prepare_for_k3s_stop(self).await;
     }
 
     async fn shut_down(&mut self, is_rebooting: bool) {

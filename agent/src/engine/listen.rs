@@ -25,10 +25,10 @@ use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use muster_config::HELD_BY_K3S;
 use muster_core::types::{Instant, lock};
-use muster_k3s::backup::exchange::AT_MOST;
+use muster_k3s::backup::exchange::CONNECTION_TIMEOUT;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::serve::{
-    Body, CallerAddress, Handler, HttpServer, PendingResponse, now, response,
+    Body, CallerAddress, Handler, HttpServer, PendingResponse, respond_now, response,
 };
 use tokio::sync::Notify;
 
@@ -44,7 +44,7 @@ pub(crate) type Route = Box<dyn Fn(&Request<Incoming>) -> Option<PendingResponse
 pub(crate) fn route(
     answer: impl Fn(&Request<Incoming>) -> Option<Response<Body>> + Send + Sync + 'static,
 ) -> Route {
-    Box::new(move |request| answer(request).map(now))
+    Box::new(move |request| answer(request).map(respond_now))
 }
 
 /// The listener, and what it tells load balancers.
@@ -78,12 +78,14 @@ impl Listener {
 
         let (ready, refused) = (Arc::clone(&self.ready), Arc::clone(&self.refused));
         let answers: Handler = Arc::new(move |request| {
-            let answer = ready.answer(request).map(now).or_else(|| ready.answer_for_web(request, own));
-            let answer = answer.or_else(|| refuse_caller(request, lock(&refused).as_ref()).map(now));
+            let answer =
+                ready.answer(request).map(respond_now).or_else(|| ready.answer_for_web(request, own));
+            let answer = answer.or_else(|| refuse_caller(request, lock(&refused).as_ref()).map(respond_now));
             let answer = answer.or_else(|| routes.iter().find_map(|route| route(request)));
-            answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
+            answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is no such page\n")))
         });
-        self.server = Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, AT_MOST));
+        self.server =
+            Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, CONNECTION_TIMEOUT));
     }
 
     pub(super) fn refuse(&self, addresses: Option<BTreeSet<IpAddr>>) {

@@ -1,7 +1,7 @@
 //! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of
 //! the engine.
 //!
-//! [`Real`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
+//! [`RealWorld`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
 //! work, and `start` builds it all from the configuration. The features come in through `driver`.
 
 mod act;
@@ -74,7 +74,7 @@ pub(crate) use self::tasks::record_panics;
 /// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
-pub struct Real {
+pub struct RealWorld {
     settings: Settings,
     /// The sources of `settings`.
     loaded: muster_config::Loaded,
@@ -101,7 +101,7 @@ pub struct Real {
     reporter: report::reporter::Reporter,
 }
 
-impl Real {
+impl RealWorld {
     /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
     pub async fn shut_down(mut self) {
         self.end_move().await;
@@ -150,7 +150,7 @@ impl Real {
     }
 }
 
-impl World for Real {
+impl World for RealWorld {
     async fn observe(&mut self) -> Observed {
         let readings = self.read().await;
         self.memory.observe(readings, &self.settings)
@@ -158,8 +158,8 @@ impl World for Real {
 
     fn keep_up(&mut self, seen: &Observed) {
         self.save_facts(seen);
-        self.steer_tasks(seen);
-        self.steer_drivers(seen);
+        self.update_tasks(seen);
+        self.update_drivers(seen);
     }
 
     fn waits(&mut self) -> &mut muster_core::decide::Waits {
@@ -234,14 +234,14 @@ impl World for Real {
         self.peers.gossip.speak(gossips);
     }
 
-    async fn wait(&mut self, at_most: Duration) {
-        let at_most = at_most.max(Duration::from_millis(20));
-        self.k3s.tick = at_most;
+    async fn wait(&mut self, timeout: Duration) {
+        let timeout = timeout.max(Duration::from_millis(20));
+        self.k3s.tick = timeout;
         tokio::select! {
             () = self.wake.notified() => {}
             // A closed channel means that gossip has ended for good; the deadline still wakes the loop.
-            changed = self.peers.view.changed() => if changed.is_err() { tokio::time::sleep(at_most).await },
-            () = tokio::time::sleep(at_most) => {}
+            changed = self.peers.view.changed() => if changed.is_err() { tokio::time::sleep(timeout).await },
+            () = tokio::time::sleep(timeout) => {}
         }
     }
 

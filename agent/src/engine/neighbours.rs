@@ -11,7 +11,7 @@ use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::http::Http;
 use tokio::task::JoinSet;
 
-use super::Real;
+use super::RealWorld;
 use super::tasks::Job;
 
 const ASK_INTERVAL: Duration = Duration::from_secs(5);
@@ -24,8 +24,8 @@ pub(super) struct NeighbourCheck {
     asked_at: Option<Instant>,
 }
 
-impl Real {
-    pub(super) fn steer_neighbour_check(&mut self, seen: &Observed) {
+impl RealWorld {
+    pub(super) fn update_neighbour_check(&mut self, seen: &Observed) {
         let check = &mut self.group.neighbours;
         if !tasks::asks_neighbours(seen, &self.settings) {
             *check = NeighbourCheck::default();
@@ -41,7 +41,7 @@ impl Real {
         }
 
         let mut strangers = self.peers.discovery.list_cloud_addresses();
-        strangers.retain(|address| !seen.hears_from(*address));
+        strangers.retain(|address| !seen.has_peer_at(*address));
         if check.asked_at.is_none() {
             if strangers.is_empty() {
                 return;

@@ -16,10 +16,10 @@ use muster_sys::edge::net::netif;
 
 use super::driver::Tick;
 use super::host::duplicates::same_address;
-use super::{Real, state_files};
+use super::{RealWorld, state_files};
 use crate::engine::requests::{current, reported};
 
-impl Real {
+impl RealWorld {
     pub(super) async fn read(&mut self) -> Readings {
         let now = clock::now();
         let record = lock(&self.ledger).record().clone();

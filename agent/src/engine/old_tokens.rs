@@ -15,7 +15,7 @@ use muster_core::identity::{GroupToken, successor};
 use muster_core::ledger::Record;
 use muster_core::types::{ClusterId, Secret, chain};
 use muster_gossip::GossipKeys;
-use muster_gossip::past::{self, Raw};
+use muster_gossip::past::{self, KeyBytes};
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +81,7 @@ impl OldTokens {
     pub(crate) fn switch_to(&mut self, token: Secret, other: Option<&Secret>) {
         let Some(keys) = &mut self.keys else { return };
         let ring = KeyRing::gossip(&self.name, &GroupToken::Cluster(token.clone()), other);
-        let open: Vec<Raw> = ring.iter().skip(1).map(|key| *key.expose()).collect();
+        let open: Vec<KeyBytes> = ring.iter().skip(1).map(|key| *key.expose()).collect();
         if (&keys.seal, &keys.open) != (ring.sealing().expose(), &open) {
             (keys.seal, keys.open, self.turned) = (*ring.sealing().expose(), open, true);
             self.carried = carried_keys(&self.name, &token);
@@ -121,7 +121,7 @@ impl OldTokens {
             self.written = written.is_ok();
         }
         let retired =
-            |memory: &StoredKeys| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<Raw>>();
+            |memory: &StoredKeys| memory.retired.iter().filter_map(|key| raw(key)).collect::<Vec<KeyBytes>>();
         let (now, changed) = (retired(&memory), memory.retired.len() != keys.retired.len());
         self.memory = Some(memory);
         if !std::mem::take(&mut self.turned) && !changed && now == keys.retired {
@@ -151,10 +151,10 @@ impl OldTokens {
 fn carried_keys(cluster: &str, token: &Secret) -> BTreeSet<String> {
     let key_of =
         |age| hex::encode(KeyRing::gossip(cluster, &GroupToken::Cluster(age), None).sealing().expose());
-    successor::ages(token).into_iter().map(key_of).collect()
+    successor::token_history(token).into_iter().map(key_of).collect()
 }
 
-fn raw(digits: &str) -> Option<Raw> {
+fn raw(digits: &str) -> Option<KeyBytes> {
     hex::decode(digits).ok()?.try_into().ok()
 }
 
@@ -169,8 +169,8 @@ mod tests {
 
     use super::*;
 
-    const OLD: Raw = [1; 32];
-    const NEW: Raw = [2; 32];
+    const OLD: KeyBytes = [1; 32];
+    const NEW: KeyBytes = [2; 32];
 
     fn server(name: &str, seed: u8) -> Claim {
         let certificate = Some(certificate(1));
@@ -201,7 +201,7 @@ mod tests {
         view
     }
 
-    fn begin(state: &std::path::Path, seal: Raw, open: &[Raw]) -> OldTokens {
+    fn begin(state: &std::path::Path, seal: KeyBytes, open: &[KeyBytes]) -> OldTokens {
         OldTokens {
             state_dir: state.to_owned(),
             name: "lab".to_owned(),
@@ -210,7 +210,7 @@ mod tests {
         }
     }
 
-    fn retired(keys: Option<GossipKeys>) -> Option<Vec<Raw>> {
+    fn retired(keys: Option<GossipKeys>) -> Option<Vec<KeyBytes>> {
         keys.map(|keys| keys.retired.clone())
     }
 

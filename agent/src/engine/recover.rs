@@ -27,7 +27,7 @@ use muster_sys::edge::systemd::Init;
 use muster_sys::edge::{clock, fs};
 use tokio::sync::Notify;
 
-use super::Real;
+use super::RealWorld;
 use super::k3s::K3s;
 use super::tasks::Job;
 
@@ -45,9 +45,9 @@ pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
 /// The named machine has the right to restore the cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} restores this cluster, or has done so")]
-pub(super) struct Taken(pub(super) String);
+pub(super) struct RestoreClaimed(pub(super) String);
 
-impl Taken {
+impl RestoreClaimed {
     pub(super) fn by(error: &anyhow::Error) -> Option<String> {
         error.downcast_ref().map(|Self(name)| name.clone())
     }
@@ -108,7 +108,7 @@ impl Reset {
     /// Whether a reset is being prepared.
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
-            self.restorer = result.as_ref().err().and_then(Taken::by);
+            self.restorer = result.as_ref().err().and_then(RestoreClaimed::by);
             if let Some(NeedsRelease(release)) = result.as_ref().err().and_then(|error| error.downcast_ref())
             {
                 self.release = Some(release.clone());
@@ -180,7 +180,7 @@ impl Reset {
     }
 }
 
-impl Real {
+impl RealWorld {
     /// The result is cached, because each file of the log has 64 MB.
     pub(super) async fn read_etcd_log(
         &mut self,

@@ -1,6 +1,6 @@
 //! Planned restarts on this machine: what makes one due, and carrying it out.
 
-use muster_core::decide::change::Wellness;
+use muster_core::decide::change::MachineHealth;
 use muster_core::decide::heal::RestartSeen;
 use muster_core::engine::{Outcome, World};
 use muster_core::gossip::Claim;
@@ -8,9 +8,9 @@ use muster_core::k3s::K3sRole;
 use muster_core::ledger::Record;
 use muster_core::types::Instant;
 
-use super::Real;
+use super::RealWorld;
 
-impl Real {
+impl RealWorld {
     pub(super) fn read_restarts(&mut self, now: Instant, record: &Record) -> RestartSeen {
         let leader = self.vitals(now).etcd.and_then(|etcd| etcd.leader);
         RestartSeen {
@@ -24,7 +24,7 @@ impl Real {
             ready_since: Some(self.k3s.on_disk.1),
             servers: self.settings.servers,
             settings: self.k3s.last_good.read(),
-            wellness: Wellness::default(),
+            health: MachineHealth::default(),
             stalled: Vec::new(),
         }
     }
@@ -34,7 +34,7 @@ impl Real {
         if !self.peers.listener.has_traffic_left() {
             return Ok(Outcome::Begun);
         }
-        self.drivers.step_aside().await;
+        self.drivers.prepare_for_k3s_stop().await;
         self.peers.listener.ready.stopped();
 
         // The next observation may outlast the Lease. The next server must not count on this one's vote meanwhile.

@@ -32,8 +32,8 @@ use muster_k3s::secrets::{encryption, key_file};
 use muster_sys::edge::fs;
 use muster_sys::edge::systemd::InitKind;
 
-use crate::engine::Real;
-use crate::engine::recover::{DamagedBackup, NeedsRelease, Taken, restore_files, start};
+use crate::engine::RealWorld;
+use crate::engine::recover::{DamagedBackup, NeedsRelease, RestoreClaimed, restore_files, start};
 use crate::engine::state_files::RESTORED_RELEASE;
 use crate::revisions::check::Checker;
 use crate::revisions::restored::{apply, read_k3s_settings};
@@ -60,7 +60,7 @@ struct RestoreJob {
     init: InitKind,
 }
 
-impl Real {
+impl RealWorld {
     /// Takes the right to restore in the store, fetches the backup, and has k3s create a cluster from it.
     pub(crate) fn restore(
         &mut self,
@@ -135,7 +135,7 @@ impl Real {
     pub(crate) async fn seal(&mut self, backup: &str, folder: Option<&str>) -> Outcome {
         let store = self.backups.finder.clone().and_then(|finder| finder.store);
         let done = seal(store.as_deref(), folder, self.node.id.as_str()).await;
-        self.reset.restorer = done.as_ref().err().and_then(Taken::by);
+        self.reset.restorer = done.as_ref().err().and_then(RestoreClaimed::by);
         match done {
             Ok(()) => {
                 self.reset.sealed = Some(backup.to_owned());
@@ -150,8 +150,8 @@ impl Real {
 async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
     let Some(folder) = folder else { return Ok(()) };
     match store.context("there is no store")?.seal(folder, node).await? {
-        ClaimResult::Ours | ClaimResult::Untold => Ok(()),
-        ClaimResult::By(other) => bail!(Taken(other.name)),
+        ClaimResult::Ours | ClaimResult::Unknown => Ok(()),
+        ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),
     }
 }
 
@@ -189,12 +189,12 @@ impl RestoreJob {
         let store = self.finder.store.as_ref().context("there is no store")?;
         match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Ours => Ok(()),
-            ClaimResult::Untold if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
-            ClaimResult::Untold => bail!(
+            ClaimResult::Unknown if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
+            ClaimResult::Unknown => bail!(
                 "this store cannot tell whether another machine does the same. Run muster recover --from \
                  latest instead"
             ),
-            ClaimResult::By(other) => bail!(Taken(other.name)),
+            ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),
         }
     }
 

@@ -14,9 +14,9 @@ use muster_k3s::secrets::{encryption, key_file};
 use muster_k3s::supervisor::SupervisorApi;
 use muster_sys::edge::clock;
 
-use crate::engine::Real;
+use crate::engine::RealWorld;
 
-impl Real {
+impl RealWorld {
     /// Takes up an edit of the operator's `config.yaml`.
     pub(super) fn follow_k3s_file(&mut self) {
         if !self.loaded.set_k3s_file(own::read_users_file(&self.k3s.paths)) {

@@ -23,7 +23,7 @@ use muster_sys::edge::http::Http;
 use muster_sys::edge::systemd::{Init, InitKind};
 use tokio::sync::watch;
 
-use super::Real;
+use super::RealWorld;
 use super::tasks::{Output, Sensor};
 
 /// The pause after a failure that a mirror or a person may end.
@@ -47,9 +47,9 @@ pub(super) struct SettingsCheck {
     http: Arc<Http>,
 }
 
-impl Real {
+impl RealWorld {
     /// A check that has begun keeps running, so that it removes its sandbox.
-    pub(super) fn steer_settings_check(&mut self, seen: &Observed) {
+    pub(super) fn update_settings_check(&mut self, seen: &Observed) {
         let Some(certificate) = &seen.record.certificate else { return };
         if !seen.record.is_member() || seen.k3s.ready != Known::Yes(true) {
             return;

@@ -1,4 +1,4 @@
-//! Builds [`Real`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
+//! Builds [`RealWorld`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
 //! nothing half-done, so the caller can retry.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
@@ -16,7 +16,7 @@ use muster_core::gossip::Signer;
 use muster_core::identity::keys::ClusterKeys;
 use muster_core::identity::successor;
 use muster_core::k3s::ConfigFile;
-use muster_core::k3s::trouble::Trouble;
+use muster_core::k3s::fault::K3sFault;
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{Known, Rule, Unread, Why, chain, lock};
 use muster_discovery::{Discovery, DiscoveryInputs, GroupSize, SourceInputs};
@@ -53,25 +53,25 @@ use super::report::reporter::Reporter;
 use super::report::status_endpoint::StatusEndpoint;
 use super::store_search::BackupStore;
 use super::tasks::Job;
-use super::{Real, SharedLedger, host, requests};
+use super::{RealWorld, SharedLedger, host, requests};
 use crate::adopt::settings::ADDRESSES;
 
 /// Opens the ledger, and starts gossip and the background work.
 ///
 /// # Errors
 /// The first failure. Everything opened before it is closed again.
-pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<Real, Why> {
+pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<RealWorld, Why> {
     let settings = &loaded.settings;
     // k3s's file has the name and the address that a member must keep.
     if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
         && saved_record(settings).is_some_and(|record| record.is_member())
     {
-        return Err(Trouble::Unreadable(unread).why());
+        return Err(K3sFault::Unreadable(unread).why());
     }
     let kept = kept_name(settings);
     if kept.is_none() && settings.node_name.is_none() {
         let is_member = saved_record(settings).is_some_and(|record| record.is_member());
-        hides_name(&Paths::of(settings), is_member).map_err(|unread| Trouble::Unreadable(unread).why())?;
+        hides_name(&Paths::of(settings), is_member).map_err(|unread| K3sFault::Unreadable(unread).why())?;
     }
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
     // Names may take seconds to resolve.
@@ -124,7 +124,7 @@ pub(super) async fn assemble(
     flags: &Flags,
     list: &DriverList,
     Place { name, chosen, peers, init, network }: Place,
-) -> Result<(Real, Vec<Route>), Why> {
+) -> Result<(RealWorld, Vec<Route>), Why> {
     let (settings, address) = (&loaded.settings, chosen.ip);
     let ledger = open_ledger(settings)?;
     let id = ledger.key().id().clone();
@@ -132,8 +132,8 @@ pub(super) async fn assemble(
     let launch = Launch { loaded, env: Env::of_process(), flags, signer: Arc::new(signer(&ledger)?) };
     let ledger: SharedLedger = Arc::new(Mutex::new(ledger));
 
-    let speaks = gossips_at_start(settings, address, lock(&ledger).record());
-    let gossip = start_gossip(settings, speaks, address, network, gossip_signer, &ledger).await?;
+    let gossips = gossips_at_start(settings, address, lock(&ledger).record());
+    let gossip = start_gossip(settings, gossips, address, network, gossip_signer, &ledger).await?;
     // The listening time starts here, however long the rest takes.
     let started = clock::now();
     let view = gossip.view();
@@ -147,7 +147,7 @@ pub(super) async fn assemble(
     let host = host::Host::new(view.clone(), &wake);
     let group = super::group::Group::new(settings, &id, &wake);
     let status_endpoint = StatusEndpoint::new(settings);
-    let mut real = Real {
+    let mut real = RealWorld {
         settings: settings.clone(),
         loaded: loaded.clone(),
         node: Node { id, name, address, second: chosen.second, peers },
@@ -191,7 +191,7 @@ pub(super) async fn assemble(
     Ok((real, routes))
 }
 
-fn list_own_routes(real: &Real, status: Arc<StatusEndpoint>) -> Vec<Route> {
+fn list_own_routes(real: &RealWorld, status: Arc<StatusEndpoint>) -> Vec<Route> {
     let (arrival, share) = (real.group.probe.clone(), Arc::clone(&real.k3s.share));
     vec![
         route(move |request| arrival.answer(request)),
@@ -236,7 +236,7 @@ pub fn node_address(settings: &Settings) -> Result<netif::Choice, AddressError> 
     choose_address(settings, &peers_at(settings), false)
 }
 
-impl Real {
+impl RealWorld {
     /// Whether the agent must restart with another address, as when a private network or a VPN comes up late.
     /// A machine that is in a cluster, or is creating one, keeps its address for as long as it has it.
     pub(super) fn has_better_address(&self, record: &Record) -> bool {
@@ -254,7 +254,7 @@ pub(super) fn choose_address(
     let kept = kept_address(settings);
     let for_k3s = for_k3s(settings).map(|file| addresses(&file)).unwrap_or_default();
     let founders: Vec<IpAddr> = settings.listed_founders.iter().copied().collect();
-    let wish = netif::AddressSettings {
+    let wanted = netif::AddressSettings {
         ips: &settings.node_ips,
         interface: settings.interface.as_deref(),
         kept: &kept,
@@ -266,7 +266,7 @@ pub(super) fn choose_address(
         both: settings.k3s.cluster_cidr.contains(','),
         floating: settings.floating_address,
     };
-    netif::node_address(wish, peers, booting)
+    netif::node_address(wanted, peers, booting)
 }
 
 /// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member
@@ -356,7 +356,7 @@ fn peers_at(settings: &Settings) -> netif::PeerHints {
 }
 
 /// Resolves names, with a common timeout.
-fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
+fn resolved(names: &[(String, u16)], timeout: Duration) -> Vec<SocketAddr> {
     let (found, answers) = std::sync::mpsc::channel();
     for name in names {
         let (name, found) = (name.clone(), found.clone());
@@ -366,7 +366,7 @@ fn resolved(names: &[(String, u16)], within: Duration) -> Vec<SocketAddr> {
         });
     }
     drop(found);
-    let end = clock::now() + within;
+    let end = clock::now() + timeout;
     let mut all = Vec::new();
     while let Ok(some) = answers.recv_timeout(end - clock::now()) {
         all.extend(some);
@@ -430,7 +430,7 @@ fn signer(ledger: &Ledger) -> Result<Signer, Why> {
 
 async fn start_gossip(
     settings: &Settings,
-    speaks: bool,
+    gossips: bool,
     address: IpAddr,
     network: Arc<dyn Network>,
     signer: Signer,
@@ -450,7 +450,7 @@ async fn start_gossip(
         advertise: SocketAddr::new(address, settings.gossip_port),
         keys: gossip_keys(settings),
         directory: directory_keys(settings),
-        speaks,
+        gossips,
         signer,
         interval: Duration::from_millis(settings.timing.gossip_interval_ms),
         network,

@@ -39,7 +39,7 @@ impl BackupStore {
         Self { finder, unfit, search: Probe::new(wake) }
     }
 
-    pub(super) fn steer_search(&mut self, seen: &Observed, settings: &Settings) {
+    pub(super) fn update_search(&mut self, seen: &Observed, settings: &Settings) {
         let Some(store) = self.finder.as_ref().and_then(|finder| finder.store.as_ref()) else { return };
         self.search.run_if(tasks::searches_store(seen, settings), || Search {
             store: Arc::clone(store),

@@ -11,14 +11,14 @@ use muster_kube::workloads;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 
-use crate::engine::Real;
+use crate::engine::RealWorld;
 use crate::engine::heal::survey::Surveyor;
 
 /// The file in the state directory with the workloads that ran at the last check outside a trial. It is read
 /// at every check, because an operator may delete it.
 pub(crate) const WORKING: StateFile<BTreeSet<String>> = StateFile::json("k3s-working.json", LEARNED_AGAIN);
 
-impl Real {
+impl RealWorld {
     pub(crate) fn read_trial(&mut self) -> TrialReading {
         let node = self.k3s.facts().and_then(|facts| facts.live.yes()?.node.yes());
         let working = || WORKING.read(&self.settings.state_dir);
@@ -28,7 +28,7 @@ impl Real {
         TrialReading { kubelet: node.and_then(|node| node.version.clone()), check, untried, settings_version }
     }
 
-    pub(crate) fn steer_trial(&mut self, seen: &Observed) {
+    pub(crate) fn update_trial(&mut self, seen: &Observed) {
         if let Some(working) = self.memory.unsaved_workloads.take()
             && let Err(error) = WORKING.replace(&self.settings.state_dir, &working)
         {

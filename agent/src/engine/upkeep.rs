@@ -6,12 +6,12 @@ use muster_core::decide::{Observed, bar, is_used_by_most, tasks};
 use muster_core::types::chain;
 use muster_k3s::service::permit;
 
-use super::Real;
+use super::RealWorld;
 use super::heal::survey::Questions;
 use super::report::vitals::Vitals;
 use crate::engine::requests;
 
-impl Real {
+impl RealWorld {
     pub(super) fn save_facts(&mut self, seen: &Observed) {
         self.k3s.save_permanent();
         self.k3s.save_release();
@@ -45,7 +45,7 @@ impl Real {
     }
 
     /// Starts and stops the background tasks, and tells them what they need to know.
-    pub(super) fn steer_tasks(&mut self, seen: &Observed) {
+    pub(super) fn update_tasks(&mut self, seen: &Observed) {
         let (surveyor, surveys, members) = (self.surveyor(), tasks::surveys(seen), seen.own_members());
         let questions = Questions {
             ask: members.iter().filter_map(|member| member.address).collect(),
@@ -68,19 +68,19 @@ impl Real {
             self.survey.forget_drain(&self.node.name);
         }
         self.host.run_probes(&self.settings);
-        self.backups.steer_search(seen, &self.settings);
-        self.steer_trial(seen);
+        self.backups.update_search(seen, &self.settings);
+        self.update_trial(seen);
         self.k3s.check_files(seen.now, &seen.record);
-        self.steer_settings_check(seen);
-        self.steer_neighbour_check(seen);
+        self.update_settings_check(seen);
+        self.update_neighbour_check(seen);
         self.k3s.follow_suppliers(seen, &self.settings);
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
     }
 
-    /// Lets the drivers steer their own tasks, and takes what they supply.
-    pub(super) fn steer_drivers(&mut self, seen: &Observed) {
+    /// Lets the drivers start and stop their sensors, and takes what they supply.
+    pub(super) fn update_drivers(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
-        drivers.steer(seen, context);
+        drivers.update_sensors(seen, context);
 
         let supplies = &mut self.drivers.supplies;
         self.k3s.use_passwords(supplies.passwords.as_deref());

@@ -8,7 +8,7 @@ use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::types::Instant;
-use muster_features::add_ons::{AddOnStep, AddOns, Mandate, Spreader, find_mandate};
+use muster_features::add_ons::{AddOnStep, AddOns, Preconditions, Spreader, find_preconditions};
 use muster_kube::add_ons::AddOnObjects;
 use muster_sys::edge::clock;
 use tokio::sync::watch;
@@ -33,7 +33,7 @@ const NO_ADMIN: &str = "there is no admin certificate";
 pub(super) struct AddOnDriver {
     probe: Probe<AddOnSensor>,
     pace: watch::Sender<Pace>,
-    mandate: Option<Mandate>,
+    mandate: Option<Preconditions>,
     spreader: Spreader,
     /// The objects from which this tick's steps follow.
     found: Option<Arc<AddOnObjects>>,
@@ -75,8 +75,8 @@ impl Driver for AddOnDriver {
         AddOns { cluster, spreader: self.spreader.clone() }
     }
 
-    fn steer(&mut self, seen: View<'_, AddOns>, context: &Context<'_>) {
-        let before = std::mem::replace(&mut self.mandate, find_mandate(seen, context.settings));
+    fn update_sensors(&mut self, seen: View<'_, AddOns>, context: &Context<'_>) {
+        let before = std::mem::replace(&mut self.mandate, find_preconditions(seen, context.settings));
         let Some(mandate) = &self.mandate else {
             self.spreader = Spreader::default();
             return self.probe.stop();

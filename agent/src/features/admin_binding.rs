@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
 use muster_core::feature::View;
-use muster_features::admin_binding::{AdminBinding, BindingStep, Bound, is_tended_here};
+use muster_features::admin_binding::{AdminBinding, BindingStep, Bound, is_managed_here};
 use muster_kube::KubeReader;
 
 use crate::engine::client::Reader;
@@ -54,8 +54,8 @@ impl Driver for BindingDriver {
         AdminBinding { token, bound: self.watch.get(tick.now) }
     }
 
-    fn steer(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
-        self.watch.run_if(is_tended_here(seen), || Watch(context.reader()));
+    fn update_sensors(&mut self, seen: View<'_, AdminBinding>, context: &Context<'_>) {
+        self.watch.run_if(is_managed_here(seen), || Watch(context.reader()));
     }
 
     async fn perform(
@@ -76,7 +76,7 @@ impl Driver for BindingDriver {
             read_bound(&api).await
         };
 
-        Ok(controls.begin_job(work, |driver: &mut Self, bound| driver.watch.output.publish(bound)))
+        Ok(controls.start_job(work, |driver: &mut Self, bound| driver.watch.output.publish(bound)))
     }
 
     fn supply(&self, seen: View<'_, AdminBinding>, supplies: &mut Supplies) {

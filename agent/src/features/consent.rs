@@ -27,7 +27,7 @@ impl Driver for ConsentDriver {
         Consents { given: self.given.clone() }
     }
 
-    fn steer(&mut self, seen: View<'_, Consents>, _: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Consents>, _: &Context<'_>) {
         // The group may wait for the same consent again, after a stay in its warm pool.
         if seen.discovery.group.due_consent.is_none() {
             self.given = None;
@@ -42,7 +42,7 @@ impl Driver for ConsentDriver {
     ) -> anyhow::Result<Outcome> {
         let clouds = Cloud::all(controls.settings, controls.settings.gossip_port);
         let job = send(step.into_inner().0, clouds);
-        Ok(controls.begin_job(job, |driver: &mut Self, given| driver.given = Some(given)))
+        Ok(controls.start_job(job, |driver: &mut Self, given| driver.given = Some(given)))
     }
 }
 

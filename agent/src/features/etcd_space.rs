@@ -120,7 +120,7 @@ impl Driver for SpaceDriver {
         self.seen.clone()
     }
 
-    fn steer(&mut self, seen: View<'_, EtcdSpace>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, EtcdSpace>, context: &Context<'_>) {
         let sensor = || SpaceSensor { reader: context.reader(), quota: 0, quota_due: Instant::ZERO };
         self.probe.run_if(is_watched(seen), sensor);
     }
@@ -137,7 +137,7 @@ impl Driver for SpaceDriver {
         controls.wake.notify_one();
 
         let work = run_step(step, controls.reader(), usage.quota);
-        Ok(controls.begin_job(work, Self::keep_result))
+        Ok(controls.start_job(work, Self::keep_result))
     }
 
     fn show(&mut self, seen: View<'_, EtcdSpace>, _: &Context<'_>, status: &mut Status) {

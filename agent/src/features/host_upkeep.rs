@@ -68,7 +68,7 @@ impl Driver for UpkeepDriver {
         HostUpkeep { changed, lacks_host_ports: self.ports.get(tick.now) }
     }
 
-    fn steer(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, HostUpkeep>, context: &Context<'_>) {
         self.ports.run_if(is_watched(seen), || HostPortCheck { paths: context.k3s().paths.clone(), turn: 0 });
 
         let Some(wanted) = context.host_profile() else { return self.check.stop() };
@@ -85,10 +85,10 @@ impl Driver for UpkeepDriver {
         if *step.get() == CorrectHost::HostPorts {
             let paths = controls.k3s().paths.clone();
             let work = async move { host_ports::restore_all(&paths.root, &paths.data_dir).await };
-            return Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
+            return Ok(controls.start_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
         }
 
-        // The kernel is preparing the host again.
+        // The core is preparing the host again.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
         let resting = self.upkeep.resting(seen.now);
         let mut machine = LocalMachine::live(&controls.settings.state_dir);
@@ -98,7 +98,7 @@ impl Driver for UpkeepDriver {
                 .await
                 .context("the settings of this host were not corrected")
         };
-        Ok(controls.begin_job(work, Self::keep_result))
+        Ok(controls.start_job(work, Self::keep_result))
     }
 
     fn supply(&self, _: View<'_, HostUpkeep>, supplies: &mut Supplies) {

@@ -62,8 +62,8 @@ impl Driver for LeftoverDriver {
         Leftovers { found: self.search.get(tick.now), is_tested }
     }
 
-    fn steer(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {
-        self.search.run_if(seen.tends_objects(), || Search { reader: context.reader() });
+    fn update_sensors(&mut self, seen: View<'_, Leftovers>, context: &Context<'_>) {
+        self.search.run_if(seen.manages_objects(), || Search { reader: context.reader() });
     }
 
     async fn perform(
@@ -79,7 +79,7 @@ impl Driver for LeftoverDriver {
             Ok(leftover)
         };
 
-        Ok(controls.begin_job(removal, |driver: &mut Self, removed: Leftover| {
+        Ok(controls.start_job(removal, |driver: &mut Self, removed: Leftover| {
             driver.search.output.amend(|found| found.retain(|other| *other != removed));
         }))
     }

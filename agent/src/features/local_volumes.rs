@@ -46,7 +46,7 @@ impl Driver for VolumeDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, LocalVolumes>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, LocalVolumes>, context: &Context<'_>) {
         let is_urgent = local_volumes::is_urgent(seen);
         // A new volume must be tied to its instance before another one takes the name.
         let silent =
@@ -56,7 +56,7 @@ impl Driver for VolumeDriver {
             .send_if_modified(|last| std::mem::replace(last, is_urgent) != is_urgent || has_lost_one);
 
         let lister = || Lister { reader: context.reader(), is_urgent: self.is_urgent.subscribe() };
-        self.probe.run_if(seen.kernel.serves(), lister);
+        self.probe.run_if(seen.core.serves(), lister);
     }
 
     async fn perform(

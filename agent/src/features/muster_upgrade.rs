@@ -163,7 +163,7 @@ impl MusterDriver {
             from: from.collect(),
         };
         let work = async { Ok(download.run(release).await) };
-        controls.begin_job(work, |driver: &mut Self, result| driver.fetched = Some(result))
+        controls.start_job(work, |driver: &mut Self, result| driver.fetched = Some(result))
     }
 
     fn try_muster(&mut self, context: &Context<'_>) -> Outcome {

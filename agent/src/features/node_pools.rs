@@ -97,11 +97,11 @@ impl Driver for PoolDriver {
         facts
     }
 
-    fn steer(&mut self, seen: View<'_, NodePools>, context: &Context<'_>) {
-        if seen.tends_objects() {
+    fn update_sensors(&mut self, seen: View<'_, NodePools>, context: &Context<'_>) {
+        if seen.manages_objects() {
             let mut zones: BTreeMap<String, String> =
-                seen.live_in_own().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
-            zones.insert(seen.node.name.to_string(), seen.kernel.zone(context.settings).to_owned());
+                seen.live_members().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
+            zones.insert(seen.node.name.to_string(), seen.core.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
             let last = self.wanted.send_replace(Wanted {
                 pools: context.settings.pools.clone(),
@@ -113,7 +113,7 @@ impl Driver for PoolDriver {
                 self.search.stop();
             }
         }
-        self.search.run_if(seen.tends_objects(), || Search {
+        self.search.run_if(seen.manages_objects(), || Search {
             reader: context.reader(),
             wanted: self.wanted.subscribe(),
         });
@@ -142,7 +142,7 @@ impl Driver for PoolDriver {
         };
 
         // The search starts again at once.
-        Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.search.stop()))
+        Ok(controls.start_job(work, |driver: &mut Self, ()| driver.search.stop()))
     }
 }
 

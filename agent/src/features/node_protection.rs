@@ -62,7 +62,7 @@ impl Driver for ProtectionDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, NodeProtection>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, NodeProtection>, context: &Context<'_>) {
         self.check.run_if(keeps_policy(seen), || PolicyCheck {
             reader: context.reader(),
             node: context.node.name.clone(),
@@ -81,7 +81,7 @@ impl Driver for ProtectionDriver {
         let work = async move { writer.kube().required(NO_ADMIN)?.protect_nodes(&node).await };
 
         // The check starts again at once.
-        Ok(controls.begin_job(work, |driver: &mut Self, ()| driver.check.stop()))
+        Ok(controls.start_job(work, |driver: &mut Self, ()| driver.check.stop()))
     }
 }
 

@@ -89,7 +89,7 @@ impl Driver for RemovalDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, RemovedMachines>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, RemovedMachines>, context: &Context<'_>) {
         self.watch.run_if(seen.record.is_member_server(), || Watch(context.reader()));
     }
 
@@ -115,7 +115,7 @@ impl Driver for RemovalDriver {
             api.write_removals(&listed, &machines).await?;
             Ok(api.read_removals().await?)
         };
-        Ok(controls.begin_job(work, |driver: &mut Self, listed| driver.watch.output.publish(Some(listed))))
+        Ok(controls.start_job(work, |driver: &mut Self, listed| driver.watch.output.publish(Some(listed))))
     }
 
     fn supply(&self, seen: View<'_, RemovedMachines>, supplies: &mut Supplies) {

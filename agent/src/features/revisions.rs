@@ -266,7 +266,7 @@ impl RevisionDriver {
         let request = async move {
             exchange.fetch(&http, from).await.context("the cluster's settings were not fetched")
         };
-        controls.begin_job(request, |driver: &mut Self, copy| driver.fetched = Some(copy))
+        controls.start_job(request, |driver: &mut Self, copy| driver.fetched = Some(copy))
     }
 
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {

@@ -55,7 +55,7 @@ impl Driver for StrandedPodDriver {
         StrandedPods { addresses, restarts: self.restarts, failure, unread }
     }
 
-    fn steer(&mut self, _: View<'_, StrandedPods>, context: &Context<'_>) {
+    fn update_sensors(&mut self, _: View<'_, StrandedPods>, context: &Context<'_>) {
         self.check.run_if(context.k3s().is_in_service(), || AddressCheck {
             root: context.k3s().paths.root.clone(),
         });
@@ -70,7 +70,7 @@ impl Driver for StrandedPodDriver {
         let paths = controls.k3s().paths.clone();
         self.restarts += 1;
         let restart = async move { restart_all(&paths.root, &paths.data_dir).await };
-        Ok(controls.begin_job(restart, |_: &mut Self, ()| {}))
+        Ok(controls.start_job(restart, |_: &mut Self, ()| {}))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::engine::report::events::CONDITION;
 
 const NO_HEALING: &str = "`healing.mode = \"off\"`";
 
-/// The writes of the kernel and the commands, then those of each feature.
+/// The writes of the core and the commands, then those of each feature.
 pub fn list_writes() -> Vec<&'static Write> {
     WRITES.iter().chain(muster_features::list().writes()).collect()
 }

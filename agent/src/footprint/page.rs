@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use muster_core::footprint::{Field, Purpose, Request};
 use muster_sys::edge::fs;
-use muster_sys::manual::{sources, stands};
+use muster_sys::manual::{assert_section, sources};
 
 use super::api::list_writes;
 use super::host;
@@ -50,9 +50,9 @@ fn render_api_table() -> String {
 
 #[test]
 fn the_page_holds_the_generated_tables() {
-    stands("footprint.md", "api", &render_api_table());
-    stands("footprint.md", "machine", &render_table(host::list_changes_of_a_machine()));
-    stands("footprint.md", "elsewhere", &render_table(host::list_other_changes()));
+    assert_section("footprint.md", "api", &render_api_table());
+    assert_section("footprint.md", "machine", &render_table(host::list_changes_of_a_machine()));
+    assert_section("footprint.md", "elsewhere", &render_table(host::list_other_changes()));
 }
 
 /// The lab sees only the writes that a scenario causes.

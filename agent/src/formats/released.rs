@@ -165,7 +165,10 @@ fn a_released_host_journal_still_undoes_what_was_done() {
 
     for (release, entries) in [(SEVENTH, 5), (EIGHTH, 5), (NINTH, 3)] {
         let journal = muster_host::Journal::parse(&sample(release, "host-journal.jsonl")).unwrap();
-        assert_eq!((journal.entries().count(), journal.newer(), journal.is_unsettled()), (entries, 0, false));
+        assert_eq!(
+            (journal.entries().count(), journal.newer(), journal.has_unfinished_work()),
+            (entries, 0, false)
+        );
     }
 }
 
@@ -193,7 +196,7 @@ fn undoes(text: &str) {
             "/etc/sysctl.d/90-muster.conf"
         ]
     );
-    assert!(!journal.is_unsettled() && journal.next() == 4 && journal.newer() == 0);
+    assert!(!journal.has_unfinished_work() && journal.next() == 4 && journal.newer() == 0);
     let again = muster_host::Journal::parse(&journal.rewritten().unwrap()).unwrap();
     assert!(again.entries().eq(journal.entries()));
 }

@@ -127,7 +127,7 @@ impl Checker<'_> {
         let Some(occupant) = find_occupant(settings, node) else { return Ok(()) };
 
         let own_ca = record.certificate.as_ref().map(|certificate| &certificate.ca_hash);
-        let (by, _) = address_in_use(floating, occupant.card);
+        let (by, _) = address_in_use(floating, occupant.mac);
         ensure!(occupant.ca_hash.as_ref() == own_ca, "{by}. A floating address must be free");
         Ok(())
     }

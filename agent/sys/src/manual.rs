@@ -6,7 +6,7 @@ use crate::edge::fs;
 
 /// Checks that the page has this text between the marks of this name. With `MUSTER_BLESS` set it is written
 /// there.
-pub fn stands(page: &str, name: &str, wanted: &str) {
+pub fn assert_section(page: &str, name: &str, wanted: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
     let text = fs::read_text(&path).unwrap().unwrap_or_default();
     let open = format!("<!-- {name}: begin (generated) -->\n");

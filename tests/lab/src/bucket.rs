@@ -852,13 +852,13 @@ mod tests {
             let claim =
                 async |node: &str| store.claim("0011", &one(node), &BTreeSet::new(), None).await.unwrap();
             for _ in 0..2 {
-                assert_eq!(claim("a").await, ClaimResult::Untold, "{mood:?}");
+                assert_eq!(claim("a").await, ClaimResult::Unknown, "{mood:?}");
             }
             store.claim_for_operator("0011", &one("a")).await.unwrap();
             assert_eq!(claim("b").await, ClaimResult::By(one("a")), "{mood:?}: its mark is left alone");
             assert!(matches!(
                 store.seal("0011", "a").await.unwrap(),
-                ClaimResult::Ours | ClaimResult::Untold
+                ClaimResult::Ours | ClaimResult::Unknown
             ));
             assert!(store.restorer("0011").await.unwrap().unwrap().sealed, "{mood:?}");
         }
@@ -872,8 +872,8 @@ mod tests {
         let heard = BTreeSet::from(["a".to_owned()]);
 
         assert_eq!(store.claim("0011", &restorer("a", 1), &heard, None).await.unwrap(), ClaimResult::Ours);
-        assert_eq!(store.claim("0011", &restorer("b", 2), &heard, None).await.unwrap(), ClaimResult::Untold);
-        assert_eq!(store.seal("0011", "a").await.unwrap(), ClaimResult::Untold);
+        assert_eq!(store.claim("0011", &restorer("b", 2), &heard, None).await.unwrap(), ClaimResult::Unknown);
+        assert_eq!(store.seal("0011", "a").await.unwrap(), ClaimResult::Unknown);
         assert!(store.restorer("0011").await.unwrap().unwrap().sealed);
     }
 

@@ -72,7 +72,7 @@ impl Member {
             listen: SocketAddr::new(address, GOSSIP),
             advertise: SocketAddr::new(address, GOSSIP),
             directory,
-            speaks: true,
+            gossips: true,
             keys,
             signer,
             interval: Duration::from_secs(1),

@@ -179,7 +179,7 @@ fn ask(model: &Founding, who: u8, node: &Node, view: &[Sight], answers: &Answers
         settled_for: Duration::from_secs(1_000_000),
         settle: Duration::ZERO,
         nominee_watched_for: Duration::from_secs(1_000_000),
-        patience: Duration::from_secs(1),
+        nominee_timeout: Duration::from_secs(1),
         may_retry: true,
         permission: if node.struck && model.control != Control::NoDoor { closed() } else { Permission::Open },
         is_unbounded: false,

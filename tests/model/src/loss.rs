@@ -18,7 +18,7 @@ use muster_core::engine::{OwnFacts, build_claim};
 use muster_core::founding::testing::certificate;
 use muster_core::gossip::{Peer, Role};
 use muster_core::ledger::{Data, Record, RecoveryStep, Remembered};
-use muster_core::types::{Fate, Instance, Known, LogEnd};
+use muster_core::types::{Instance, InstanceStatus, Known, LogEnd};
 use stateright::{Model, Property};
 
 use crate::models::{OVER, Result, is_over};
@@ -211,7 +211,10 @@ impl Loss {
             if view & (1 << other) != 0 {
                 Arc::make_mut(&mut seen.peers).peers.insert(id(other), state.as_peer(other)?);
             } else if state.ledgers[other].is_none() || self.defect == Some(Defect::SilenceIsProof) {
-                Arc::make_mut(&mut seen.heal).instances.fates.insert(instance(other), Fate::Terminated);
+                Arc::make_mut(&mut seen.heal)
+                    .instances
+                    .fates
+                    .insert(instance(other), InstanceStatus::Terminated);
             }
         }
 

@@ -351,7 +351,7 @@ impl State {
             shared: Arc::clone(shared),
             watch: Watch {
                 hung_since: None,
-                useless_since: None,
+                not_serving_since: None,
                 loaded_at: None,
                 stalled_since: None,
                 failed_joins: 0,
@@ -466,7 +466,7 @@ impl State {
                 Some(K3sWanted::InCluster { server: Some(server), .. }) => Known::Yes(*server),
                 _ => Known::Absent,
             },
-            trouble: Vec::new(),
+            faults: Vec::new(),
         }
     }
 

@@ -50,7 +50,7 @@ pub struct Floating {
     inbox: Vec<Heard>,
     /// The time of the next round.
     pub next: Option<Instant>,
-    /// When the address expires on the card. The kernel keeps it there even if the agent dies.
+    /// When the address expires on the interface. The kernel keeps it there even if the agent dies.
     held: Instant,
     /// When the last frame for this machine was lost, or when it began to listen.
     missed: Instant,
@@ -65,7 +65,7 @@ impl Floating {
     }
 }
 
-fn card(number: u8) -> MacAddress {
+fn mac(number: u8) -> MacAddress {
     [2, 0, 0, 0, 0, number]
 }
 
@@ -89,8 +89,8 @@ impl World {
 
         Some(AddressSeen {
             works: takes_part || floating.held > self.now,
-            card: takes_part.then(|| card(number)),
-            holder: floating.election.as_ref().and_then(|election| election.holder()?.card()),
+            mac: takes_part.then(|| mac(number)),
+            holder: floating.election.as_ref().and_then(|election| election.holder()?.mac()),
         })
     }
 
@@ -124,14 +124,14 @@ impl World {
             self.run_election(number);
             *self.floating(number) = std::mem::take(self.floating(number)).restart();
         } else if floating.election.is_none() {
-            let own = Identity { node: [10, 0, 0, number].into(), card: card(number), is_delegated: false };
+            let own = Identity { node: [10, 0, 0, number].into(), mac: mac(number), is_delegated: false };
             floating.election = Some(Election::new(clock, own, floating.held > now));
             (floating.next, floating.missed) = (Some(now), now);
         }
     }
 
     /// Offers the address to the others, before k3s stops.
-    pub fn step_aside(&mut self, number: u8) {
+    pub fn prepare_for_k3s_stop(&mut self, number: u8) {
         self.floating(number).conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false);
         self.run_election(number);
     }
@@ -219,7 +219,7 @@ impl World {
             };
             answers.push(Heard::Router(ROUTER));
             answers.extend((self.switch == Switch::Proxies).then_some(Heard::InUse(ROUTER)));
-            answers.extend(named.filter(|holder| *holder != from).map(card).map(Heard::InUse));
+            answers.extend(named.filter(|holder| *holder != from).map(mac).map(Heard::InUse));
         }
         if output.check.is_some() {
             let answer = if self.find_answering(from).is_some() { Answer::Given } else { Answer::Missing };
@@ -240,7 +240,7 @@ impl World {
         }
         if self.switch != Switch::Suppresses {
             for to in self.list_other_ports(from).filter(|to| *to != holder) {
-                self.deliver_frame(from, to, Heard::InUse(card(holder)), true);
+                self.deliver_frame(from, to, Heard::InUse(mac(holder)), true);
             }
         }
     }

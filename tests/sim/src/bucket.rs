@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::backup::{
-    BackupInfo, DataVersion, FolderSeen, Heartbeat, RestoreTerms, Roster, Standing, StoreContents, made_at,
+    BackupInfo, DataVersion, FolderRole, FolderSeen, Heartbeat, RestoreTerms, Roster, StoreContents, made_at,
     next_sequence,
 };
 use muster_core::config::StoreSettings;
@@ -107,8 +107,8 @@ impl World {
         let record = self.machine(number).record.clone();
         let folder = self.store_of(number)?.folder;
         let recovery = recovery_number(record.recovery.as_ref());
-        if let Standing::Copy { .. } =
-            self.read_folder(&folder).find_standing(record.certificate.as_ref()?, recovery)
+        if let FolderRole::Copy { .. } =
+            self.read_folder(&folder).find_role(record.certificate.as_ref()?, recovery)
         {
             return None;
         }
@@ -230,7 +230,7 @@ impl World {
         }
 
         let folder = self.read_folder(&store.folder);
-        if folder.find_standing(own, roster.recovery) == Standing::Owner {
+        if folder.find_role(own, roster.recovery) == FolderRole::Owner {
             let mut roster = folder.complete_roster(roster, own);
             roster.rewind.take_if(|_| self.control == Control::RewindUnrecorded);
             roster.is_paused &= self.control != Control::PauseUnrecorded;

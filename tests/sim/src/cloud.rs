@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use muster_core::decide::heal::{Census, instances_to_look_up};
 use muster_core::decide::{Observed, Readings};
-use muster_core::types::{Fate, Instance, InstancesSeen, Instant};
+use muster_core::types::{Instance, InstanceStatus, InstancesSeen, Instant};
 
 use crate::bucket::Bucket;
 use crate::control::Control;
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    fn find_fate(&mut self, asker: u8, number: u8) -> Fate {
+    fn find_fate(&mut self, asker: u8, number: u8) -> InstanceStatus {
         let has_ended = self.machine(number).gone || self.control == Control::SilenceIsProof;
         let is_inconsistent = self.suffers(asker, Outage::CloudInconsistent);
         let cloud = self.cloud.get_or_insert_default();
@@ -120,11 +120,11 @@ impl World {
 
         let is_missed = is_inconsistent && (is_young || cloud.misled.insert((asker, number)));
         if is_missed || cloud.unlisted.contains(&number) {
-            Fate::Unlisted
+            InstanceStatus::Unlisted
         } else if has_ended {
-            Fate::Terminated
+            InstanceStatus::Terminated
         } else {
-            Fate::Exists
+            InstanceStatus::Exists
         }
     }
 

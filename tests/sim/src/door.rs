@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_core::founding::{FoundingDays, OpenRequest, PermissionSeen};
-use muster_core::identity::{Birth, birth};
+use muster_core::identity::{TokenDate, birth};
 use muster_core::types::Known;
 
 use crate::control::Control;
@@ -18,7 +18,7 @@ const LATER: &str = "2027-03-01";
 /// The days on which every simulated token may create a cluster.
 pub fn window() -> Option<FoundingDays> {
     let day = birth::parse_day(BORN)?;
-    FoundingDays::of(Some(Birth { day, founds_for: birth::FOUNDS_FOR }), None)
+    FoundingDays::of(Some(TokenDate { day, founds_for: birth::FOUNDS_FOR }), None)
 }
 
 impl World {

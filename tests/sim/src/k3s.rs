@@ -9,7 +9,7 @@ use muster_core::engine::Outcome;
 use muster_core::gossip::Role;
 use muster_core::k3s::facts::DiskFacts;
 use muster_core::k3s::gate::{GateFacts, GateLedger};
-use muster_core::k3s::{ConfigFile, K3sRole, TokenFile, TokenForm, Trouble};
+use muster_core::k3s::{ConfigFile, K3sFault, K3sRole, TokenFile, TokenForm};
 use muster_core::types::{CaHash, Datastore, Instant, Known, MemberSeen, Rule, Why};
 
 use crate::control::Control;
@@ -414,7 +414,7 @@ impl World {
                 Some(K3sWanted::InCluster { server: Some(server), .. }) => Known::Yes(*server),
                 _ => Known::Absent,
             },
-            trouble: self.k3s_says(machine),
+            faults: self.k3s_says(machine),
             not_ready: None,
             missing_mount: None,
             stopped_by_hand: false,
@@ -520,22 +520,22 @@ impl World {
     }
 
     /// The problems that k3s or its gate reports.
-    fn k3s_says(&self, machine: &Machine) -> Vec<Trouble> {
+    fn k3s_says(&self, machine: &Machine) -> Vec<K3sFault> {
         if machine.disk.tombstone && machine.k3s.is_none() && machine.k3s_again.is_none() {
-            return vec![Trouble::Gated(Why::new(
+            return vec![K3sFault::Gated(Why::new(
                 Rule::GateTombstone,
                 "the cluster has removed this member",
                 "",
             ))];
         }
         if self.is_refused_for(machine, |m| self.machines[usize::from(m.number) - 1].name == machine.name) {
-            return vec![Trouble::Logged(
+            return vec![K3sFault::Logged(
                 Rule::K3sDuplicateName,
                 "duplicate node name found, please use a unique name for this node".into(),
             )];
         }
         if self.is_refused_for(machine, |m| m.learner) {
-            return vec![Trouble::Logged(
+            return vec![K3sFault::Logged(
                 Rule::K3sAnotherLearner,
                 "too many learner members in cluster".into(),
             )];
@@ -545,7 +545,7 @@ impl World {
         }
         match machine.disk.data {
             Data::Server { cluster, member } if self.has_moved(machine.number, cluster, member) => {
-                vec![Trouble::Logged(
+                vec![K3sFault::Logged(
                     Rule::K3sNotAMember,
                     "this server is not a member of the etcd cluster".into(),
                 )]
@@ -553,13 +553,13 @@ impl World {
             // A member that was just added does not find its name in the list yet, and logs the same message
             // as a removed one.
             Data::Server { cluster, member } if self.is_young(machine, cluster, member) => {
-                vec![Trouble::Logged(
+                vec![K3sFault::Logged(
                     Rule::K3sNotAMember,
                     "this server is not a member of the etcd cluster".into(),
                 )]
             }
             Data::Agent { cluster } if self.password_differs(machine, cluster) => {
-                vec![Trouble::Logged(
+                vec![K3sFault::Logged(
                     Rule::K3sNodePassword,
                     "Node password rejected, duplicate hostname".into(),
                 )]

@@ -139,7 +139,7 @@ pub fn config(n: usize, network: &MemoryNetwork) -> anyhow::Result<GossipConfig>
         listen: address(n),
         advertise: address(n),
         directory: None,
-        speaks: true,
+        gossips: true,
         keys: GossipKeys::single([9; 32]),
         signer: signer(n)?,
         interval: Duration::from_millis(Timing::default().gossip_interval_ms),
@@ -214,7 +214,7 @@ async fn group(size: usize, wire: Wire) -> anyhow::Result<Row> {
     let bytes = Arc::new(AtomicU64::new(0));
     let sum = Arc::clone(&bytes);
     let dice = std::sync::Mutex::new(Dice::new(size as u64));
-    network.set_fate(move |_, _, datagram| {
+    network.set_delivery(move |_, _, datagram| {
         sum.fetch_add(datagram.len() as u64, Ordering::Relaxed);
         let lost = |mut dice: std::sync::MutexGuard<'_, Dice>| dice.chance(wire.loss.into());
         if wire.loss > 0 && dice.lock().is_ok_and(lost) { Vec::new() } else { vec![wire.one_way] }

@@ -378,7 +378,7 @@ impl Door for One<'_> {
         let number = self.number;
         let clock = self.world.clock(number);
         if matches!(act, Act::Stop { .. } | Act::Retire { .. } | Act::Restart { .. } | Act::Discard { .. }) {
-            self.world.step_aside(number);
+            self.world.prepare_for_k3s_stop(number);
         }
         self.world.check_routine_act(number, &act);
         self.world.check_pause(number, &act);
@@ -487,5 +487,5 @@ impl Door for One<'_> {
         self.world.check_receipts(self.number, seen, report);
     }
 
-    async fn wait(&mut self, _at_most: Duration) {}
+    async fn wait(&mut self, _timeout: Duration) {}
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use muster_core::config::Settings;
 use muster_core::decide::Readings;
-use muster_core::decide::change::Wellness;
+use muster_core::decide::change::MachineHealth;
 use muster_core::decide::heal::ReleaseSeen;
-use muster_core::decide::release::{Aim, OwnRelease, choose};
-use muster_core::gossip::Unwell;
+use muster_core::decide::release::{BinaryGoal, OwnRelease, choose};
+use muster_core::gossip::Unhealthy;
 use muster_core::types::{Instant, Upgrade};
 use muster_features::k3s_upgrade::K3sUpgrade;
 
@@ -163,10 +163,12 @@ impl World {
         k3s.beside = None;
         let before = k3s.installed;
         match choose(&here, &seen.record, &seen.peers) {
-            Aim::Have(release) | Aim::First(release) => k3s.installed = RELEASES[place(&release)],
-            Aim::Prepare(release) if early => k3s.installed = RELEASES[place(&release)],
-            Aim::Prepare(release) => k3s.beside = Some(RELEASES[place(&release)]),
-            Aim::Keep(_) => {}
+            BinaryGoal::Have(release) | BinaryGoal::First(release) => {
+                k3s.installed = RELEASES[place(&release)]
+            }
+            BinaryGoal::Prepare(release) if early => k3s.installed = RELEASES[place(&release)],
+            BinaryGoal::Prepare(release) => k3s.beside = Some(RELEASES[place(&release)]),
+            BinaryGoal::Keep(_) => {}
         }
         if k3s.installed != before || k3s.placed > seen.now {
             k3s.placed = seen.now;
@@ -176,8 +178,8 @@ impl World {
         let next = k3s.beside.filter(|next| running && *next != k3s.runs);
         heal.restart.leads = leads;
         if is_harmed && k3s.runs == BAD {
-            let unwell = Some(Unwell { cause: "DNS does not run".to_owned(), lasts: true });
-            heal.restart.wellness = Wellness { unwell, in_turn: true, ..Wellness::default() };
+            let unhealthy = Some(Unhealthy { cause: "DNS does not run".to_owned(), is_persistent: true });
+            heal.restart.health = MachineHealth { unhealthy, in_turn: true, ..MachineHealth::default() };
         }
         heal.restart.release = ReleaseSeen {
             runs: running.then(|| k3s.runs.to_owned()),

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_core::decide::{Act, K3sSeen};
-use muster_core::k3s::Trouble;
+use muster_core::k3s::K3sFault;
 use muster_core::k3s::facts::MissingMount;
 use muster_core::ledger::{Data as Kept, Record};
 use muster_core::types::{Instant, Known, Rule};
@@ -90,7 +90,7 @@ impl World {
             (seen.server_data, seen.agent_data, seen.disk_ca) = (Known::Absent, Known::Absent, Known::Absent);
         }
         if machine.routine.stale_removal {
-            seen.trouble.push(Trouble::Logged(
+            seen.faults.push(K3sFault::Logged(
                 Rule::K3sRemoved,
                 "This node has been removed from the cluster".into(),
             ));

@@ -64,7 +64,7 @@ pub async fn start(
 ) -> anyhow::Result<Gossip> {
     let config = large::config(n, network)?;
     let directory = DirectoryKeys::of_member(GossipKeys::single([8; 32]), &[6; 32]);
-    let gossip = Gossip::start(GossipConfig { directory, speaks: rank < MEMBERS, ..config }).await?;
+    let gossip = Gossip::start(GossipConfig { directory, gossips: rank < MEMBERS, ..config }).await?;
     let parameters = Parameters::default();
     let certificate = Certificate {
         cluster_id: ClusterId::from_digest(&[1; 32]),
@@ -102,7 +102,7 @@ pub fn bytes(nodes: &[Gossip]) -> u64 {
 
 async fn group(workers: usize) -> anyhow::Result<serde_json::Value> {
     let network = MemoryNetwork::default();
-    network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+    network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
     let founder = large::named(0)?;
     let mut nodes = Vec::new();
     for n in 0..MEMBERS + workers {

@@ -61,7 +61,7 @@ async fn measure_traffic(servers: &[Gossip]) -> u64 {
 
 async fn play_gossip(months: usize, machines_a_month: usize) -> Result<()> {
     let network = MemoryNetwork::default();
-    network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+    network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
     let mut servers = Vec::new();
     for number in 0..SERVERS {
         servers.push(start_machine(number, 0, &network).await?);

@@ -31,7 +31,7 @@ impl From<HttpError> for FetchError {
     fn from(error: HttpError) -> Self {
         match error {
             HttpError::Refused { .. } => Self::Unreachable("connection refused".to_owned()),
-            HttpError::Deadline { .. } => Self::Unreachable("timeout".to_owned()),
+            HttpError::Timeout { .. } => Self::Unreachable("timeout".to_owned()),
             HttpError::Other { cause, .. } => Self::Unreachable(cause),
             HttpError::Tls { cause, .. } | HttpError::Prepare { cause, .. } => Self::Unverified(cause),
             HttpError::TooLong { .. } => Self::Unverified("its answer is too long".to_owned()),
@@ -47,7 +47,7 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
             url: &format!("{server}/static/{DIRECTORY}/{name}"),
             trust,
             credentials: Credentials::Nothing,
-            deadline: TIMEOUT,
+            timeout: TIMEOUT,
             most_bytes: MAX_FILE_BYTES,
         };
         let response = http.get(&request).await?;

@@ -143,7 +143,7 @@ async fn ask(machine: &MachineAddress, key: &StatusKey, timeout: Duration) -> Re
 fn describe_failure(error: HttpError) -> StatusError {
     StatusError::Unreachable(match error {
         HttpError::Refused { .. } => return StatusError::Refused,
-        HttpError::Deadline { .. } => "timeout".to_owned(),
+        HttpError::Timeout { .. } => "timeout".to_owned(),
         HttpError::TooLong { .. } => return StatusError::Unverified,
         HttpError::Other { cause, .. } | HttpError::Tls { cause, .. } | HttpError::Prepare { cause, .. } => {
             cause

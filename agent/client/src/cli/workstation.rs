@@ -4,10 +4,10 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
-use muster_config::token::token_file::{self, Around};
+use muster_config::token::token_file::{self, SurroundingText};
 use muster_config::{Env, TokenText, read_token};
 use muster_core::identity::birth::FOUNDS_FOR;
-use muster_core::identity::{Birth, ClusterKeys, GroupToken};
+use muster_core::identity::{ClusterKeys, GroupToken, TokenDate};
 use muster_core::types::{Known, Secret};
 use muster_sys::edge::date::today;
 use muster_sys::edge::{clock, fs, os};
@@ -32,12 +32,12 @@ pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
             let token = GroupToken::parse(text.trim(), true);
             return token.map(Some).with_context(|| format!("{shown} has no valid token"));
         }
-        Some(Around::Example) => "is the text of an example",
-        Some(Around::Variable) => "is a variable that was not replaced",
-        Some(Around::Quotes) => "has quotes around it",
-        Some(Around::Name) => "has a name in front of it",
-        Some(Around::Json) => "is JSON",
-        Some(Around::Encrypted) => "is still encrypted",
+        Some(SurroundingText::Example) => "is the text of an example",
+        Some(SurroundingText::Variable) => "is a variable that was not replaced",
+        Some(SurroundingText::Quotes) => "has quotes around it",
+        Some(SurroundingText::Name) => "has a name in front of it",
+        Some(SurroundingText::Json) => "is JSON",
+        Some(SurroundingText::Encrypted) => "is still encrypted",
     };
     bail!("the token in {shown} {mistake}. Write only the token into that file")
 }
@@ -84,12 +84,12 @@ pub fn read_cluster_token(path: &Path) -> anyhow::Result<Secret> {
 pub fn generate_token() -> anyhow::Result<Secret> {
     let day = today().required("this machine has no clock").context("a token needs today's date")?;
     let random = clock::random().context("cannot generate a token")?;
-    Ok(Birth { day, founds_for: FOUNDS_FOR }.token(random))
+    Ok(TokenDate { day, founds_for: FOUNDS_FOR }.token(random))
 }
 
 /// The token's last day for creating a cluster, if that has passed.
 pub fn expired_on(token: &Secret) -> Option<time::Date> {
-    let last_day = Birth::of(token)?.until();
+    let last_day = TokenDate::of(token)?.until();
     (*today().yes()? > last_day).then_some(last_day)
 }
 
@@ -119,7 +119,7 @@ pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
             bail!("{}, and a token carries the day on which it was made: set the clock first", unread.cause)
         }
     };
-    print_token(ctx, Birth { day, founds_for }.token(bytes).expose())
+    print_token(ctx, TokenDate { day, founds_for }.token(bytes).expose())
 }
 
 /// Prints the worker token that follows from this machine's cluster token.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use muster_core::config::discovery::{
-    CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, Find, SweepNetwork, SweepSettings,
+    CloudKind, CloudSettings, DiscoverySettings, DnsSettings, ExecSettings, InstanceFilter, SweepNetwork,
+    SweepSettings,
 };
 
 use super::{Checker, Key, Merged, names};
@@ -94,7 +95,7 @@ impl Checker<'_> {
         let token_file = file.and_then(|key| self.text(key, names::absolute));
         let credential = credential.and_then(|key| self.text(key, plain_word));
         let (find, given) = (find?, self.merged.text(key)?);
-        if find != Find::Metadata
+        if find != InstanceFilter::Metadata
             && let Some(file) = file
             && self.merged.get(file).is_none()
         {
@@ -102,7 +103,7 @@ impl Checker<'_> {
             self.refuse(key, given, reason);
         }
         if kind == CloudKind::OpenStack
-            && find != Find::Metadata
+            && find != InstanceFilter::Metadata
             && (endpoint.is_none() || credential.is_none())
         {
             let reason = "it needs discovery.openstack.auth-url and discovery.openstack.credential-id";
@@ -112,7 +113,7 @@ impl Checker<'_> {
     }
 }
 
-fn find(kind: CloudKind, text: &str) -> anyhow::Result<Find> {
+fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
     let grouped = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
     let word = match kind {
         CloudKind::Gcp | CloudKind::Hetzner => "label",
@@ -132,16 +133,16 @@ fn find(kind: CloudKind, text: &str) -> anyhow::Result<Find> {
             })
     };
     match text {
-        "none" => return Ok(Find::Metadata),
-        "group" if grouped => return Ok(Find::Group),
+        "none" => return Ok(InstanceFilter::Metadata),
+        "group" if grouped => return Ok(InstanceFilter::Group),
         _ => {}
     }
     let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
     match rest.split_once('=') {
         Some((name, value)) if valued && holds(name) && holds(value) => {
-            Ok(Find::Tag(name.to_owned(), Some(value.to_owned())))
+            Ok(InstanceFilter::Tag(name.to_owned(), Some(value.to_owned())))
         }
-        None if !valued && holds(rest) => Ok(Find::Tag(rest.to_owned(), None)),
+        None if !valued && holds(rest) => Ok(InstanceFilter::Tag(rest.to_owned(), None)),
         _ => bail!(allowed()),
     }
 }
@@ -173,7 +174,7 @@ fn name_server(text: &str) -> anyhow::Result<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use muster_core::config::Settings;
-    use muster_core::config::discovery::{DiscoverySettings, Find, SweepNetwork};
+    use muster_core::config::discovery::{DiscoverySettings, InstanceFilter, SweepNetwork};
 
     use crate::{ConfigErrors, Env, Flags, load};
 
@@ -223,9 +224,9 @@ mod tests {
         );
         assert_eq!(all.exec.unwrap().command.len(), 2);
         let clouds: Vec<_> = all.clouds.iter().map(|cloud| (cloud.kind.word(), cloud.find.clone())).collect();
-        assert_eq!(clouds[0], ("aws", Find::Group));
-        assert_eq!(clouds[1], ("hetzner", Find::Tag("role".into(), Some("k3s".into()))));
-        assert_eq!(clouds[2], ("digitalocean", Find::Metadata));
+        assert_eq!(clouds[0], ("aws", InstanceFilter::Group));
+        assert_eq!(clouds[1], ("hetzner", InstanceFilter::Tag("role".into(), Some("k3s".into()))));
+        assert_eq!(clouds[2], ("digitalocean", InstanceFilter::Metadata));
     }
 
     #[test]

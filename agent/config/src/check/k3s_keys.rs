@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use muster_core::config::k3s_flags::{ADDRESS, NETWORK, SERVICES, Whose, free, plain_key, whose};
+use muster_core::config::k3s_flags::{ADDRESS, FlagOwner, NETWORK, SERVICES, free, plain_key, whose};
 use serde_json::Value;
 
 use super::names::{NOT_A_FLAG, is_flag};
@@ -107,13 +107,13 @@ fn refusal(key: &str, value: &Value) -> Option<String> {
         return Some(NOT_A_FLAG.to_owned());
     }
     match whose(key) {
-        Some(Whose::Muster(instead) | Whose::Cluster(instead)) => {
+        Some(FlagOwner::Muster(instead) | FlagOwner::Cluster(instead)) => {
             return Some(format!("Muster manages this key: {instead}"));
         }
-        Some(Whose::Group(setting) | Whose::GroupCluster(setting)) => {
+        Some(FlagOwner::Group(setting) | FlagOwner::GroupCluster(setting)) => {
             return Some(format!("Muster manages this key: use {setting}"));
         }
-        Some(Whose::Free | Whose::Servers | Whose::AllServers) | None => {}
+        Some(FlagOwner::Free | FlagOwner::Servers | FlagOwner::AllServers) | None => {}
     }
     // `v`, the verbosity, has no other name.
     if key.len() == 1 && key != "v" {
@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn what_decides_which_cluster_a_node_is_in_is_never_free() {
-        let free = |whose: &Whose| matches!(whose, Whose::Free | Whose::Servers | Whose::AllServers);
+        let free =
+            |whose: &FlagOwner| matches!(whose, FlagOwner::Free | FlagOwner::Servers | FlagOwner::AllServers);
         let owned = FLAGS.iter().filter(|(_, whose, _)| !free(whose));
         let names = owned.map(|(name, ..)| (*name).to_owned());
         let families = FAMILIES.iter().map(|(begin, _)| format!("{begin}x"));

@@ -29,7 +29,7 @@ use muster_core::founding::FoundingDays;
 use muster_core::gossip::WantedRole;
 use muster_core::identity::birth::parse_day;
 use muster_core::identity::successor::follows;
-use muster_core::identity::{Birth, GroupToken};
+use muster_core::identity::{GroupToken, TokenDate};
 use muster_core::profile::row;
 use muster_core::types::Secret;
 use muster_core::types::labels;
@@ -191,7 +191,7 @@ impl<'a> Checker<'a> {
             founds: match secrets.token.cluster() {
                 // The token's cluster already exists.
                 Some(token) if follows(token) => Some(FoundingDays::NEVER),
-                token => FoundingDays::of(token.and_then(Birth::of), founding_until),
+                token => FoundingDays::of(token.and_then(TokenDate::of), founding_until),
             },
             seeds,
             discovery: discovery?,

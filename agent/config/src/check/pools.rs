@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{bail, ensure};
-use muster_core::config::k3s_flags::{Whose, describes_one_machine, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, plain_key, whose};
 use muster_core::config::pools::{AGENTS, POOL_LABEL, Pool, Pools, SERVERS, is_of_role};
 use muster_core::types::labels;
 use serde_json::Value;
@@ -122,7 +122,7 @@ fn check_flag(pool: &str, flag: &str, value: &Value) -> anyhow::Result<()> {
     }
 
     match whose(flag) {
-        Some(Whose::Free) => {}
+        Some(FlagOwner::Free) => {}
         Some(_) => bail!("only servers have this flag. Move it to k3s.server-config"),
         None => bail!(
             "a pool has labels, taints and the flags of k3s's agent. For a flag of the kubelet, write \

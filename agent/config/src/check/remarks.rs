@@ -1,6 +1,6 @@
 //! Values that are accepted, and probably do not do what was meant.
 
-use muster_core::config::k3s_flags::{S3_SECRET, Whose, hides_s3_secret, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, S3_SECRET, hides_s3_secret, plain_key, whose};
 use muster_core::profile::{ROWS, row};
 use serde_json::Value;
 
@@ -159,10 +159,10 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
     }
 
     let advice = match whose(flag) {
-        Some(Whose::Servers | Whose::AllServers) if table == Key::K3sAgentConfig => {
+        Some(FlagOwner::Servers | FlagOwner::AllServers) if table == Key::K3sAgentConfig => {
             "a flag of servers: an agent does not start with it. Move it to k3s.server-config"
         }
-        Some(Whose::Servers) if flag.starts_with("etcd-") && merged.get(Key::DatastoreKind).is_some() => {
+        Some(FlagOwner::Servers) if flag.starts_with("etcd-") && merged.get(Key::DatastoreKind).is_some() => {
             "for k3s's own etcd, and this cluster has an external database. Remove it"
         }
         Some(_) if sets_labels_or_taints(flag, value) => {

@@ -24,7 +24,7 @@ const MAX_READ_AGAIN: usize = 4 << 20;
 
 /// The share of the limits that all documents of a file have used.
 #[derive(Default)]
-struct Spent {
+struct LimitUsage {
     repeated: usize,
     copied: usize,
     mappings: usize,
@@ -47,7 +47,7 @@ pub const TOO_LARGE: &str = "the file is larger than 1 MiB";
 
 /// The entries of the top-level mapping, in their order. An empty document has none.
 pub fn entries(text: &str) -> Result<Vec<(String, Value)>, YamlError> {
-    read_entries(text, Dialect::Flags, &mut Spent::default())
+    read_entries(text, Dialect::Flags, &mut LimitUsage::default())
 }
 
 /// The normalised keys of a YAML mapping. A repeated key replaces the earlier value, unless it ends in `+`. If
@@ -83,7 +83,7 @@ pub fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
     let lines: Vec<&str> = text.lines().collect();
     let mut documents = Vec::new();
     let mut lines_before = 0;
-    let mut spent = Spent::default();
+    let mut spent = LimitUsage::default();
 
     for part in lines.split(|line| line.starts_with("---")) {
         let text = part.join("\n");
@@ -104,7 +104,11 @@ enum Dialect {
     Objects,
 }
 
-fn read_entries(text: &str, dialect: Dialect, spent: &mut Spent) -> Result<Vec<(String, Value)>, YamlError> {
+fn read_entries(
+    text: &str,
+    dialect: Dialect,
+    spent: &mut LimitUsage,
+) -> Result<Vec<(String, Value)>, YamlError> {
     if text.len() > MAX_BYTES {
         return Err(error(1, TOO_LARGE));
     }
@@ -126,7 +130,7 @@ fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
 
 /// Go accepts `"a"# comment`, `[-]` and `"\'"`, and this parser does not. Only the parser knows whether those
 /// are part of a text, so each is rewritten where it stops.
-fn standardise(text: &str, spent: &mut Spent) -> String {
+fn standardise(text: &str, spent: &mut LimitUsage) -> String {
     let mut text = text.to_owned();
     while spent.read_again < MAX_READ_AGAIN {
         let Some(fault) = parse(&text).find_map(Result::err) else { break };
@@ -217,7 +221,7 @@ pub fn check_tabs(text: &str) -> Result<(), YamlError> {
 struct Reader<'a> {
     events: Parser<'a, StrInput<'a>>,
     anchors: BTreeMap<usize, Value>,
-    spent: &'a mut Spent,
+    spent: &'a mut LimitUsage,
     dialect: Dialect,
     /// The line of the last event.
     line: usize,

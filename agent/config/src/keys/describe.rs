@@ -91,7 +91,7 @@ mod tests {
         assert!(Key::ALL.iter().all(|key| SECTIONS.contains(&section(*key))));
         for section in SECTIONS {
             let name = format!("keys {section}");
-            manual::stands("settings.md", name.trim_end(), &table(section));
+            manual::assert_section("settings.md", name.trim_end(), &table(section));
         }
     }
 

@@ -528,10 +528,10 @@ mod tests {
 
     #[test]
     fn the_lab_changes_every_key_and_every_compared_flag_by_a_refresh() {
-        use muster_core::config::k3s_flags::{FLAGS, Whose};
+        use muster_core::config::k3s_flags::{FLAGS, FlagOwner};
 
         let played = include_str!("../../../testdata/refreshed-values.txt");
-        let compared = FLAGS.iter().filter(|(_, whose, _)| *whose == Whose::AllServers);
+        let compared = FLAGS.iter().filter(|(_, whose, _)| *whose == FlagOwner::AllServers);
         let flags = compared.map(|(flag, ..)| format!("k3s.server-config.{flag}"));
 
         let is_set = |name: &str| [" =", "."].iter().any(|end| played.contains(&format!("\n{name}{end}")));

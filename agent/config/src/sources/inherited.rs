@@ -37,7 +37,7 @@ const KEYS: [Key; 7] = [
 ];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Taken {
+struct InheritedValue {
     values: Vec<String>,
     path: PathBuf,
     line: usize,
@@ -45,7 +45,7 @@ struct Taken {
 
 /// The settings that come from k3s's files, by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inherited(BTreeMap<String, Taken>);
+pub struct Inherited(BTreeMap<String, InheritedValue>);
 
 impl Inherited {
     /// Reads the values from the files, or the saved values if this machine is in a cluster.
@@ -109,7 +109,7 @@ fn is_in_cluster(state: &Path) -> bool {
 }
 
 /// The value in the last file that has the flag.
-fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<Taken> {
+fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<InheritedValue> {
     let flag = key.name().trim_start_matches("k3s.");
     // k3s itself applies `disable` in a drop-in, and the gate refuses `data-dir` there.
     let counts =
@@ -123,7 +123,11 @@ fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<Taken> {
         Key::K3sDisable => values.retain(|name| names::component(name).is_ok()),
         _ => {}
     }
-    (!values.is_empty()).then(|| Taken { values, path: shown(&file.path, root), line: file.line_of(flag) })
+    (!values.is_empty()).then(|| InheritedValue {
+        values,
+        path: shown(&file.path, root),
+        line: file.line_of(flag),
+    })
 }
 
 fn shown(path: &Path, root: &Path) -> PathBuf {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, bail};
-use muster_core::config::k3s_flags::{Whose, describes_one_machine, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, describes_one_machine, plain_key, whose};
 use muster_core::config::revisions::{PRUNE, Revisions};
 use muster_core::types::Known;
 use muster_sys::edge::fs::state::StateFile;
@@ -55,7 +55,7 @@ pub fn check_key(name: &str) -> anyhow::Result<()> {
 /// cloud that needs one. The flags that all servers share decide on its ports and its network.
 pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) -> bool {
     if let Some(flag) = name.strip_prefix("k3s.server-config.") {
-        return whose(plain_key(flag)) == Some(Whose::AllServers);
+        return whose(plain_key(flag)) == Some(FlagOwner::AllServers);
     }
 
     let has_secret = |cloud| all.any(|one| one.starts_with(cloud) && audience_of(one) == Audience::Servers);

@@ -30,7 +30,7 @@ pub fn explain(text: &str, at: usize, parser_error: &str) -> String {
     if line.trim_start().starts_with("```") {
         return "``` belongs to the page from which this was copied. Delete the line".to_owned();
     }
-    let Bare { text: bare, open } = Bare::of(line);
+    let StrippedLine { text: bare, open } = StrippedLine::of(line);
     if let Some(what) = bare.chars().find_map(odd_blank) {
         return format!("this line has {what}. Delete it, and type a normal blank");
     }
@@ -63,12 +63,12 @@ pub fn explain(text: &str, at: usize, parser_error: &str) -> String {
 }
 
 /// A line without its comment and quoted text, and the quote that is left open.
-struct Bare {
+struct StrippedLine {
     text: String,
     open: Option<char>,
 }
 
-impl Bare {
+impl StrippedLine {
     fn of(line: &str) -> Self {
         let (mut text, mut open, mut escaped) = (String::new(), None, false);
         for c in line.chars() {

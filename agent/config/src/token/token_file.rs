@@ -73,7 +73,7 @@ pub fn read(
 
 /// Text around a token that is not a part of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Around {
+pub enum SurroundingText {
     /// The text of an example.
     Example,
     /// An unreplaced template variable.
@@ -87,27 +87,29 @@ pub enum Around {
     Encrypted,
 }
 
-impl Around {
+impl SurroundingText {
     /// Names the mistake and its fix.
     pub fn words(self) -> &'static str {
         match self {
-            Around::Example => "is the text of the example. Replace it by the output of: muster token new",
-            Around::Variable => {
+            SurroundingText::Example => {
+                "is the text of the example. Replace it by the output of: muster token new"
+            }
+            SurroundingText::Variable => {
                 "is a variable that was not replaced: cloud-init and Muster replace none. Write the output of muster token new there. Only if the \
                  machines of a running cluster have this text, too, set founding = \"never\" instead"
             }
-            Around::Encrypted => {
+            SurroundingText::Encrypted => {
                 "is still encrypted, or refers to a vault: Muster decrypts nothing, and anyone who can read that text has the token. Write the \
                  decrypted token there. Only if the machines of a running cluster have this text, too, set founding = \"never\" instead"
             }
-            Around::Quotes => {
+            SurroundingText::Quotes => {
                 "has quotes around it. Remove them. Only if the machines of a running cluster have them, too, set founding = \"never\" instead"
             }
-            Around::Name => {
+            SurroundingText::Name => {
                 "begins with a name and =. Remove both. Only if the machines of a running cluster have them, too, set founding = \"never\" \
                  instead"
             }
-            Around::Json => {
+            SurroundingText::Json => {
                 "is JSON, as `muster token new` prints it where MUSTER_OUTPUT=json is set. Write the text behind \"token\" alone. Only if the \
                  machines of a running cluster have the JSON, too, set founding = \"never\" instead"
             }
@@ -118,21 +120,21 @@ impl Around {
     /// machine off.
     pub fn kept(self) -> &'static str {
         match self {
-            Around::Example => "is the text of the example",
-            Around::Encrypted => {
+            SurroundingText::Example => "is the text of the example",
+            SurroundingText::Encrypted => {
                 "was never decrypted, so anyone who can read that text has the token. Replace it: muster token rotate --leaked"
             }
-            Around::Variable => {
+            SurroundingText::Variable => {
                 "is a variable that was not replaced, and counts as text. Leave it: the other machines need \
                  the same token"
             }
-            Around::Quotes => {
+            SurroundingText::Quotes => {
                 "has quotes around it, which count as a part of it. Leave them: the other machines need the same token"
             }
-            Around::Name => {
+            SurroundingText::Name => {
                 "begins with a name and =, which count as a part of it. Leave them: the other machines need the same token"
             }
-            Around::Json => {
+            SurroundingText::Json => {
                 "is JSON, which counts as the token. Leave it: the other machines need the same token"
             }
         }
@@ -140,37 +142,37 @@ impl Around {
 }
 
 /// The text around this token, if any.
-pub fn around(text: &str) -> Option<Around> {
+pub fn around(text: &str) -> Option<SurroundingText> {
     let text = text.trim();
     let ends = |open: &[char], close: &[char]| {
         text.chars().count() > 1 && text.starts_with(open) && text.ends_with(close)
     };
     if ends(&['<'], &['>']) && text.contains(char::is_whitespace) {
-        return Some(Around::Example);
+        return Some(SurroundingText::Example);
     }
     if ends(&['{'], &['}']) && text.contains("\"token\"") {
-        return Some(Around::Json);
+        return Some(SurroundingText::Json);
     }
     if ["ENC[", "$ANSIBLE_VAULT;", "vault:v1:", "op://", "ref+vault://"]
         .iter()
         .any(|start| text.starts_with(start))
     {
-        return Some(Around::Encrypted);
+        return Some(SurroundingText::Encrypted);
     }
     if muster_sys::template::is_unreplaced(text) {
-        return Some(Around::Variable);
+        return Some(SurroundingText::Variable);
     }
     let same = ['"', '\'', '`'].iter().any(|quote| ends(&[*quote], &[*quote]));
     if same || ends(&['\u{201c}', '\u{201d}', '\u{201e}', '\u{2018}'], &['\u{201c}', '\u{201d}', '\u{2019}'])
     {
-        return Some(Around::Quotes);
+        return Some(SurroundingText::Quotes);
     }
     let (name, _) = text.split_once(['=', ':'])?;
     let name = name.trim().to_ascii_lowercase();
     let name = name.strip_prefix("export ").unwrap_or(&name).trim().replace('-', "_");
     let named =
         ["token", "muster_token", "k3s_token", "cluster_token", "token_file"].contains(&name.as_str());
-    named.then_some(Around::Name)
+    named.then_some(SurroundingText::Name)
 }
 
 /// Saves a new token atomically with mode 0600, never over another one.
@@ -203,25 +205,25 @@ mod tests {
             ("a=b:c/d+e==", None),
             ("\"unfinished", None),
             ("\"", None),
-            ("<no-blank-in-here>", Some(Around::Variable)),
-            ("${var.k3s_cluster_token}", Some(Around::Variable)),
-            ("{{ cluster_token }}", Some(Around::Variable)),
-            ("$K3S_CLUSTER_TOKEN", Some(Around::Variable)),
+            ("<no-blank-in-here>", Some(SurroundingText::Variable)),
+            ("${var.k3s_cluster_token}", Some(SurroundingText::Variable)),
+            ("{{ cluster_token }}", Some(SurroundingText::Variable)),
+            ("$K3S_CLUSTER_TOKEN", Some(SurroundingText::Variable)),
             ("$6$salt$0123456789abcdef", None),
             ("mytokenis:a-good-one", None),
-            ("\"0123456789abcdef\"\n", Some(Around::Quotes)),
-            ("'0123456789abcdef'", Some(Around::Quotes)),
-            ("`0123456789abcdef`", Some(Around::Quotes)),
-            ("\u{201c}0123456789abcdef\u{201d}", Some(Around::Quotes)),
-            ("TOKEN=0123456789abcdef", Some(Around::Name)),
-            ("MUSTER_TOKEN=\"0123456789abcdef\"", Some(Around::Name)),
-            ("export MUSTER_TOKEN=0123456789abcdef", Some(Around::Name)),
-            ("token = \"0123456789abcdef\"", Some(Around::Name)),
-            ("token: 0123456789abcdef", Some(Around::Name)),
-            ("{\"token\":\"muster-2026-0123456789abcdef\"}\n", Some(Around::Json)),
+            ("\"0123456789abcdef\"\n", Some(SurroundingText::Quotes)),
+            ("'0123456789abcdef'", Some(SurroundingText::Quotes)),
+            ("`0123456789abcdef`", Some(SurroundingText::Quotes)),
+            ("\u{201c}0123456789abcdef\u{201d}", Some(SurroundingText::Quotes)),
+            ("TOKEN=0123456789abcdef", Some(SurroundingText::Name)),
+            ("MUSTER_TOKEN=\"0123456789abcdef\"", Some(SurroundingText::Name)),
+            ("export MUSTER_TOKEN=0123456789abcdef", Some(SurroundingText::Name)),
+            ("token = \"0123456789abcdef\"", Some(SurroundingText::Name)),
+            ("token: 0123456789abcdef", Some(SurroundingText::Name)),
+            ("{\"token\":\"muster-2026-0123456789abcdef\"}\n", Some(SurroundingText::Json)),
             ("{0123456789abcdef}", None),
-            ("ENC[AES256_GCM,data:abc123def456,iv:xyz=,tag:t==,type:str]", Some(Around::Encrypted)),
-            ("<replace this line: the output of muster token new>", Some(Around::Example)),
+            ("ENC[AES256_GCM,data:abc123def456,iv:xyz=,tag:t==,type:str]", Some(SurroundingText::Encrypted)),
+            ("<replace this line: the output of muster token new>", Some(SurroundingText::Example)),
         ] {
             assert_eq!(around(text), wanted, "{text}");
         }

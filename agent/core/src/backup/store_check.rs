@@ -77,7 +77,7 @@ pub enum Outcome {
 pub struct StoreCheck(BTreeMap<Ability, Outcome>);
 
 /// An ability that the store or the credentials lack.
-pub struct Lack<'a> {
+pub struct MissingAbility<'a> {
     pub ability: Ability,
     pub cause: &'a str,
     pub advice: String,
@@ -106,8 +106,8 @@ impl StoreCheck {
 
     /// Credentials that may only write are a choice, but one that a person must know of before a disaster.
     pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
-        let stops_restore = |lack: &Lack<'_>| matches!(lack.ability, Ability::Read | Ability::List);
-        let Lack { ability, advice, .. } =
+        let stops_restore = |lack: &MissingAbility<'_>| matches!(lack.ability, Ability::Read | Ability::List);
+        let MissingAbility { ability, advice, .. } =
             self.lacks(store).into_iter().find(|lack| !lack.is_needed && stops_restore(lack))?;
 
         let detail = format!("a restore with these credentials would fail: they may not {}", ability.words());
@@ -115,13 +115,13 @@ impl StoreCheck {
         Some(Why::new(Rule::StoreWriteOnly, detail, next))
     }
 
-    pub fn lacks(&self, store: &StoreSettings) -> Vec<Lack<'_>> {
+    pub fn lacks(&self, store: &StoreSettings) -> Vec<MissingAbility<'_>> {
         self.outcomes().filter_map(|(ability, outcome)| find_lack(ability, outcome, store)).collect()
     }
 
     /// The first lack that matters with these settings.
     pub fn warning(&self, store: &StoreSettings) -> Option<Why> {
-        let Lack { ability, cause, advice, .. } =
+        let MissingAbility { ability, cause, advice, .. } =
             self.lacks(store).into_iter().find(|lack| lack.is_needed)?;
         let next = format!("{advice}. Muster tries again within 5 minutes. To try now: muster backup check");
 
@@ -141,7 +141,11 @@ impl StoreCheck {
     }
 }
 
-fn find_lack<'a>(ability: Ability, outcome: &'a Outcome, store: &StoreSettings) -> Option<Lack<'a>> {
+fn find_lack<'a>(
+    ability: Ability,
+    outcome: &'a Outcome,
+    store: &StoreSettings,
+) -> Option<MissingAbility<'a>> {
     let (cause, is_denied) = match outcome {
         Outcome::Works => return None,
         Outcome::Denied(cause) => (cause, true),
@@ -160,7 +164,7 @@ fn find_lack<'a>(ability: Ability, outcome: &'a Outcome, store: &StoreSettings) 
         Ability::WriteConditionally => "use another store, or set backup.restore = \"ask\"".to_owned(),
         _ => "check the store, and the settings under [backup]".to_owned(),
     };
-    Some(Lack { ability, cause, advice, is_needed })
+    Some(MissingAbility { ability, cause, advice, is_needed })
 }
 
 #[cfg(test)]

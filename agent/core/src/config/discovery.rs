@@ -84,7 +84,7 @@ impl CloudKind {
 
 /// Which machines to request from a cloud API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Find {
+pub enum InstanceFilter {
     /// No peers: only the metadata service, for the zone and notices.
     Metadata,
     /// The machines of this machine's scaling group.
@@ -96,7 +96,7 @@ pub enum Find {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloudSettings {
     pub kind: CloudKind,
-    pub find: Find,
+    pub find: InstanceFilter,
     /// Base URL of the API instead of the cloud's own.
     pub endpoint: Option<String>,
     /// Base URL of the metadata service instead of the usual one.
@@ -112,14 +112,15 @@ pub struct CloudSettings {
 impl CloudSettings {
     /// Whether machines record their instance IDs, and ask this cloud about those of others.
     pub fn looks_up_instances(&self) -> bool {
-        self.find != Find::Metadata && matches!(self.kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure)
+        self.find != InstanceFilter::Metadata
+            && matches!(self.kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure)
     }
 }
 
 impl DiscoverySettings {
     /// Whether any discovery source is configured.
     pub fn looks(&self) -> bool {
-        let asks = |cloud: &CloudSettings| cloud.find != Find::Metadata;
+        let asks = |cloud: &CloudSettings| cloud.find != InstanceFilter::Metadata;
         self.clouds.iter().any(asks) || Self { clouds: Vec::new(), ..self.clone() } != Self::default()
     }
 }

@@ -5,11 +5,11 @@ use super::k3s_changes::Change::{self, ByMuster, ForLife, Rolls};
 use super::k3s_changes::{
     ARGUMENTS, CLOUD_CONTROLLER, LOAD_BALANCERS, PACKET_FILTER, Procedure, TUNNELS, VPN, pod_network, runtime,
 };
-use Whose::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
+use FlagOwner::{AllServers, Cluster, Free, Group, GroupCluster, Muster, Servers};
 
 /// The owner of a flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Whose {
+pub enum FlagOwner {
     /// Muster manages it. The text names the alternative, or explains why there is none.
     Muster(&'static str),
     /// Like `Muster`, and the flag decides which cluster a node is in, so no other file may set it either.
@@ -50,7 +50,7 @@ const TOKEN: &str = "use k3s.token-file";
 pub const NETWORK: &str = "use k3s.cluster-cidr";
 pub const SERVICES: &str = "use k3s.service-cidr";
 
-pub const FLAGS: [(&str, Whose, Change); 124] = [
+pub const FLAGS: [(&str, FlagOwner, Change); 124] = [
     ("advertise-address", Muster("it is the node's address: use node-ip or interface"), ForLife),
     ("advertise-port", Muster(ADDRESS), ForLife),
     ("agent-token", Cluster(AGENT_TOKEN), ForLife),
@@ -178,7 +178,7 @@ pub const FLAGS: [(&str, Whose, Change); 124] = [
 ];
 
 /// Prefixes of further flags that decide which cluster a node is in.
-pub const FAMILIES: [(&str, Whose); 2] =
+pub const FAMILIES: [(&str, FlagOwner); 2] =
     [("cluster-reset", Cluster(RESET)), ("datastore-", GroupCluster(DATASTORE))];
 
 /// Short for `server`, `token`, `data-dir`, `node-ip` and `config`.
@@ -192,7 +192,7 @@ pub fn plain_key(key: &str) -> &str {
 }
 
 /// The owner of a flag; `None` if Muster does not know the flag.
-pub fn whose(key: &str) -> Option<Whose> {
+pub fn whose(key: &str) -> Option<FlagOwner> {
     let family = || FAMILIES.iter().find(|(begin, _)| key.starts_with(begin)).map(|(_, whose)| *whose);
     FLAGS.iter().find(|(name, ..)| *name == key).map(|(_, whose, _)| *whose).or_else(family)
 }
@@ -246,7 +246,7 @@ pub fn procedures() -> impl Iterator<Item = Procedure> {
 
 /// Whether every server has this flag, and the cluster keeps its value for life.
 pub fn is_kept_for_life(key: &str) -> bool {
-    FLAGS.iter().any(|row| matches!(row, (name, Whose::Group(_), Change::ForLife) if *name == key))
+    FLAGS.iter().any(|row| matches!(row, (name, FlagOwner::Group(_), Change::ForLife) if *name == key))
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ impl NextToken {
     /// Whether it applies, because the configured token is older or the same.
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
-            || successor::own(configured) == successor::own(&self.token)
+            || successor::key_source(configured) == successor::key_source(&self.token)
     }
 
     /// The part of the claim about it. `id` gives a token's public id.
@@ -123,7 +123,7 @@ impl NextToken {
 
     /// The token to send with, and another one to accept.
     pub fn tokens(&self) -> (Secret, Option<Secret>) {
-        let before = || successor::ages(&self.token).into_iter().nth(1);
+        let before = || successor::token_history(&self.token).into_iter().nth(1);
         match (self.stage, before()) {
             (Stage::Known, Some(before)) => (before, Some(self.token.clone())),
             (Stage::Used, before) => (self.token.clone(), before),

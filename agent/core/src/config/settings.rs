@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::discovery::DiscoverySettings;
-use super::k3s_flags::{Whose, whose};
+use super::k3s_flags::{FlagOwner, whose};
 use super::pools::Pools;
 use crate::database::{DatabaseKind, DatabaseTrust, authority};
 use crate::founding::{FoundingDays, Parameters};
@@ -499,7 +499,7 @@ impl Settings {
             put("k3s.datastore", datastore.address());
         }
         for (key, value) in &self.k3s.server_config {
-            if whose(key.trim_end_matches('+')) == Some(Whose::AllServers)
+            if whose(key.trim_end_matches('+')) == Some(FlagOwner::AllServers)
                 && !self.k3s.own_flags.contains(key)
             {
                 put(&format!("k3s.server-config.{key}"), value.to_string());

@@ -8,7 +8,7 @@ use crate::founding::FoundingDays;
 use crate::founding::quorum::votes_of_list;
 use crate::gossip::WantedRole;
 use crate::identity::GroupToken;
-use crate::identity::birth::Birth;
+use crate::identity::birth::TokenDate;
 use crate::types::Secret;
 
 /// The variables that [`settings`] starts from.
@@ -30,7 +30,7 @@ pub fn settings(variables: &[(&str, &str)]) -> Settings {
         match (name, value) {
             ("MUSTER_TOKEN", _) => {
                 let token = Secret::new(value.to_owned());
-                settings.founds = FoundingDays::of(Birth::of(&token), None);
+                settings.founds = FoundingDays::of(TokenDate::of(&token), None);
                 settings.token = GroupToken::Cluster(token);
             }
             ("MUSTER_SEEDS", _) => settings.seeds = addresses().map(seed).collect(),
@@ -134,7 +134,7 @@ pub fn restoring_store() -> super::StoreSettings {
 pub fn cloud() -> super::discovery::CloudSettings {
     super::discovery::CloudSettings {
         kind: super::discovery::CloudKind::Aws,
-        find: super::discovery::Find::Group,
+        find: super::discovery::InstanceFilter::Group,
         endpoint: None,
         metadata: None,
         region: None,

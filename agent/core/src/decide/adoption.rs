@@ -19,7 +19,7 @@ use crate::config::Settings;
 use crate::decide::take_over::held;
 use crate::founding::Certificate;
 use crate::gossip::Claim;
-use crate::k3s::Trouble;
+use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
 use crate::types::AdoptionStep::{self, Done, Resuming, Reverting, Stopping, Switching, Trying, Watching};
 use crate::types::{Adoption, AdoptionClaim, Known, Phase, Rule, Switch, Why, brief};
@@ -188,7 +188,7 @@ fn missed_recovery(case: &Case<'_>) -> Option<Why> {
     }
     let was_recovered =
         |claim: &&Claim| claim.votes() && claim.recovery.as_ref().is_some_and(|one| !one.keeps);
-    let name = &seen.live_in_own().find(was_recovered)?.name;
+    let name = &seen.live_members().find(was_recovered)?.name;
     let detail =
         format!("this server does not vote, and {name} reports that the cluster was recovered or restored");
     let next = "only if this server was off or had no Muster then, its data is out of date: stop k3s, move the directory \
@@ -235,7 +235,7 @@ fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
 fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let (seen, role) = (case.seen, case.role);
     let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.heal.adoption;
-    let (is_stopped, unwell) = (seen.is_stopped(role), &seen.heal.restart.wellness.unwell);
+    let (is_stopped, unhealthy) = (seen.is_stopped(role), &seen.heal.restart.health.unhealthy);
     let gives_up = |cause: &str| fails(case, adoption, Stopping(switch), cause);
     match (switch, obstacle) {
         (Switch::Datastore, _) if wal.yes().is_some() && sqlite.is_absent() && case.runs() => {
@@ -247,21 +247,21 @@ fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
             );
         }
         (Switch::Service, Known::Yes(obstacle)) => return gives_up(obstacle),
-        (Switch::Service, Known::Absent) if seen.is_ready(role) && unwell.is_none() => {
+        (Switch::Service, Known::Absent) if seen.is_ready(role) && unhealthy.is_none() => {
             return goes_to(case, adoption, Done);
         }
         _ => {}
     }
-    let is_refused = seen.k3s.trouble.iter().any(Trouble::is_refused_flag);
+    let is_refused = seen.k3s.faults.iter().any(K3sFault::is_refused_flag);
     let trial = TRIAL_TIMEOUT + Duration::from_secs(*sqlite_mib);
     let limit = if is_stopped || is_refused { START_TIMEOUT } else { trial };
     if seen.age(*since) < limit {
         return works(case, adoption, is_stopped.then_some(Act::Start { role }));
     }
-    let logged = seen.k3s.trouble.first().map(|trouble| trouble.why().detail);
+    let logged = seen.k3s.faults.first().map(|fault| fault.why().detail);
     let cause = logged
         .as_deref()
-        .or(unwell.as_ref().map(|unwell| &*unwell.cause))
+        .or(unhealthy.as_ref().map(|unhealthy| &*unhealthy.cause))
         .unwrap_or("its Node has not changed");
     gives_up(&format!("k3s did not work within {} s: {cause}", limit.as_secs()))
 }

@@ -1,4 +1,4 @@
-//! The kernel's answers to the questions of features.
+//! The core's answers to the questions of features.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use super::{admission, group};
 use crate::config::Settings;
 use crate::decide::admission::{Admitted, Operation};
 use crate::decide::heal::{HeldDrain, Order};
-use crate::feature::{Feature, Kernel, View};
+use crate::feature::{Core, Feature, View};
 use crate::founding::HashedParameters;
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Hazard, Known, MemberSeen, NodeId, Why};
@@ -31,7 +31,7 @@ impl Observed {
             requests: &self.heal.requests,
             discovery: &self.discovery,
             instances: &self.heal.instances,
-            kernel: self,
+            core: self,
         }
     }
 
@@ -41,7 +41,7 @@ impl Observed {
     }
 }
 
-impl Kernel for Observed {
+impl Core for Observed {
     fn serves(&self) -> bool {
         Observed::serves(self)
     }

@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::admission::{Hazard, Moment, Operation, admit, hazard};
+use super::admission::{AdmissionPoint, Hazard, Operation, admit, hazard};
 use super::change::is_on_trial;
 use super::heal::quorum::{lists, majority, voters};
 use super::heal::quorum_lost;
@@ -124,12 +124,12 @@ pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
     }
     let behind = || "etcd's log lacks entries that this server has confirmed".to_owned();
     let in_files = seen.k3s.damage.of_etcd().map(describe);
-    in_files.or_else(|| seen.k3s.has_trouble(Rule::K3sEtcdLogBehind).then(behind))
+    in_files.or_else(|| seen.k3s.has_fault(Rule::K3sEtcdLogBehind).then(behind))
 }
 
 /// The end of etcd's log, unless it may have lost entries.
 pub fn whole_log(seen: &Observed) -> Option<LogEnd> {
-    let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_trouble(Rule::K3sEtcdLogBehind);
+    let is_cut = seen.k3s.damage.is_log_in_doubt || seen.k3s.has_fault(Rule::K3sEtcdLogBehind);
     seen.heal.own.log.filter(|_| !is_cut)
 }
 
@@ -163,8 +163,8 @@ pub(super) fn time_to_serve(seen: &Observed, settings: &Settings) -> Duration {
 }
 
 /// Whether this server has tried in vain to serve for so long that another machine should.
-pub(super) fn is_useless(seen: &Observed, settings: &Settings) -> bool {
-    seen.age(seen.watch.useless_since) >= time_to_serve(seen, settings)
+pub(super) fn fails_to_serve(seen: &Observed, settings: &Settings) -> bool {
+    seen.age(seen.watch.not_serving_since) >= time_to_serve(seen, settings)
 }
 
 /// See [`Claim::is_excused`].
@@ -175,16 +175,16 @@ pub fn is_excused(seen: &Observed) -> bool {
 
 /// Reports a server that has not served for the grace, although others do. It keeps its data and its member: a
 /// timeout shows no damage, empty data cures neither a firewall nor a slow disk, and the quorum may need its vote.
-pub(super) fn reports_useless(case: &Case<'_>) -> Option<RuleResult> {
+pub(super) fn reports_failure_to_serve(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
-    if !is_useless(seen, settings)
+    if !fails_to_serve(seen, settings)
         || seen.datastore() != Datastore::Etcd
         || seen.k3s.voter != Known::Yes(false)
     {
         return None;
     }
     let cause = seen.k3s.reasons().next().map_or("etcd does not reach its quorum".into(), |why| why.detail);
-    let seconds = seen.age(seen.watch.useless_since).as_secs();
+    let seconds = seen.age(seen.watch.not_serving_since).as_secs();
     let detail = format!("this server has not served for {seconds} s: {cause}");
     let next = "it keeps its data and its etcd membership until a spare can replace it. Check the disk, and TCP 2379 \
                 and 2380 between the servers. Only if those work, rejoin with empty data: muster reset";
@@ -202,7 +202,7 @@ pub(super) fn repaired(case: &Case<'_>, cause: RepairCause, mut plan: Plan) -> P
 fn may_rejoin(case: &Case<'_>) -> Result<(), Cow<'static, str>> {
     let seen = case.seen;
     let find = |one| if one == Hazard::Needed { is_needed(case) } else { hazard(seen, one) };
-    match admit(Operation::Rejoin, Moment::Act, find) {
+    match admit(Operation::Rejoin, AdmissionPoint::Act, find) {
         Err(refusal) => Err(refusal.why.next),
         Ok(()) if seen.k3s.damage.only_reports => {
             Err("Muster changes nothing, because healing.mode is \"off\". To rejoin empty: muster reset"
@@ -234,8 +234,9 @@ pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
         ));
     }
     // A server that sees a split, or other keys for Secrets, is not in the phase `serving`.
-    let is_well = |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
-    if let Some(other) = others().find(|claim| !is_well(claim)) {
+    let is_healthy =
+        |claim: &&Claim| claim.serves() && claim.phase == Phase::Serving && seen.is_current(claim);
+    if let Some(other) = others().find(|claim| !is_healthy(claim)) {
         return needed(format!("one server at a time: waits until {} serves", other.name));
     }
     if members.iter().any(|member| member.learner) {
@@ -281,7 +282,7 @@ fn without_quorum(seen: &Observed) -> String {
 /// A backup is verified before any machine claims it, and again before it is restored.
 fn newest_backup(seen: &Observed) -> Option<String> {
     let own = seen.condition.backups.as_ref()?;
-    let all = seen.live_in_own().filter_map(|claim| claim.backup.as_ref()).chain([own]);
+    let all = seen.live_members().filter_map(|claim| claim.backup.as_ref()).chain([own]);
     let (made, id) = all.filter_map(|one| Some((made_at(&one.newest)?, &one.newest))).max()?;
     let minutes = seen.heal.now_unix.saturating_sub(made).max(0) / 60;
     Some(format!("The newest backup is {id}, {minutes} min old"))

@@ -30,7 +30,7 @@ pub fn complete(seen: &mut Observed) {
     if let Some(uid) = seen.database.yes().and_then(|database| database.cluster.as_deref()) {
         seen.fresh_cluster = cluster_of(uid);
     }
-    let members = seen.live_in_own().filter(|claim| claim.votes()).map(|claim| MemberSeen {
+    let members = seen.live_members().filter(|claim| claim.votes()).map(|claim| MemberSeen {
         node: claim.name.clone(),
         learner: false,
         address: Some(claim.address),
@@ -247,7 +247,7 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
 /// An old Node keeps out a new server of the same name. All servers may be new, so the server deletes that
 /// Node itself once its kubelet is silent.
 pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
-    let held = seen.k3s.has_trouble(Rule::NameHeld);
+    let held = seen.k3s.has_fault(Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
     (held && serves).then(|| Act::RemoveNode {
         name: seen.node.name.clone(),
@@ -344,11 +344,11 @@ pub(super) fn nobody_serves(seen: &Observed) -> Option<Why> {
     }
     let detail = "no server serves now; the cluster is in the database";
     let next = "continues when a server serves: start one, or a new machine";
-    Some(hinders(seen).unwrap_or_else(|| Why::new(Rule::NoServerLive, detail, next)))
+    Some(find_blocker(seen).unwrap_or_else(|| Why::new(Rule::NoServerLive, detail, next)))
 }
 
 /// The first reason to show while the database keeps k3s from serving.
-pub(super) fn hinders(seen: &Observed) -> Option<Why> {
+pub(super) fn find_blocker(seen: &Observed) -> Option<Why> {
     match bar(seen)? {
         Blocker::Silent(why) | Blocker::Wrong(why) | Blocker::Taken(why) | Blocker::Restored(why)
             if seen.k3s.api != Known::Yes(true) =>

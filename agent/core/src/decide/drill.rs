@@ -1,6 +1,6 @@
 //! A drill on this server: k3s stays off until the drill's end, and then starts as usual.
 
-use super::heal::Off;
+use super::heal::DrillTarget;
 use super::plan::{Act, FAST_TICK, acts};
 use super::rules::{Case, RuleResult};
 use crate::types::{Phase, Rule, Why};
@@ -10,9 +10,9 @@ pub(super) fn is_off(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let hold = seen.heal.requests.drill.filter(|_| case.is_server())?;
     let costs_quorum = match hold.off {
-        Off::K3s => false,
-        Off::Quorum => true,
-        Off::Address => return None,
+        DrillTarget::K3s => false,
+        DrillTarget::Quorum => true,
+        DrillTarget::Address => return None,
     };
     let detail = format!("k3s is stopped here for a drill, for {} s more", hold.left(seen.now).as_secs() + 1);
     let why = Why::new(Rule::Drilling, detail, "it then starts by itself");
@@ -43,7 +43,8 @@ mod tests {
         seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
         assert!(starts(&seen), "{:?}", decide(&seen, &ours));
         let minute = Duration::from_secs(60);
-        for (off, costs_quorum) in [(Off::K3s, Some(false)), (Off::Quorum, Some(true)), (Off::Address, None)]
+        for (off, costs_quorum) in
+            [(DrillTarget::K3s, Some(false)), (DrillTarget::Quorum, Some(true)), (DrillTarget::Address, None)]
         {
             seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
             heal_of(&mut seen).requests.drill = Some(Hold::begin(off, seen.now, minute));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::gossip::Role;
-use crate::k3s::Trouble;
+use crate::k3s::K3sFault;
 use crate::k3s::damage::DamageSeen;
 use crate::k3s::facts::MissingMount;
 use crate::types::{CaHash, Instant, Known, MemberSeen, NodeId, Pause, Why};
@@ -239,7 +239,7 @@ pub struct Watch {
     /// Since when k3s has accepted connections without answering.
     pub hung_since: Option<Instant>,
     /// Since when this server's k3s has tried in vain to serve, while another server serves.
-    pub useless_since: Option<Instant>,
+    pub not_serving_since: Option<Instant>,
     /// When a start of k3s last made progress with a large etcd.
     pub loaded_at: Option<Instant>,
     /// How often it has moved its data aside since it was last Ready.
@@ -312,7 +312,7 @@ pub struct K3sSeen {
     /// The server address in the configuration on disk.
     pub configured_server: Known<IpAddr>,
     /// The problems that block k3s, read from its log, its configuration directory and its ports.
-    pub trouble: Vec<Trouble>,
+    pub faults: Vec<K3sFault>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
     /// A file system for k3s's data that is not mounted, while k3s does not run.

@@ -1,10 +1,10 @@
-//! Asks the features, and takes their answers into the kernel's plan.
+//! Asks the features, and takes their answers into the core's plan.
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, WAITING_TICK, waits};
 use crate::config::Settings;
 use crate::decide::heal::Advice;
-use crate::feature::{Due, FeatureStep, Guard, Objection, Occasion, Passage, Situation, Work};
+use crate::feature::{Checkpoint, Due, FeatureStep, Guard, HealerPhase, Objection, Situation, Work};
 use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::types::{Hazard, Known, Phase, QueueEntry, Why};
@@ -17,7 +17,7 @@ pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec
             phase: plan.phase,
             role: plan.role,
             remains_server: plan.commit.as_deref().unwrap_or(&seen.record).is_member_server(),
-            tends_cluster: plan.tends_cluster,
+            manages_cluster: plan.manages_cluster,
             discarded_by: plan.discarded_by,
             reasons: &plan.why,
         };
@@ -75,7 +75,7 @@ pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
 }
 
 /// The plan of a machine that a feature holds here.
-pub(super) fn hold(seen: &Observed, passage: Passage) -> Option<Plan> {
+pub(super) fn hold(seen: &Observed, passage: Checkpoint) -> Option<Plan> {
     let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), passage))?;
     let mut plan = waits(hold.phase, hold.why, hold.wake);
     plan.why.extend(hold.note);
@@ -91,6 +91,6 @@ pub(super) fn have_stored_cluster(seen: &Observed) -> bool {
     seen.features.iter().any(|feature| feature.has_stored_cluster(seen.view()))
 }
 
-pub(super) fn advise_healer(seen: &Observed, occasion: Occasion<'_>) -> Option<Advice> {
+pub(super) fn advise_healer(seen: &Observed, occasion: HealerPhase<'_>) -> Option<Advice> {
     seen.features.iter().find_map(|feature| feature.advise_healer(seen.view(), occasion))
 }

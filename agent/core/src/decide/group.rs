@@ -25,7 +25,7 @@ const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 
 /// What a machine lacks before it has arrived.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Lack {
+pub enum ArrivalBlocker {
     #[error("it does not serve yet")]
     Membership,
     #[error("it has not run a pod yet")]
@@ -60,8 +60,8 @@ pub fn identify_group(name: &str) -> Box<str> {
 
 pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
     let lack = find_lack(seen, settings, plan);
-    let is_hopeless =
-        plan.phase == Phase::Parked || matches!(lack, Some(Lack::Fitness(_) | Lack::UsableSettings));
+    let is_hopeless = plan.phase == Phase::Parked
+        || matches!(lack, Some(ArrivalBlocker::Fitness(_) | ArrivalBlocker::UsableSettings));
     let is_early = seen.age(seen.watch.started) < ARRIVAL_TIMEOUT;
 
     Answers {
@@ -99,19 +99,19 @@ pub fn is_server_in_outage(seen: &Observed) -> bool {
     seen.holds_data() && !seen.k3s.serves() && !seen.other_servers().any(Claim::serves)
 }
 
-fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Lack> {
+fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<ArrivalBlocker> {
     // The group stops a machine once it has arrived in the warm pool, so the slow work is done first.
     if waits_in_warm_pool(seen) {
-        return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| Lack::Membership);
+        return lacks_host(seen).or_else(|| lacks_binary(seen)).map(|_| ArrivalBlocker::Membership);
     }
     if plan.phase != Phase::Serving {
-        return Some(Lack::Membership);
+        return Some(ArrivalBlocker::Membership);
     }
 
     // A balancer has no role, and runs no k3s.
     let role = seen.record.role()?;
-    if !seen.heal.restart.wellness.runs_pods() {
-        return Some(Lack::Pods);
+    if !seen.heal.restart.health.runs_pods() {
+        return Some(ArrivalBlocker::Pods);
     }
     if role == Role::Server {
         return None;
@@ -121,16 +121,16 @@ fn find_lack(seen: &Observed, settings: &Settings, plan: &Plan) -> Option<Lack> 
     match new_settings::judge(seen, settings) {
         Verdict::Usable if settings.role == WantedRole::Agent => return None,
         Verdict::Usable => {}
-        Verdict::Pending if settings.role == WantedRole::Agent => return Some(Lack::GroupName),
-        Verdict::Pending => return Some(Lack::SettingsCheck),
-        Verdict::Unusable(_) => return Some(Lack::UsableSettings),
+        Verdict::Pending if settings.role == WantedRole::Agent => return Some(ArrivalBlocker::GroupName),
+        Verdict::Pending => return Some(ArrivalBlocker::SettingsCheck),
+        Verdict::Unusable(_) => return Some(ArrivalBlocker::UsableSettings),
     }
     if let Some(why) = give_up::unfit(seen) {
-        return Some(Lack::Fitness(why.detail.into_owned()));
+        return Some(ArrivalBlocker::Fitness(why.detail.into_owned()));
     }
     let stays = |claim: &&Claim| claim.votes() && !claim.is_departing();
     let is_vacant = seen.other_servers().filter(stays).count() < count_wanted_servers(seen, settings);
-    (is_vacant && settings.healing.mode != HealingMode::Off).then_some(Lack::Vote)
+    (is_vacant && settings.healing.mode != HealingMode::Off).then_some(ArrivalBlocker::Vote)
 }
 
 pub(super) fn waits_in_warm_pool(seen: &Observed) -> bool {
@@ -169,12 +169,16 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
 
     let lack = find_lack(seen, settings, plan)?;
     let next = match lack {
-        Lack::Fitness(_) => "fix the group's image or machine type. For workers, set role = \"agent\"",
-        Lack::Membership | Lack::Pods | Lack::Vote | Lack::SettingsCheck | Lack::GroupName => {
-            "continues by itself"
+        ArrivalBlocker::Fitness(_) => {
+            "fix the group's image or machine type. For workers, set role = \"agent\""
         }
+        ArrivalBlocker::Membership
+        | ArrivalBlocker::Pods
+        | ArrivalBlocker::Vote
+        | ArrivalBlocker::SettingsCheck
+        | ArrivalBlocker::GroupName => "continues by itself",
         // It has a reason of its own, also without a hook.
-        Lack::UsableSettings => return None,
+        ArrivalBlocker::UsableSettings => return None,
     };
     Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
 }

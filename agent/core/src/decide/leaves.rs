@@ -7,7 +7,7 @@ use super::heal::{self, Remedy, quorum};
 use super::plan::{Act, FAST_TICK, MOVED_ASIDE, WAITING_TICK, acts, ask_members, discards, waits};
 use super::rules::{Case, RuleResult, Step};
 use super::{features, hand_over};
-use crate::feature::Passage;
+use crate::feature::Checkpoint;
 use crate::gossip::Role;
 use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 
@@ -16,14 +16,19 @@ use crate::types::{Datastore, MemberSeen, Phase, Rule, Why};
 const SERVER_ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The rules for a leaving agent. The first match decides.
-const AGENT: &[Step] =
-    &[is_not_admitted, waits_for_a_server, moves_its_pods, |case| is_held(case, Passage::StopAgent), is_free];
+const AGENT: &[Step] = &[
+    is_not_admitted,
+    waits_for_a_server,
+    moves_its_pods,
+    |case| is_held(case, Checkpoint::StopAgent),
+    is_free,
+];
 
 /// The rules for a leaving server. The first match decides: a server that may already be out skips the quorum
 /// check.
 const SERVER: &[Step] = &[
     has_left,
-    |case| is_held(case, Passage::StartToLeave),
+    |case| is_held(case, Checkpoint::StartToLeave),
     // Its own API gives no answer.
     has_another_address,
     starts_first,
@@ -33,7 +38,7 @@ const SERVER: &[Step] = &[
     is_not_listed,
     hand_over::waits_for_successor,
     keeps_cluster_running,
-    |case| is_held(case, Passage::GiveUpVote),
+    |case| is_held(case, Checkpoint::GiveUpVote),
     is_not_admitted,
     resigns_its_vote,
     is_removed,
@@ -90,7 +95,7 @@ fn waits_for_a_server(case: &Case<'_>) -> Option<RuleResult> {
     if is_drained(case) || !seen.k3s.ready.is_unknown() {
         return None;
     }
-    let asked = seen.age(seen.heal.since.unheard);
+    let asked = seen.age(seen.heal.since.own_node_unreadable);
     let left = SERVER_ANSWER_TIMEOUT.checked_sub(asked).filter(|left| !left.is_zero())?;
     let detail = format!("this agent leaves ({}), and no server answers for its Node", reason(case));
     let next =
@@ -110,7 +115,7 @@ fn moves_its_pods(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, steps, WAITING_TICK))
 }
 
-fn is_held(case: &Case<'_>, passage: Passage) -> Option<RuleResult> {
+fn is_held(case: &Case<'_>, passage: Checkpoint) -> Option<RuleResult> {
     features::hold(case.seen, passage).map(RuleResult::Plan)
 }
 
@@ -260,7 +265,7 @@ fn is_removed(case: &Case<'_>) -> Option<RuleResult> {
     let next = "its pods move away, its member is removed, then k3s is stopped here";
     let why = Why::new(Rule::Leaving, detail, next);
     let mine = seen.heal.node(&seen.node.name);
-    let stuck = mine.is_some_and(|node| seen.heal.going_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
+    let stuck = mine.is_some_and(|node| seen.heal.deleting_for(node, seen.now) >= heal::REMOVAL_TIMEOUT);
     let remedy = Remedy::Leave { name: seen.node.name.clone(), stuck };
     let ask = seen.target(certificate).map(|server| ask_members(server, certificate));
     let steps = after_its_drain(case, remedy, &why).into_iter().chain(ask);

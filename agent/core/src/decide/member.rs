@@ -42,7 +42,7 @@ const MEMBER: &[Step] = &[
     // A release or a setting that fails is no damage, so these come last.
     damage::rejoins,
     damage::restarts_hung,
-    damage::reports_useless,
+    damage::reports_failure_to_serve,
 ];
 
 pub(super) fn decide(case: &Case<'_>) -> Plan {
@@ -132,7 +132,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
     plan.commit = learned(case);
     if case.is_server() {
-        plan.tends_cluster = true;
+        plan.manages_cluster = true;
         plan.acts.extend(heal::marks(seen));
         heal::heals(case, &mut plan);
     }
@@ -170,7 +170,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
     let mut plan = waits(Phase::Degraded, notes.remove(0), WAITING_TICK);
     plan.why.extend(notes);
 
-    plan.tends_cluster = true;
+    plan.manages_cluster = true;
     heal::heals(case, &mut plan);
     drain_while_waiting(case.seen, &mut plan);
     plan
@@ -180,7 +180,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 fn learned(case: &Case<'_>) -> Option<Box<Record>> {
     let seen = case.seen;
     let runs = seen.heal.restart.release.runs.as_ref()?;
-    let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.wellness.unwell.is_none();
+    let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.health.unhealthy.is_none();
     has_passed.then(|| Box::new(Record { ran: Some(runs.clone()), ..Record::clone(&seen.record) }))
 }
 
@@ -206,7 +206,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     plan.acts.extend(change::restores_settings(seen, role));
     // Report a lost quorum first, because it explains everything else.
     let lost = match role {
-        Role::Server => database::hinders(seen).or_else(|| heal::quorum_lost(seen)),
+        Role::Server => database::find_blocker(seen).or_else(|| heal::quorum_lost(seen)),
         Role::Agent => heal::servers_lost(seen, certificate, settings.servers),
         Role::Undecided | Role::Unknown => None,
     };
@@ -216,8 +216,8 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
     let earlier = std::mem::take(&mut plan.why);
     // Do not list the symptoms of a lost quorum as causes.
     let follows = |why: &Why| lost.is_some() && why.is_any(&FOLLOW_A_LOST_QUORUM);
-    let trouble: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
-    plan.why = lost.into_iter().chain(split(case)).chain(trouble).chain(earlier).chain(notes).collect();
+    let faults: Vec<Why> = seen.k3s.reasons().filter(|why| !follows(why)).collect();
+    plan.why = lost.into_iter().chain(split(case)).chain(faults).chain(earlier).chain(notes).collect();
     change::expired::renew_certificates(case, &mut plan);
     drain_while_waiting(seen, &mut plan);
     plan

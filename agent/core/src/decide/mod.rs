@@ -83,7 +83,7 @@ pub(crate) use retired::is_token_retired;
 pub use retired::is_used_by_most;
 pub use retries::{Attempt, Retries};
 pub(crate) use server_count::count_wanted_servers;
-pub use since::{Since, lasts};
+pub use since::{Since, track_since};
 pub use view::is_server;
 
 use founding::{annul, trust};

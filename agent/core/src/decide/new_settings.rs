@@ -19,9 +19,9 @@ use crate::k3s::step::Release;
 use crate::types::{ClusterId, Datastore, Known, Rule, Why, brief};
 
 /// How long a rehearsal without a result is repeated.
-const REHEARSAL_PATIENCE: Duration = Duration::from_secs(300);
+const REHEARSAL_RETRY_PERIOD: Duration = Duration::from_secs(300);
 /// How long a worker waits for a failing API to name its group. Workers need no role in the cloud.
-const GROUP_PATIENCE: Duration = Duration::from_secs(300);
+const GROUP_NAME_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
@@ -106,13 +106,13 @@ fn judge_worker(seen: &Observed) -> Verdict {
 
     let Some(own) = &group.id else {
         let may_learn = matches!(group.failure, Some(GroupFailure::Request(_)))
-            && seen.age(seen.watch.started) < GROUP_PATIENCE;
+            && seen.age(seen.watch.started) < GROUP_NAME_TIMEOUT;
         let matters = servers().any(|claim| claim.group.is_some());
         return if may_learn && matters { Verdict::Pending } else { Verdict::Usable };
     };
 
     let is_in_own = |claim: &&Claim| claim.group.as_ref() == Some(own);
-    let spares_elsewhere = seen.live_in_own().filter(|claim| claim.is_spare() && !is_in_own(claim)).count();
+    let spares_elsewhere = seen.live_members().filter(|claim| claim.is_spare() && !is_in_own(claim)).count();
     if servers().filter(is_in_own).count() <= spares_elsewhere {
         return Verdict::Usable;
     }
@@ -159,13 +159,13 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
 /// Whether a machine arrives although its rehearsals have had no result. A machine that is too small or too busy
 /// for the sandbox would otherwise never arrive. Its promotion then tries the flags.
 pub fn gives_up_rehearsal(tries: u32, since_first: Duration) -> bool {
-    tries > 1 && since_first >= REHEARSAL_PATIENCE
+    tries > 1 && since_first >= REHEARSAL_RETRY_PERIOD
 }
 
 /// Says so on the new machine, and on the servers, whose status a workstation shows.
 pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
     if seen.serves() {
-        let mut staying = seen.live_in_own().filter(|claim| !claim.is_departing());
+        let mut staying = seen.live_members().filter(|claim| !claim.is_departing());
         return staying
             .find_map(|claim| Some(describe(&claim.name, claim.unusable.as_ref()?).about(&claim.name)));
     }

@@ -165,10 +165,10 @@ pub enum Act {
 }
 
 impl Act {
-    /// Whether it is the kernel's own step, or stands in for one.
-    pub(crate) fn is_on_kernels_path(&self) -> bool {
+    /// Whether it is the core's own step, or stands in for one.
+    pub(crate) fn is_on_critical_path(&self) -> bool {
         match self {
-            Self::Feature(step) => step.needs_kernel,
+            Self::Feature(step) => step.needs_core,
             _ => true,
         }
     }
@@ -189,9 +189,9 @@ pub struct Plan {
     /// This machine's request to the others.
     pub asks: Option<Ask>,
     /// Whether it joins, and k3s has met nothing but the usual waits. The next server may then start, too.
-    pub starts_well: bool,
+    pub is_join_healthy: bool,
     /// Whether this server looks after other machines in this plan.
-    pub tends_cluster: bool,
+    pub manages_cluster: bool,
     /// The rule that gives up this machine's data in this plan.
     pub discarded_by: Option<Rule>,
     /// Whether this node may vote and create the cluster, as published in its claim.
@@ -217,8 +217,8 @@ pub(super) fn waits(phase: Phase, why: Why, wake: Duration) -> Plan {
         commit: None,
         acts: Vec::new(),
         asks: None,
-        starts_well: false,
-        tends_cluster: false,
+        is_join_healthy: false,
+        manages_cluster: false,
         discarded_by: None,
         eligible: false,
         role: Role::Undecided,

@@ -6,7 +6,7 @@
 use super::observed::Observed;
 use super::plan::{FAST_TICK, Plan};
 use crate::config::Settings;
-use crate::founding::{Descent, Precedence};
+use crate::founding::{LineagePosition, Precedence};
 use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
@@ -14,8 +14,8 @@ use crate::types::{Phase, Rule, Why};
 /// A machine that is parked for one of these reasons still has a ledger that it may write.
 const DISPUTES: [Rule; 3] = [Rule::TwoClusters, Rule::TwoRecoveries, Rule::RecoveryAgainstQuorum];
 
-fn descent_of(claim: &Claim) -> Option<Descent> {
-    Some(Descent::new(claim.certificate.as_ref()?, claim.annulment.as_ref(), claim.recovery.as_ref()))
+fn descent_of(claim: &Claim) -> Option<LineagePosition> {
+    Some(LineagePosition::new(claim.certificate.as_ref()?, claim.annulment.as_ref(), claim.recovery.as_ref()))
 }
 
 /// Whether this machine's cluster or a peer's counts.
@@ -58,7 +58,7 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
 
 /// A cluster prevails from the moment that it meets a rival. A copy that was only tried while the original was off
 /// never does.
-fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<Descent> {
+fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
     let record = &*seen.record;
     let own = record.descent()?;
     let is_agent = record.role() == Some(Role::Agent);
@@ -84,7 +84,7 @@ fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<Descent> {
 }
 
 /// Whether a server of this cluster runs, or has been silent for less than the time that a reboot may take.
-fn may_return(seen: &Observed, settings: &Settings, cluster: &Descent) -> bool {
+fn may_return(seen: &Observed, settings: &Settings, cluster: &LineagePosition) -> bool {
     let grace = settings.healing.grace;
     let is_its_server =
         |claim: &&Claim| claim.role == Role::Server && descent_of(claim).as_ref() == Some(cluster);

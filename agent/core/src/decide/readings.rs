@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::admission::queue::StallTimer;
 use super::adoption::AdoptionSeen;
-use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, Untried, is_on_trial};
+use super::change::{Check, SettingsTrial, SettingsVerdict, Trial, UntestedSettings, is_on_trial};
 use super::features::find_hazard;
 use super::heal::{HealSeen, Holder, NodeSeen, Order, OwnSeen, Reach, Requests, RestartSeen, RestoreSeen};
 use super::pause::PauseTimer;
@@ -112,7 +112,7 @@ pub struct TrialReading {
     pub kubelet: Option<String>,
     /// A check that has just ended, and the saved list of workloads that ran before.
     pub check: Option<(Check, Known<BTreeSet<String>>)>,
-    pub untried: Option<Untried>,
+    pub untried: Option<UntestedSettings>,
     /// Changes whenever k3s is given other settings.
     pub settings_version: u64,
 }
@@ -230,7 +230,7 @@ impl Memory {
             if let Some((check, saved)) = trial.check {
                 self.unsaved_workloads = self.trial.record_against(check, saved);
             }
-            heal.restart.wellness = self.trial.wellness(now);
+            heal.restart.health = self.trial.health(now);
             if std::mem::replace(&mut self.settings_version, trial.settings_version) != trial.settings_version
             {
                 self.settings_trial = SettingsTrial::default();

@@ -42,7 +42,7 @@ pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
 /// Names the one fact that k3s has not shown yet.
 pub(super) fn starting(seen: &Observed, role: Role) -> Why {
     let k3s = &seen.k3s;
-    let blocked = k3s.trouble.iter().any(|trouble| trouble.rule().resolved_by() == ResolvedBy::Person);
+    let blocked = k3s.faults.iter().any(|fault| fault.rule().resolved_by() == ResolvedBy::Person);
     let next = if blocked {
         "k3s tries again every few seconds"
     } else {

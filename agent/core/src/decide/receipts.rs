@@ -49,7 +49,7 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     }
 
     let has_failed =
-        report.done.iter().any(|(act, outcome)| act.is_on_kernels_path() && outcome.failure().is_some());
+        report.done.iter().any(|(act, outcome)| act.is_on_critical_path() && outcome.failure().is_some());
     if plan.asks == Some(Ask::Leaving) && !has_failed {
         return State::Running;
     }

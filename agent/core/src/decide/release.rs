@@ -37,7 +37,7 @@ pub struct ReleaseFacts<'a> {
     /// The releases that the cluster's live servers report.
     pub servers: &'a [String],
     /// A server that has not reported its running release, if any. Agents wait for it.
-    pub untold: Option<String>,
+    pub unreported: Option<String>,
     /// The release that an operator wants for the whole cluster.
     pub wanted: Option<&'a str>,
     /// A release that failed on a machine of the same role.
@@ -58,7 +58,7 @@ pub struct Halted<'a> {
 
 /// The action to take for the binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Aim {
+pub enum BinaryGoal {
     /// Install this release.
     Have(String),
     /// Stage this release until this server's turn.
@@ -90,9 +90,9 @@ pub struct OwnRelease<'a> {
 }
 
 /// Chooses a machine's release from its ledger and its peers' claims.
-pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
+pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> BinaryGoal {
     if let (Data::Provisional { restores: Some(_), .. }, Some(release)) = (&record.data, here.of_backup) {
-        return Aim::Have(release.to_owned());
+        return BinaryGoal::Have(release.to_owned());
     }
 
     let cluster = record.certificate.is_some();
@@ -114,7 +114,7 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     if matches!(record.data, Data::Joining { role: Role::Agent, .. })
         && let Some(release) = find_older_release(here, &servers, peers)
     {
-        return Aim::Have(release.to_owned());
+        return BinaryGoal::Have(release.to_owned());
     }
     let number = record.wanted_number();
     let own = halted(record, peers).map(|halted| {
@@ -146,8 +146,8 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
         place,
         servers: &servers,
         // A new server cannot wait: its etcd must not be older than the cluster's.
-        untold: (place == DataRole::Follows && !record.is_joining_server())
-            .then(|| untold(here.listed, peers))
+        unreported: (place == DataRole::Follows && !record.is_joining_server())
+            .then(|| unreported(here.listed, peers))
             .flatten(),
         wanted: record.wanted().map(|wanted| &*wanted.release),
         // An old failure of another release must not hide a new one.
@@ -157,16 +157,16 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Aim {
     })
 }
 
-pub fn aim(scene: &ReleaseFacts<'_>) -> Aim {
+pub fn aim(scene: &ReleaseFacts<'_>) -> BinaryGoal {
     match (scene.place, scene.installed) {
-        (DataRole::New, _) if scene.named => Aim::Have(scene.version.to_owned()),
-        (DataRole::New, _) => Aim::First(scene.version.to_owned()),
+        (DataRole::New, _) if scene.named => BinaryGoal::Have(scene.version.to_owned()),
+        (DataRole::New, _) => BinaryGoal::First(scene.version.to_owned()),
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
         (DataRole::Joins, _) | (_, None) => {
             let lowest =
                 scene.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
-            Aim::Have(lowest.or_else(|| newest(scene)).unwrap_or(scene.version).to_owned())
+            BinaryGoal::Have(lowest.or_else(|| newest(scene)).unwrap_or(scene.version).to_owned())
         }
         (DataRole::Follows, Some(kept)) => follows(scene, kept),
         (DataRole::Server, Some(kept)) => server(scene, kept),
@@ -221,44 +221,44 @@ fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
 }
 
 /// An agent moves to the release that all servers run.
-fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
+fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
     let reported = || scene.servers.iter().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
     let (Some(lowest), Some(highest)) = (reported().min_by_key(by_age), reported().max_by_key(by_age)) else {
-        return Aim::Keep(None);
+        return BinaryGoal::Keep(None);
     };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == lowest) {
         return match halted.back.filter(|back| *back != kept) {
-            Some(back) => Aim::Have(back.to_owned()),
-            None => Aim::Keep(Some(halted_on_agent(halted.on, lowest, halted.cause))),
+            Some(back) => BinaryGoal::Have(back.to_owned()),
+            None => BinaryGoal::Keep(Some(halted_on_agent(halted.on, lowest, halted.cause))),
         };
     }
     let own = Release::parse(kept);
     let all = Release::parse(lowest) == Release::parse(highest);
     let taken_back = || all && Release::parse(lowest) < own && step(kept, lowest).is_ok();
-    if scene.untold.is_none() && (Release::parse(lowest) > own || taken_back()) {
-        return Aim::Have(lowest.to_owned());
+    if scene.unreported.is_none() && (Release::parse(lowest) > own || taken_back()) {
+        return BinaryGoal::Have(lowest.to_owned());
     }
     let named = scene.named.then_some(scene.version);
     let newest = named.into_iter().chain([highest]).max_by_key(by_age).unwrap_or(highest);
     if Release::parse(newest) <= own {
-        return Aim::Keep(None);
+        return BinaryGoal::Keep(None);
     }
-    let untold = scene
-        .untold
+    let unreported = scene
+        .unreported
         .as_ref()
         .map(|server| format!("{server} has not reported which k3s it runs, or is unhealthy with it"));
-    let reason = untold.unwrap_or_else(|| format!("a server still has {lowest}"));
+    let reason = unreported.unwrap_or_else(|| format!("a server still has {lowest}"));
     let next = "an agent must not be newer than the servers: it follows by itself when all of them run it";
-    Aim::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
+    BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeWaits, format!("{newest} is wanted, and {reason}"), next)))
 }
 
 /// A server takes the newest release that is configured or requested, so an old file causes no downgrade.
-fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
-    let Some(wanted) = newest(scene) else { return Aim::Keep(None) };
+fn server(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
+    let Some(wanted) = newest(scene) else { return BinaryGoal::Keep(None) };
     if let Some(halted) = scene.halted.filter(|halted| halted.release == wanted) {
         if let Some(back) = halted.back.filter(|back| *back != kept) {
-            return Aim::Have(back.to_owned());
+            return BinaryGoal::Have(back.to_owned());
         }
         let detail = did_not_work(halted.on, wanted, halted.cause);
         let next = match halted.back {
@@ -267,28 +267,28 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> Aim {
                      release: muster upgrade k3s RELEASE"
                 .to_owned(),
         };
-        return Aim::Keep(Some(Why::new(Rule::K3sUpgradeHalted, detail, next)));
+        return BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeHalted, detail, next)));
     }
     if kept == wanted {
-        return Aim::Have(wanted.to_owned());
+        return BinaryGoal::Have(wanted.to_owned());
     }
     let servers = scene.servers.iter().map(String::as_str);
     match std::iter::once(kept).chain(servers).find_map(|from| upgrades(from, wanted).err()) {
         Some(reason) => {
             let next =
                 "k3s stays as it is; name that release in k3s.version, or run muster upgrade k3s with it";
-            Aim::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
+            BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
-        None if scene.wanted == Some(wanted) => Aim::Prepare(wanted.to_owned()),
+        None if scene.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.
-        None => Aim::Have(wanted.to_owned()),
+        None => BinaryGoal::Have(wanted.to_owned()),
     }
 }
 
 /// A server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
 /// binary on disk, which may be newer. `listed` are the servers that the local k3s balancer knows; without
 /// them, gossip counts.
-pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
+pub fn unreported(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     let servers = || peers.live().filter(|claim| claim.role == Role::Server);
     if let Some(address) = listed.iter().find(|address| servers().all(|claim| claim.address != **address)) {
         return Some(format!("the server at {address}"));
@@ -297,7 +297,7 @@ pub fn untold(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
         return Some("every server".to_owned());
     }
     let silent = servers().find(|claim| {
-        claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unwell.is_some()
+        claim.ready != Some(true) || claim.k3s_version.is_none() || claim.restart.unhealthy.is_some()
     });
     silent.map(|claim| claim.name.clone())
 }
@@ -335,20 +335,22 @@ mod tests {
     const NEW: &str = "v1.36.3+k3s1";
 
     fn scene<'a>(place: DataRole, installed: Option<&'a str>, servers: &'a [String]) -> ReleaseFacts<'a> {
-        let (untold, wanted, halted) = (None, None, None);
-        ReleaseFacts { version: NEW, named: false, installed, place, servers, untold, wanted, halted }
+        let (unreported, wanted, halted) = (None, None, None);
+        ReleaseFacts { version: NEW, named: false, installed, place, servers, unreported, wanted, halted }
     }
 
     fn outcomes(versions: &[&str]) -> Vec<String> {
         versions.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    fn word(aim: Aim) -> String {
+    fn word(aim: BinaryGoal) -> String {
         match aim {
-            Aim::Have(version) => version,
-            Aim::First(version) => format!("first {version}"),
-            Aim::Prepare(version) => format!("beside {version}"),
-            Aim::Keep(why) => format!("keep {}", why.map_or_else(String::new, |why| why.rule.into_owned())),
+            BinaryGoal::Have(version) => version,
+            BinaryGoal::First(version) => format!("first {version}"),
+            BinaryGoal::Prepare(version) => format!("beside {version}"),
+            BinaryGoal::Keep(why) => {
+                format!("keep {}", why.map_or_else(String::new, |why| why.rule.into_owned()))
+            }
         }
     }
 
@@ -416,10 +418,10 @@ mod tests {
 
     #[test]
     fn an_agent_follows_to_what_all_servers_run() {
-        let follows = |kept, servers: &[&str], untold: Option<&str>| {
+        let follows = |kept, servers: &[&str], unreported: Option<&str>| {
             let servers = outcomes(servers);
-            let untold = untold.map(str::to_owned);
-            word(aim(&ReleaseFacts { untold, ..scene(DataRole::Follows, Some(kept), &servers) }))
+            let unreported = unreported.map(str::to_owned);
+            word(aim(&ReleaseFacts { unreported, ..scene(DataRole::Follows, Some(kept), &servers) }))
         };
         let (old, all) = ("v1.35.6+k3s1", [NEW, NEW]);
         assert_eq!(follows(old, &all, None), NEW);
@@ -448,7 +450,7 @@ mod tests {
         assert_eq!(both, ["10.0.0.1", "10.0.0.2"].map(|ip| ip.parse::<IpAddr>().unwrap()));
         assert!(listed(r#"{"ServerAddresses":null}"#).is_empty() && listed("{").is_empty());
         let mut peers = PeerView::default();
-        assert_eq!(untold(&[], &peers).as_deref(), Some("every server"));
+        assert_eq!(unreported(&[], &peers).as_deref(), Some("every server"));
         let mut add_claim = |n: u8, ready: Option<bool>, version: Option<&str>| {
             let id = crate::gossip::testing::signer(n).node_id().clone();
             let claim = Claim {
@@ -462,7 +464,7 @@ mod tests {
             let gossip_address = SocketAddr::new(claim.address, 7846);
             let (claim, live) = (Arc::new(claim), true);
             peers.peers.insert(id, Peer { claim, live, gossip_address, parameters: None, quiet: false });
-            untold(&both, &peers)
+            unreported(&both, &peers)
         };
         assert_eq!(add_claim(1, Some(true), Some(NEW)).as_deref(), Some("the server at 10.0.0.2"));
         // Its agent has just started, so it reports the binary on its disk.

@@ -66,7 +66,7 @@ pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
         0 => speaking.len() * 2 > settings.servers,
         all => voters.keys().filter(|name| speaking.contains(name.as_str())).count() * 2 > all,
     };
-    seen.kernel.serves() && most
+    seen.core.serves() && most
 }
 
 #[cfg(test)]

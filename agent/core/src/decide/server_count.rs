@@ -18,7 +18,7 @@ pub(crate) fn count_wanted_servers(seen: &Observed, settings: &Settings) -> usiz
         return own;
     }
 
-    let counted = seen.live_in_own().filter(|claim| counts(claim) && is_current(seen.view(), claim));
+    let counted = seen.live_members().filter(|claim| counts(claim) && is_current(seen.view(), claim));
     let numbers = counted.filter_map(|claim| read_number(seen, claim));
     numbers.chain(counts_itself(seen, settings).then_some(own)).max().unwrap_or(own)
 }

@@ -23,7 +23,7 @@ pub fn stamp(claim: &Claim) -> Option<&Stamp> {
 /// The live machines that run k3s for this cluster, without this one.
 pub fn members(seen: View<'_>) -> impl Iterator<Item = &Claim> {
     let removed = &seen.peers.removed;
-    seen.live_in_own().filter(move |claim| {
+    seen.live_members().filter(move |claim| {
         matches!(claim.role, Role::Server | Role::Agent) && !removed.contains(&claim.owner)
     })
 }

@@ -14,7 +14,7 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(20);
 /// In this time all servers hear of an upgrade, and one that has the files on its disk offers them.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
 /// The longest wait for servers that download or are busy.
-const PATIENCE: Duration = Duration::from_secs(600);
+const SUPPLIER_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Supplier {
@@ -98,7 +98,7 @@ impl Suppliers {
     }
 
     pub fn choose_supply(&self, need: &Need<'_>, waited: Duration) -> Supply {
-        if waited >= PATIENCE {
+        if waited >= SUPPLIER_TIMEOUT {
             return Supply::OwnSources;
         }
         if let Some(offer) = need.names.iter().find_map(|name| self.find_offer(need, name)) {
@@ -234,7 +234,7 @@ mod tests {
 
         assert!(!downloads(1, 2, Duration::ZERO) && !downloads(2, 1, Duration::ZERO));
         assert_ne!(downloads(1, 2, ANNOUNCEMENT_TIME), downloads(2, 1, ANNOUNCEMENT_TIME));
-        assert!(downloads(1, 2, PATIENCE) && downloads(2, 1, PATIENCE));
+        assert!(downloads(1, 2, SUPPLIER_TIMEOUT) && downloads(2, 1, SUPPLIER_TIMEOUT));
     }
 
     #[test]

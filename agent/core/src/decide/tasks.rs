@@ -1,4 +1,4 @@
-//! Which of the kernel's background tasks run. They probe, and renew Leases. Every other change is a step of a plan.
+//! Which of the core's background tasks run. They probe, and renew Leases. Every other change is a step of a plan.
 
 use super::{K3sSeen, Observed};
 use crate::config::Settings;

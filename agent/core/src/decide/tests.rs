@@ -217,8 +217,8 @@ fn what_ends_k3s_stands_first_while_a_founding_waits_for_it() {
         plan = decide(&seen, &as_server);
     }
     seen.k3s.disk_ca = Known::unknown("the CA", "its datastore is not healthy yet");
-    let why = crate::k3s::Trouble::Logged(Rule::K3sFatal, "k3s ended with an error".into());
-    seen.k3s.trouble = vec![why];
+    let why = crate::k3s::K3sFault::Logged(Rule::K3sFatal, "k3s ended with an error".into());
+    seen.k3s.faults = vec![why];
     let plan = decide(&seen, &as_server);
     assert_eq!((plan.phase, rule(&plan)), (Phase::Founding, "k3s-fatal"), "{:?}", plan.why);
     assert!(plan.why.len() > 1, "{:?}", plan.why);
@@ -325,7 +325,7 @@ fn a_joining_agent_is_stopped_before_its_file_names_another_server() {
     seen.checks.insert(address(2), Known::Yes(born.ca_hash.clone()));
     seen.k3s.agent_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.configured_server = Known::Yes(address(7));
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sClusterUnreachable, "no route".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sClusterUnreachable, "no route".into())];
     seen.watch.settled_since = seen.now;
     let through = |number| super::plan::configure(&born, Role::Agent, Some(address(number)));
 
@@ -361,7 +361,7 @@ fn servers_join_one_at_a_time_in_the_order_of_the_certificate() {
         let ahead = Claim {
             certificate,
             phase: Phase::Joining,
-            starts_well: Some(begins),
+            is_join_healthy: Some(begins),
             counter: 50,
             ..claim(1, &ours)
         };

@@ -11,7 +11,7 @@ use super::observed::Observed;
 use crate::config::Settings;
 use crate::founding::{Certificate, OpenRequest, RestoreKind};
 use crate::gossip::{Ask, Claim, Departure, NoVote, Role, Service};
-use crate::k3s::Trouble;
+use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
 use crate::types::recovery::number;
 use crate::types::{Datastore, Instant, Known, MemberSeen, NodeId, Phase, Rule, Why};
@@ -43,7 +43,7 @@ impl Observed {
     }
 
     /// Whether a peer has this address, or had it.
-    pub fn hears_from(&self, address: IpAddr) -> bool {
+    pub fn has_peer_at(&self, address: IpAddr) -> bool {
         let mut peers = self.peers.peers.values();
         peers.any(|peer| peer.claim.address == address || peer.gossip_address.ip() == address)
     }
@@ -66,8 +66,8 @@ impl Observed {
     }
 
     /// The live machines of this machine's own cluster; none without a certificate.
-    pub(super) fn live_in_own(&self) -> impl Iterator<Item = &Claim> {
-        self.view().live_in_own()
+    pub(super) fn live_members(&self) -> impl Iterator<Item = &Claim> {
+        self.view().live_members()
     }
 
     /// Whether a peer knows the same recovery as this machine. A peer that knows a later one counts only if
@@ -155,16 +155,16 @@ impl Observed {
 
     /// The departure that the live machine of this name claims.
     pub(super) fn find_departure(&self, name: &str) -> Option<Departure> {
-        self.live_in_own().find(|claim| claim.name == name)?.departure
+        self.live_members().find(|claim| claim.name == name)?.departure
     }
 
     /// Addresses of the cluster's live servers.
     pub fn servers(&self) -> BTreeSet<IpAddr> {
-        self.live_in_own().filter(|claim| claim.role == Role::Server).map(|claim| claim.address).collect()
+        self.live_members().filter(|claim| claim.role == Role::Server).map(|claim| claim.address).collect()
     }
 
     /// Whether a live machine has this Node's name or identity.
-    pub(super) fn hears_machine_of(&self, node: &super::heal::NodeSeen) -> bool {
+    pub(super) fn has_live_machine(&self, node: &super::heal::NodeSeen) -> bool {
         // A machine that asks for the name does not own that Node.
         let has_its_name = |claim: &Claim| claim.name == node.name && claim.asks() != Some(Ask::Name);
 
@@ -271,7 +271,7 @@ impl Observed {
 
     /// Whether this machine has no cluster data. A machine that only began to join before the servers were
     /// lost has none.
-    pub(super) fn is_bare(&self) -> bool {
+    pub(super) fn has_no_cluster_data(&self) -> bool {
         match self.record.data {
             Data::None => true,
             Data::Joining { .. } => self.k3s.server_data.is_absent(),
@@ -313,17 +313,17 @@ impl K3sSeen {
     pub(super) fn removal_notice(&self) -> Option<Why> {
         let stopped = matches!(self.server_unit, Known::Yes(UnitSeen::Inactive | UnitSeen::Failed));
         let outdated = stopped && self.server_data.is_absent();
-        let notice = self.trouble.iter().find(|trouble| REMOVED.contains(&trouble.rule()));
-        notice.filter(|_| !outdated).map(Trouble::why)
+        let notice = self.faults.iter().find(|fault| REMOVED.contains(&fault.rule()));
+        notice.filter(|_| !outdated).map(K3sFault::why)
     }
 
-    pub(super) fn has_trouble(&self, rule: Rule) -> bool {
-        self.trouble.iter().any(|trouble| trouble.rule() == rule)
+    pub(super) fn has_fault(&self, rule: Rule) -> bool {
+        self.faults.iter().any(|fault| fault.rule() == rule)
     }
 
-    /// Its trouble, as reasons for a plan.
+    /// Its faults, as reasons for a plan.
     pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
-        self.trouble.iter().map(Trouble::why)
+        self.faults.iter().map(K3sFault::why)
     }
 
     /// Whether it votes, and the API is ready.
@@ -342,7 +342,7 @@ impl K3sSeen {
 
     /// The request that follows from k3s's refusal of this machine's name.
     pub(super) fn ask_for_name(&self) -> Option<Ask> {
-        self.has_trouble(Rule::NameHeld).then_some(Ask::Name)
+        self.has_fault(Rule::NameHeld).then_some(Ask::Name)
     }
 }
 
@@ -365,12 +365,12 @@ pub(super) fn is_to_be_a_server(claim: &Claim, certificate: &Certificate) -> boo
 }
 
 /// Whether a claim shows that the machine has started k3s to join.
-pub(super) fn claims_it_began(claim: &Claim) -> bool {
+pub(super) fn has_begun_joining(claim: &Claim) -> bool {
     claim.role != Role::Undecided && (claim.voter.is_some() || claim.ready.is_some())
 }
 
 /// Whether a claim shows data in use. Doubtful cases count as in use.
-pub(super) fn claims_data(claim: &Claim) -> bool {
+pub(super) fn has_data_in_use(claim: &Claim) -> bool {
     let by_phase = match claim.phase {
         Phase::Serving | Phase::Degraded => true,
         // A booting or parked member reports only its role.

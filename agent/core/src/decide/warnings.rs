@@ -30,7 +30,7 @@ fn unsupported_peers(seen: &Observed) -> Option<Why> {
 }
 
 fn workloads_down(seen: &Observed) -> Option<Why> {
-    let (first, others) = seen.heal.restart.wellness.broken.split_first()?;
+    let (first, others) = seen.heal.restart.health.broken.split_first()?;
     let more =
         if others.is_empty() { String::new() } else { format!(", like {} more of the system", others.len()) };
     let detail = format!("{first} has had no ready pod for more than 10 minutes{more}");

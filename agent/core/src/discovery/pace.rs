@@ -6,7 +6,7 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pace {
     /// Timeout of one request.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// Pause after the first request while too few peers are known. It doubles each time.
     pub first: Duration,
     /// The longest of those pauses.
@@ -20,7 +20,7 @@ impl Pace {
     /// one).
     pub const fn of(deadline_ms: u64, first_ms: u64, longest: u64, settled: u64) -> Self {
         Self {
-            deadline: Duration::from_millis(deadline_ms),
+            timeout: Duration::from_millis(deadline_ms),
             first: Duration::from_millis(first_ms),
             longest: Duration::from_secs(longest),
             settled: Duration::from_secs(settled),
@@ -34,11 +34,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// The pause after a request. It doubles each time since the group was last complete; in a complete group it
 /// is `settled`. It varies by a fifth at random, so that machines that start together do not ask together. It
 /// is never shorter than the source asked for, up to ten minutes.
-pub fn pause(pace: &Pace, times: u32, settled: bool, wish: Option<Duration>, dice: u64) -> Duration {
+pub fn pause(pace: &Pace, times: u32, settled: bool, retry_after: Option<Duration>, dice: u64) -> Duration {
     let doubled = pace.first.saturating_mul(1 << times.min(16)).min(pace.longest);
     let base = if settled { pace.settled } else { doubled };
     let jittered = base.saturating_mul(80 + u32::try_from(dice % 41).unwrap_or(20)) / 100;
-    jittered.max(wish.unwrap_or_default().min(MAX_PAUSE))
+    jittered.max(retry_after.unwrap_or_default().min(MAX_PAUSE))
 }
 
 /// The pause between greetings while too few peers are known: half a second, doubled each time, up to ten
@@ -124,13 +124,13 @@ mod tests {
     proptest! {
         #[test]
         fn a_pause_stays_near_its_base_and_honours_a_wish(
-            times in 0_u32..40, settled: bool, wish in proptest::option::of(0_u64..10_000), dice: u64,
+            times in 0_u32..40, settled: bool, retry_after in proptest::option::of(0_u64..10_000), dice: u64,
         ) {
-            let wish = wish.map(Duration::from_secs);
-            let paused = pause(&PACE, times, settled, wish, dice);
+            let retry_after = retry_after.map(Duration::from_secs);
+            let paused = pause(&PACE, times, settled, retry_after, dice);
             let even = pause(&PACE, times, settled, None, 20);
             prop_assert!(paused >= even * 8 / 10 && paused <= (even * 12 / 10).max(MAX_PAUSE));
-            prop_assert!(paused >= wish.unwrap_or_default().min(MAX_PAUSE));
+            prop_assert!(paused >= retry_after.unwrap_or_default().min(MAX_PAUSE));
         }
 
         /// If two halves that lost each other both counted as complete, only the slow check would bring them

@@ -74,7 +74,7 @@ pub fn build_claim(
         // complete.
         fenced: record.recovery.is_some()
             && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
-        door: permission_claim(seen, settings, record),
+        permission: permission_claim(seen, settings, record),
         phase: plan.phase,
         role,
         voter: fact(&seen.k3s.voter).filter(|_| server),
@@ -85,7 +85,7 @@ pub fn build_claim(
         shares: own.shares,
         muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
         receipts: own.receipts.iter().map(Receipt::for_claim).collect(),
-        starts_well: (server && plan.phase == Phase::Joining).then_some(plan.starts_well),
+        is_join_healthy: (server && plan.phase == Phase::Joining).then_some(plan.is_join_healthy),
         restart: restart_claim(seen, record, in_cluster.then_some(role)),
         token: TokenClaim {
             retired: !certified && is_token_retired(seen, settings),
@@ -131,7 +131,7 @@ pub(super) fn claimed_role(record: &Record) -> Role {
     record.role().unwrap_or(Role::Undecided)
 }
 
-/// The kernel's part of the claim about planned restarts.
+/// The core's part of the claim about planned restarts.
 fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> RestartClaim {
     let Some(role) = role else { return RestartClaim::default() };
     let server = role == Role::Server;
@@ -140,7 +140,7 @@ fn restart_claim(seen: &Observed, record: &Record, role: Option<Role>) -> Restar
         next: seen.heal.restart.release.next.clone(),
         wanted: record.wanted().cloned().filter(|_| server),
         halted: release::halted(record, &seen.peers).cloned(),
-        unwell: change::unwell_claim(seen, role),
+        unhealthy: change::unhealthy_claim(seen, role),
         agents_wait: change::agents_wait_claim(seen),
         // Not from the ledger: a server with a full disk must not keep a pause whose time is over.
         pause: seen.heal.pause.as_ref().filter(|_| server).map(|pause| Box::new(pause.order.clone())),

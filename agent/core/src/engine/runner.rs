@@ -1,4 +1,4 @@
-//! Guards, admits, performs and retries every step, the kernel's and the features'.
+//! Guards, admits, performs and retries every step, the core's and the features'.
 
 use super::world::World;
 use crate::decide::admission::admit_act;
@@ -63,7 +63,7 @@ fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
         return;
     }
     // The first reason says what blocks this machine.
-    let place = if act.is_on_kernels_path() { 0 } else { plan.why.len() };
+    let place = if act.is_on_critical_path() { 0 } else { plan.why.len() };
     plan.why.insert(place, Why::new(rule_of(act), cause.to_owned(), "tried again"));
 }
 
@@ -71,7 +71,7 @@ fn depends_on(act: &Act, earlier: &Act) -> bool {
     match (act, earlier) {
         (Act::Feature(step), Act::Feature(earlier)) => step.feature == earlier.feature,
         (_, Act::Feature(_)) => false,
-        _ => act.is_on_kernels_path(),
+        _ => act.is_on_critical_path(),
     }
 }
 

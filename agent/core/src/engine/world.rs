@@ -41,7 +41,7 @@ pub trait World {
     /// Switches between gossip and polling. It comes last, because it changes the view that acts read.
     fn set_gossip(&mut self, _gossips: bool) {}
     /// Waits until something changed or the time is over.
-    async fn wait(&mut self, at_most: Duration);
+    async fn wait(&mut self, timeout: Duration);
     /// The settings for the next ticks, if a revision has changed some that need no restart.
     fn take_new_settings(&mut self) -> Option<Settings> {
         None

@@ -1,9 +1,9 @@
-//! All that the kernel asks a feature.
+//! All that the core asks a feature.
 
 use std::fmt::Debug;
 
 use super::claim_part::ClaimPart;
-use super::influence::{Condition, Hold, Objection, Occasion, Passage};
+use super::influence::{Checkpoint, Condition, HealerPhase, Hold, Objection};
 use super::step::Step;
 use super::view::View;
 use super::work::{Situation, Work};
@@ -31,12 +31,12 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
 
     // Its own work.
 
-    /// The work in any phase. These steps come before the kernel's.
+    /// The work in any phase. These steps come before the core's.
     fn plan(_seen: View<'_, Self>, _settings: &Settings, _situation: Situation<'_>) -> Work<Self::Step> {
         Work::default()
     }
 
-    /// The work on a member that is Ready. These steps come after the kernel's remedies.
+    /// The work on a member that is Ready. These steps come after the core's remedies.
     fn plan_while_serving(_seen: View<'_, Self>, _role: Role) -> Work<Self::Step> {
         Work::default()
     }
@@ -56,7 +56,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         Vec::new()
     }
 
-    // Its influence on the kernel.
+    // Its influence on the core.
 
     /// Reports what it knows about this machine's condition.
     fn report_condition(&self, _condition: &mut Condition) {}
@@ -77,7 +77,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     }
 
     /// Makes this machine wait on its way into the cluster, or out of it.
-    fn hold(_seen: View<'_, Self>, _passage: Passage) -> Option<Hold<Self::Step>> {
+    fn hold(_seen: View<'_, Self>, _passage: Checkpoint) -> Option<Hold<Self::Step>> {
         None
     }
 
@@ -92,7 +92,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     }
 
     /// Asks the healer for a remedy. The healer admits and guards it like its own.
-    fn advise_healer(_seen: View<'_, Self>, _occasion: Occasion<'_>) -> Option<Advice> {
+    fn advise_healer(_seen: View<'_, Self>, _occasion: HealerPhase<'_>) -> Option<Advice> {
         None
     }
 }

@@ -1,4 +1,4 @@
-//! The values by which a feature influences the kernel.
+//! The values by which a feature influences the core.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::config::revisions::RevisionClaim;
-use crate::gossip::{BackupClaim, Unwell};
+use crate::gossip::{BackupClaim, Unhealthy};
 use crate::types::{Instance, Phase, Why};
 
 /// After this time since Muster's start, a machine joins with what it has, and catches up as a member.
@@ -53,13 +53,13 @@ pub struct RevisionSeen {
     pub claim: Option<RevisionClaim>,
     /// Whether the settings in force have yet to be applied here. An operator has then agreed to the restart.
     pub ordered: bool,
-    /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
+    /// Whether k3s is unhealthy, and restarts without a turn for settings that may cure it.
     pub runs_failed: bool,
 }
 
 /// A point on the way into the cluster, or out of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Passage {
+pub enum Checkpoint {
     /// A new machine is about to take its role.
     TakeRole,
     /// A new machine has its k3s, and is about to start it.
@@ -72,7 +72,7 @@ pub enum Passage {
     StartToLeave,
 }
 
-/// A wait at a [`Passage`], with the step that leads out of it.
+/// A wait at a [`Checkpoint`], with the step that leads out of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hold<S> {
     pub phase: Phase,
@@ -104,7 +104,7 @@ impl Objection {
 
 /// When the healer asks for advice.
 #[derive(Debug, Clone, Copy)]
-pub enum Occasion<'a> {
+pub enum HealerPhase<'a> {
     /// It finishes what was begun.
     Finish,
     /// The cluster has all its servers, so something new may begin.
@@ -116,6 +116,6 @@ pub enum Occasion<'a> {
 pub struct HealerSeen<'a> {
     pub unhealthy_server: Option<&'a str>,
     /// This machine comes first.
-    pub unwell: &'a [(&'a str, &'a Unwell)],
+    pub unhealthy: &'a [(&'a str, &'a Unhealthy)],
     pub drained: Option<&'a str>,
 }

@@ -1,10 +1,10 @@
-//! The features of one tick, in a form that the kernel can ask without knowing them.
+//! The features of one tick, in a form that the core can ask without knowing them.
 
 use std::any::Any;
 use std::fmt::Debug;
 
 use super::contract::Feature;
-use super::influence::{Condition, Hold, Objection, Occasion, Passage};
+use super::influence::{Checkpoint, Condition, HealerPhase, Hold, Objection};
 use super::step::FeatureStep;
 use super::view::View;
 use super::work::{Situation, Work};
@@ -17,7 +17,7 @@ use crate::status::Status;
 use crate::types::receipt::Receipt;
 use crate::types::{Hazard, Known, QueueEntry, Why};
 
-/// The facts of each feature, in the order in which the kernel asks them.
+/// The facts of each feature, in the order in which the core asks them.
 #[derive(Debug, Default)]
 pub struct Features(Vec<Box<dyn AnyFeature>>);
 
@@ -86,10 +86,10 @@ pub(crate) trait AnyFeature: Any + Debug + Send + Sync {
     fn find_due(&self, seen: View<'_>, role: Role) -> Option<Due<FeatureStep>>;
     fn find_planned(&self, seen: View<'_>) -> Known<QueueEntry>;
     fn find_hazard(&self, seen: View<'_>, hazard: Hazard) -> Known<Why>;
-    fn hold(&self, seen: View<'_>, passage: Passage) -> Option<Hold<FeatureStep>>;
+    fn hold(&self, seen: View<'_>, passage: Checkpoint) -> Option<Hold<FeatureStep>>;
     fn object_to_end(&self, seen: View<'_>, then: &str) -> Option<Objection>;
     fn has_stored_cluster(&self, seen: View<'_>) -> bool;
-    fn advise_healer(&self, seen: View<'_>, occasion: Occasion<'_>) -> Option<Advice>;
+    fn advise_healer(&self, seen: View<'_>, occasion: HealerPhase<'_>) -> Option<Advice>;
 }
 
 fn wrap_steps<F: Feature>(work: Work<F::Step>) -> Work<FeatureStep> {
@@ -146,7 +146,7 @@ impl<F: Feature> AnyFeature for F {
 
     fn find_due(&self, seen: View<'_>, role: Role) -> Option<Due<FeatureStep>> {
         let due = F::find_due(seen.with(self), role)?;
-        Some(due.map_act(|step| FeatureStep::new(F::NAME, step).after_kernel()))
+        Some(due.map_act(|step| FeatureStep::new(F::NAME, step).after_core()))
     }
 
     fn find_planned(&self, seen: View<'_>) -> Known<QueueEntry> {
@@ -157,9 +157,9 @@ impl<F: Feature> AnyFeature for F {
         F::find_hazard(seen.with(self), hazard)
     }
 
-    fn hold(&self, seen: View<'_>, passage: Passage) -> Option<Hold<FeatureStep>> {
+    fn hold(&self, seen: View<'_>, passage: Checkpoint) -> Option<Hold<FeatureStep>> {
         let Hold { phase, why, note, step, wake } = F::hold(seen.with(self), passage)?;
-        let step = step.map(|step| FeatureStep::new(F::NAME, step).after_kernel());
+        let step = step.map(|step| FeatureStep::new(F::NAME, step).after_core());
         Some(Hold { phase, why, note, step, wake })
     }
 
@@ -171,7 +171,7 @@ impl<F: Feature> AnyFeature for F {
         F::has_stored_cluster(seen.with(self))
     }
 
-    fn advise_healer(&self, seen: View<'_>, occasion: Occasion<'_>) -> Option<Advice> {
+    fn advise_healer(&self, seen: View<'_>, occasion: HealerPhase<'_>) -> Option<Advice> {
         F::advise_healer(seen.with(self), occasion)
     }
 }

@@ -1,4 +1,4 @@
-//! The contract between the kernel and its features. The features are in `muster-features`, which this crate cannot
+//! The contract between the core and its features. The features are in `muster-features`, which this crate cannot
 //! import.
 
 mod claim_part;
@@ -13,13 +13,14 @@ mod work;
 pub use claim_part::ClaimPart;
 pub use contract::Feature;
 pub use influence::{
-    CATCH_UP_TIMEOUT, Condition, HealerSeen, Hold, Objection, Occasion, Passage, PodResult, RevisionSeen,
+    CATCH_UP_TIMEOUT, Checkpoint, Condition, HealerPhase, HealerSeen, Hold, Objection, PodResult,
+    RevisionSeen,
 };
 pub use list::Features;
 pub use step::{Declaration, Event, FeatureStep, Guard, LogEntry, Retry, Step};
-pub use version_gate::Among;
-pub use view::{Kernel, View};
+pub use version_gate::GateScope;
+pub use view::{Core, View};
 pub use work::{Saved, Situation, Work};
 
-pub use crate::decide::change::due::{Due, Patience};
+pub use crate::decide::change::due::{Due, RequiredServers};
 pub use crate::decide::plan::{FAST_TICK, WAITING_TICK};

@@ -120,19 +120,19 @@ impl<S: Step> AnyStep for S {
 #[derive(Clone)]
 pub struct FeatureStep {
     pub feature: &'static str,
-    /// Whether it stands in for a step of the kernel, in a turn or a hold. The kernel's earlier steps must then
+    /// Whether it stands in for a step of the core, in a turn or a hold. The core's earlier steps must then
     /// succeed: a machine does not reboot without k3s's configuration.
-    pub needs_kernel: bool,
+    pub needs_core: bool,
     step: Arc<dyn AnyStep>,
 }
 
 impl FeatureStep {
     pub fn new(feature: &'static str, step: impl Step) -> Self {
-        Self { feature, needs_kernel: false, step: Arc::new(step) }
+        Self { feature, needs_core: false, step: Arc::new(step) }
     }
 
-    pub(super) fn after_kernel(self) -> Self {
-        Self { needs_kernel: true, ..self }
+    pub(super) fn after_core(self) -> Self {
+        Self { needs_core: true, ..self }
     }
 
     pub fn declare(&self) -> Declaration {

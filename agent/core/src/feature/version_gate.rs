@@ -15,7 +15,7 @@ const POLL_ROUND: Duration = Duration::from_secs(180);
 
 /// The machines that must support a feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Among {
+pub enum GateScope {
     /// A worker can report any version, so a protection must wait only for the servers.
     Servers,
     /// Also agents and balancers. Only a server knows them all.
@@ -25,17 +25,17 @@ pub enum Among {
 impl<F> View<'_, F> {
     /// Whether these machines are known to run at least this version. The answer can turn to "no" again, so ask
     /// before something begins, and undo nothing because of it.
-    pub fn all_run(&self, version: Version, among: Among) -> bool {
+    pub fn all_run(&self, version: Version, among: GateScope) -> bool {
         self.wait_for_upgrade(version, among).is_none()
     }
 
     /// Why [`Self::all_run`] says no.
-    pub fn wait_for_upgrade(&self, version: Version, among: Among) -> Option<String> {
+    pub fn wait_for_upgrade(&self, version: Version, among: GateScope) -> Option<String> {
         for (claim, is_live) in self.claims() {
-            if among == Among::Servers && claim.role != Role::Server {
+            if among == GateScope::Servers && claim.role != Role::Server {
                 continue;
             }
-            let is_long_dead = !is_live && self.kernel.silent_for(claim) >= SILENCE_LIMIT;
+            let is_long_dead = !is_live && self.core.silent_for(claim) >= SILENCE_LIMIT;
             if is_long_dead || claim.why == Rule::LeftCluster {
                 continue;
             }
@@ -44,7 +44,7 @@ impl<F> View<'_, F> {
             }
         }
 
-        let running_for = self.kernel.running_for();
+        let running_for = self.core.running_for();
         for name in self.record.voters.keys() {
             let is_known = *name == self.node.name || self.heard().any(|claim| claim.name == *name);
             if !is_known && running_for < SILENCE_LIMIT {
@@ -53,7 +53,7 @@ impl<F> View<'_, F> {
         }
 
         let was_restarted = self.node.generation > 1;
-        if among == Among::Machines && was_restarted && running_for < POLL_ROUND {
+        if among == GateScope::Machines && was_restarted && running_for < POLL_ROUND {
             return Some("Muster has just restarted, and may not know every machine's version yet".into());
         }
         None
@@ -105,7 +105,7 @@ mod tests {
 
     /// The answers for the servers, and for all machines.
     fn ask(seen: &Observed) -> [bool; 2] {
-        [Among::Servers, Among::Machines].map(|among| seen.view().all_run(Version::V0_8, among))
+        [GateScope::Servers, GateScope::Machines].map(|among| seen.view().all_run(Version::V0_8, among))
     }
 
     #[test]

@@ -32,13 +32,13 @@ pub struct View<'a, F = ()> {
     pub requests: &'a Requests,
     pub discovery: &'a DiscoverySeen,
     pub instances: &'a InstancesSeen,
-    pub kernel: &'a dyn Kernel,
+    pub core: &'a dyn Core,
 }
 
 impl<F: Clone> Copy for View<'_, F> {}
 
-/// The questions that the kernel answers for itself, too. A feature asks them, and has no rule of its own for them.
-pub trait Kernel {
+/// The questions that the core answers for itself, too. A feature asks them, and has no rule of its own for them.
+pub trait Core {
     // This machine.
     fn serves(&self) -> bool;
     fn is_ready(&self, role: Role) -> bool;
@@ -90,7 +90,7 @@ impl<'a, F> View<'a, F> {
     /// The same view with other facts.
     pub fn with<G>(self, own: &'a G) -> View<'a, G> {
         let Self { now, node, record, peers, k3s, restart, condition, .. } = self;
-        let Self { nodes, requests, discovery, instances, kernel, .. } = self;
+        let Self { nodes, requests, discovery, instances, core, .. } = self;
         View {
             own,
             now,
@@ -104,18 +104,18 @@ impl<'a, F> View<'a, F> {
             requests,
             discovery,
             instances,
-            kernel,
+            core,
         }
     }
 
-    /// The view for a rule that the kernel shares with features.
+    /// The view for a rule that the core shares with features.
     pub fn shared(self) -> View<'a> {
         self.with(&())
     }
 
     /// Whether this server is the one that looks after Muster's objects in the API.
-    pub fn tends_objects(&self) -> bool {
-        self.kernel.serves() && self.kernel.is_healer() && self.record.adopting().is_none()
+    pub fn manages_objects(&self) -> bool {
+        self.core.serves() && self.core.is_healer() && self.record.adopting().is_none()
     }
 
     /// How long ago something began; zero if it has not.
@@ -137,21 +137,21 @@ impl<'a, F> View<'a, F> {
     }
 
     /// The live machines of this machine's own cluster; none without a certificate.
-    pub fn live_in_own(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
+    pub fn live_members(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
         let peers = self.peers;
         self.record.certificate.iter().flat_map(|certificate| peers.live_in(&certificate.cluster_id))
     }
 
     /// The other live servers of this machine's cluster.
     pub fn other_servers(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
-        let kernel = self.kernel;
-        self.live_in_own().filter(move |claim| claim.role == Role::Server && kernel.is_current(claim))
+        let core = self.core;
+        self.live_members().filter(move |claim| claim.role == Role::Server && core.is_current(claim))
     }
 
     /// The other live servers and agents. Those with a worker token are left out, because they must not be able to
     /// delay the servers.
     pub fn trusted_members(&self) -> impl Iterator<Item = &'a Claim> + use<'a, F> {
-        self.live_in_own()
+        self.live_members()
             .filter(|claim| matches!(claim.role, Role::Server | Role::Agent) && !claim.token.worker)
     }
 

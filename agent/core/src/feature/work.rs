@@ -4,7 +4,7 @@ use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// The kernel's own decision in this tick.
+/// The core's own decision in this tick.
 #[derive(Debug, Clone, Copy)]
 pub struct Situation<'a> {
     pub phase: Phase,
@@ -12,7 +12,7 @@ pub struct Situation<'a> {
     /// Whether this machine is a server of the cluster once the ledger is written.
     pub remains_server: bool,
     /// Whether this server looks after other machines now. One that shuts down still does.
-    pub tends_cluster: bool,
+    pub manages_cluster: bool,
     /// The rule that gives up this machine's data now.
     pub discarded_by: Option<Rule>,
     pub reasons: &'a [Why],

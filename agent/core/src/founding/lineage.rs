@@ -13,7 +13,7 @@ use crate::types::{CaHash, ClusterId, NodeId, Recovery};
 
 /// A cluster's place in its lineage.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Descent {
+pub struct LineagePosition {
     pub ca: CaHash,
     pub cluster: ClusterId,
     /// It grows with each restore.
@@ -35,7 +35,7 @@ pub enum Precedence {
     Theirs,
 }
 
-impl Descent {
+impl LineagePosition {
     pub fn new(
         certificate: &Certificate,
         opened_by: Option<&Annulment>,

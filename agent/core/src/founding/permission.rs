@@ -10,7 +10,7 @@ use std::sync::Arc;
 use time::Date;
 
 use crate::backup::StoreContents;
-use crate::identity::Birth;
+use crate::identity::TokenDate;
 use crate::types::{Known, Rule, Why};
 
 /// The days on which a token can create a cluster, in UTC.
@@ -28,8 +28,8 @@ impl FoundingDays {
     pub const NEVER: Self = Self { from: None, until: Date::MIN };
 
     /// The configured date overrides the token's. `None` without either: such a token never expires.
-    pub fn of(birth: Option<Birth>, configured: Option<Date>) -> Option<Self> {
-        let until = configured.or_else(|| birth.map(Birth::until))?;
+    pub fn of(birth: Option<TokenDate>, configured: Option<Date>) -> Option<Self> {
+        let until = configured.or_else(|| birth.map(TokenDate::until))?;
         Some(Self { from: birth.map(|birth| birth.day), until })
     }
 }
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn the_door_is_open_from_the_first_day_to_the_last_and_an_unknown_date_opens_nothing() {
-        let birth = Birth { day: day("2026-12-17"), founds_for: 3 };
+        let birth = TokenDate { day: day("2026-12-17"), founds_for: 3 };
         let dated = FoundingDays::of(Some(birth), None);
         let told = FoundingDays::of(None, Some(day("2026-12-20")));
         let unset = Known::unknown("the date", "this machine's clock says 1970-01-01");

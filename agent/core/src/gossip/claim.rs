@@ -170,8 +170,8 @@ pub struct RestartClaim {
     pub keys: Option<KeysClaim>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub muster: Option<Box<MusterProgress>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unwell: Option<Unwell>,
+    #[serde(rename = "unwell", default, skip_serializing_if = "Option::is_none")]
+    pub unhealthy: Option<Unhealthy>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod_test: Option<Box<PodTestClaim>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -202,11 +202,11 @@ pub enum Defragmentation {
 
 /// Why a machine is not known to work, regardless of its Node's status.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Unwell {
+pub struct Unhealthy {
     pub cause: String,
     /// Whether it has lasted longer than a start of k3s explains.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub lasts: bool,
+    #[serde(rename = "lasts", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_persistent: bool,
 }
 
 /// A machine's request for a pod test. It is published until the test passes.
@@ -292,9 +292,9 @@ pub struct TrafficClaim {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_web_open: bool,
     /// The hardware address with which it takes part in the election of that address's holder.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub card: Option<[u8; 6]>,
-    /// Set with `card`. Only 0.7.0 reads it.
+    #[serde(rename = "card", default, skip_serializing_if = "Option::is_none")]
+    pub mac: Option<[u8; 6]>,
+    /// Set with `mac`. Only 0.7.0 reads it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sends_adverts: bool,
 }
@@ -386,9 +386,9 @@ pub struct Claim {
     /// Whether no server from before that decision runs or can start here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fenced: bool,
-    /// Whether it may take part in a founding. The field's name is part of the wire format.
-    #[serde(default, skip_serializing_if = "PermissionClaim::is_nothing")]
-    pub door: PermissionClaim,
+    /// Whether it may take part in a founding.
+    #[serde(rename = "door", default, skip_serializing_if = "PermissionClaim::is_nothing")]
+    pub permission: PermissionClaim,
     pub phase: Phase,
     /// The role it has taken.
     #[serde(deserialize_with = "role_or_unknown")]
@@ -417,9 +417,9 @@ pub struct Claim {
     /// Its answers to the orders that it has.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
-    /// Set while it joins as a server. Read it through [`Claim::starts_well`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub starts_well: Option<bool>,
+    /// Set while it joins as a server. Read it through [`Claim::is_join_healthy`].
+    #[serde(rename = "starts_well", default, skip_serializing_if = "Option::is_none")]
+    pub is_join_healthy: Option<bool>,
     #[serde(default, skip_serializing_if = "RestartClaim::is_nothing")]
     pub restart: RestartClaim,
     /// Its token, by public IDs only.
@@ -510,7 +510,7 @@ impl Claim {
             annulment: None,
             recovery: None,
             fenced: false,
-            door: PermissionClaim::default(),
+            permission: PermissionClaim::default(),
             phase: Phase::Seeking,
             role: Role::Undecided,
             voter: None,
@@ -527,7 +527,7 @@ impl Claim {
             shares: None,
             muster_version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             receipts: Vec::new(),
-            starts_well: None,
+            is_join_healthy: None,
             restart: RestartClaim::default(),
             token: TokenClaim::default(),
             pods_by_route: false,
@@ -557,8 +557,8 @@ impl Claim {
     }
 
     /// Whether it joins as a server, and its k3s has met nothing but the usual waits.
-    pub fn starts_well(&self) -> bool {
-        self.phase == Phase::Joining && self.starts_well == Some(true)
+    pub fn is_join_healthy(&self) -> bool {
+        self.phase == Phase::Joining && self.is_join_healthy == Some(true)
     }
 
     /// The k3s release that it starts with next; `None` if it reports no release.
@@ -601,7 +601,7 @@ impl Claim {
 
     /// Whether an operator on that machine allowed creating this era's cluster.
     pub fn opens(&self, era: u64) -> bool {
-        self.era == era && self.door.opened && self.certificate.is_none()
+        self.era == era && self.permission.opened && self.certificate.is_none()
     }
 
     /// Whether its API accepts requests, even if its vote is briefly unknown.

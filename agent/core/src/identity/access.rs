@@ -38,7 +38,7 @@ pub struct AccessKey(Zeroizing<[u8; 32]>);
 
 impl AccessKey {
     pub fn derive(cluster_token: &Secret) -> Self {
-        Self(derive(successor::own(cluster_token).expose().as_bytes(), "access key", ""))
+        Self(derive(successor::key_source(cluster_token).expose().as_bytes(), "access key", ""))
     }
 
     pub fn file_name(&self, file: AccessFile) -> Secret {

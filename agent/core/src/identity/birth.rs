@@ -21,14 +21,14 @@ pub const MOST_DAYS: u16 = 3_650;
 
 /// The date in a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Birth {
+pub struct TokenDate {
     /// The day on which it was made, in UTC.
     pub day: Date,
     /// For how many more days it creates clusters.
     pub founds_for: u16,
 }
 
-impl Birth {
+impl TokenDate {
     /// The date of a token, if it has one.
     pub fn of(token: &Secret) -> Option<Self> {
         let rest = token.expose().strip_prefix(PREFIX)?;
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn a_dated_token_is_a_token_and_says_its_day() {
-        let birth = Birth { day: day("2026-12-17"), founds_for: 3 };
+        let birth = TokenDate { day: day("2026-12-17"), founds_for: 3 };
         let made = birth.token([0xab; 32]);
         assert_eq!(made.expose(), format!("muster-2026-12-17-3d-{}", "ab".repeat(32)));
         assert_eq!(token::parse(made.expose()), Ok(made.clone()));
@@ -107,9 +107,9 @@ mod tests {
         // k3s would read it as a plain password, if it ever received it.
         let k3s = token::parse_k3s(made.expose(), token::K3sUser::Server);
         assert_eq!(k3s.as_ref(), Ok(&made));
-        assert_eq!(Birth::of(&made), Some(birth));
+        assert_eq!(TokenDate::of(&made), Some(birth));
         assert_eq!(birth.until(), day("2026-12-20"));
-        assert_eq!(Birth { day: day("2028-02-28"), founds_for: 2 }.until(), day("2028-03-01"));
+        assert_eq!(TokenDate { day: day("2028-02-28"), founds_for: 2 }.until(), day("2028-03-01"));
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
             format!("Muster-2026-12-17-3d-{hex}"),
             "muster-2026-12-1ü-3d-".into(),
         ] {
-            assert_eq!(Birth::of(&Secret::new(text.clone())), None, "{text}");
+            assert_eq!(TokenDate::of(&Secret::new(text.clone())), None, "{text}");
         }
     }
 
@@ -152,9 +152,9 @@ mod tests {
     proptest! {
         #[test]
         fn what_is_written_is_read(day in 2_461_000_i32..2_700_000, founds_for in 1..=MOST_DAYS, random: [u8; 32]) {
-            let birth = Birth { day: Date::from_julian_day(day).unwrap(), founds_for };
+            let birth = TokenDate { day: Date::from_julian_day(day).unwrap(), founds_for };
             let made = birth.token(random);
-            prop_assert_eq!(Birth::of(&made), Some(birth));
+            prop_assert_eq!(TokenDate::of(&made), Some(birth));
             prop_assert!(token::parse(made.expose()).is_ok());
         }
     }

@@ -88,7 +88,7 @@ pub struct SealingKey {
 
 impl SealingKey {
     pub(super) fn for_gossip(cluster: &str, token: &Secret) -> Self {
-        let own = successor::own(token);
+        let own = successor::key_source(token);
         Self::new(derive(own.expose().as_bytes(), "gossip sealing key", cluster), cluster)
     }
 
@@ -131,7 +131,7 @@ pub struct ClusterKeys {
 
 impl ClusterKeys {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let (own, first) = (successor::own(token), successor::first(token));
+        let (own, first) = (successor::key_source(token), successor::first(token));
         let directory = DirectorySeed(derive(first.expose().as_bytes(), "directory signing key", cluster));
         let sources = successor::password_sources(token);
         let input = sources.first().unwrap_or(&first).expose().as_bytes();
@@ -233,8 +233,8 @@ pub struct BackupKey {
 
 impl BackupKey {
     pub fn derive(cluster: &str, token: &Secret) -> Self {
-        let key = |age| derive(successor::own(&age).expose().as_bytes(), "backup key", cluster);
-        Self { ages: successor::ages(token).into_iter().map(key).collect() }
+        let key = |age| derive(successor::key_source(&age).expose().as_bytes(), "backup key", cluster);
+        Self { ages: successor::token_history(token).into_iter().map(key).collect() }
     }
 
     /// Identifies the token that opens newly sealed backups; `None` for a cluster's first token.

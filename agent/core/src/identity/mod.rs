@@ -17,7 +17,7 @@ mod status_key;
 pub mod successor;
 pub mod token;
 
-pub use birth::Birth;
+pub use birth::TokenDate;
 pub use group::GroupToken;
 pub use hashes::{IdentityHashKey, IdentityHashes};
 pub use keys::{BackupKey, ClusterKeys, WorkerKeys};

@@ -14,7 +14,7 @@ pub struct StatusKey(Zeroizing<[u8; 32]>);
 impl StatusKey {
     /// The key of machines with the cluster token. It changes with every rotation, and needs no cluster name.
     pub fn of_members(cluster_token: &Secret) -> Self {
-        Self(derive(successor::own(cluster_token).expose().as_bytes(), "status key", ""))
+        Self(derive(successor::key_source(cluster_token).expose().as_bytes(), "status key", ""))
     }
 
     /// The key of machines with a worker token.

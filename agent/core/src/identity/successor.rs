@@ -50,14 +50,14 @@ fn join(digits: &[&str], first: &str) -> Secret {
 }
 
 /// This token and its predecessors, newest first.
-pub fn ages(token: &Secret) -> Vec<Secret> {
+pub fn token_history(token: &Secret) -> Vec<Secret> {
     let (digits, first) = parts(token);
     let followed = (0..digits.len()).map(|at| join(&digits[at..], first));
     followed.chain([Secret::new(first.to_owned())]).collect()
 }
 
 /// The source of the keys that change with the token.
-pub fn own(token: &Secret) -> Secret {
+pub fn key_source(token: &Secret) -> Secret {
     let (digits, first) = parts(token);
     if digits.is_empty() { token.clone() } else { join(&digits[..1], first) }
 }
@@ -69,7 +69,7 @@ pub fn first(token: &Secret) -> Secret {
 
 /// Whether `token` is an older token of the same cluster as `than`.
 pub fn is_older(token: &Secret, than: &Secret) -> bool {
-    ages(than).iter().skip(1).any(|one| own(one) == own(token))
+    token_history(than).iter().skip(1).any(|one| key_source(one) == key_source(token))
 }
 
 /// Whether a token has a predecessor. Its cluster then exists, so it never creates one.
@@ -91,13 +91,13 @@ pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
         random[0] = 1;
     }
-    with_age(token, random)
+    with_generation(token, random)
 }
 
 /// Like [`next`], with new passwords for k3s and a new worker token.
 pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     random[..NEW_PASSWORDS.len() / 2].fill(0);
-    with_age(token, random)
+    with_generation(token, random)
 }
 
 /// Whether the next change drops an age, so that the backups of that age no longer open.
@@ -105,7 +105,7 @@ pub fn is_full(token: &Secret) -> bool {
     token.expose().len() + DIGITS + 1 > LONGEST
 }
 
-fn with_age(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
+fn with_generation(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
     let (older, first) = parts(token);
     let room = LONGEST.checked_sub(PREFIX.len() + first.len())? / (DIGITS + 1);
     let mut own = hex::encode(random);
@@ -138,9 +138,9 @@ mod tests {
         assert_eq!(two.expose(), format!("muster-next-{}.correct-horse-battery-staple", "02".repeat(32)));
         assert_eq!(token::parse(two.expose()), Ok(two.clone()));
         let three = next(&two, [3; 32]).unwrap();
-        assert_eq!((first(&three), first(&one), own(&two)), (one.clone(), one.clone(), two.clone()));
-        assert_eq!(ages(&three).split_first().unwrap().1, [two.clone(), one.clone()]);
-        assert_eq!(ages(&one).as_slice(), std::slice::from_ref(&one));
+        assert_eq!((first(&three), first(&one), key_source(&two)), (one.clone(), one.clone(), two.clone()));
+        assert_eq!(token_history(&three).split_first().unwrap().1, [two.clone(), one.clone()]);
+        assert_eq!(token_history(&one).as_slice(), std::slice::from_ref(&one));
         assert!(is_older(&one, &three) && is_older(&two, &three) && !is_older(&three, &three));
         assert!(!is_older(&other, &three) && !is_older(&three, &two));
         assert!(follows(&two) && !follows(&one));
@@ -170,7 +170,11 @@ mod tests {
             assert!(token::parse(now.expose()).is_ok(), "year {year}");
             assert_eq!(first(&now), one);
             assert!(is_older(&last, &now), "year {year}");
-            assert_eq!(is_full(&last), ages(&now).len() == ages(&last).len(), "year {year}");
+            assert_eq!(
+                is_full(&last),
+                token_history(&now).len() == token_history(&last).len(),
+                "year {year}"
+            );
         }
         assert_eq!(next(&secret(&"x".repeat(LONGEST)), [1; 32]), None);
     }

@@ -201,7 +201,7 @@ pub fn parse_k3s(text: &str, user: K3sUser) -> Result<Secret, TokenError> {
 
 /// A new cluster token without a date: 32 random bytes as 64 hexadecimal characters. The bytes are wiped. A
 /// single machine makes one for itself, and loses it together with its cluster; a group's token has a date:
-/// [`super::Birth::token`].
+/// [`super::TokenDate::token`].
 pub fn generate(mut bytes: [u8; 32]) -> Secret {
     let token = Secret::new(hex::encode(bytes));
     bytes.zeroize();

@@ -4,14 +4,14 @@ pub mod authority;
 pub mod balancer;
 pub mod damage;
 pub mod facts;
+pub mod fault;
 pub mod gate;
 pub mod lease;
 mod role;
 pub mod step;
 pub mod token;
-pub mod trouble;
 
 pub use facts::ConfigFile;
+pub use fault::{K3sFault, StartHazard};
 pub use role::K3sRole;
 pub use token::{TokenFile, TokenForm};
-pub use trouble::{StartHazard, Trouble};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::founding::{Annulment, Ballot, Certificate, Descent, OpenRequest, Proposal, Register};
+use crate::founding::{Annulment, Ballot, Certificate, LineagePosition, OpenRequest, Proposal, Register};
 use crate::gossip::Role;
 use crate::types::{
     Adoption, AdoptionStep, ClusterId, Instance, NodeId, ParametersHash, Pause, Recovery, Upgrade,
@@ -160,7 +160,7 @@ pub struct Record {
     pub annulment: Option<Annulment>,
     /// The cluster that counts, after this machine's has met another one of its lineage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub prevailing: Option<Box<Descent>>,
+    pub prevailing: Option<Box<LineagePosition>>,
     /// The highest recovery decision known about the cluster of the certificate.
     #[serde(default)]
     pub recovery: Option<Recovery>,
@@ -338,8 +338,12 @@ impl Record {
         Some(Branch { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
     }
 
-    pub fn descent(&self) -> Option<Descent> {
-        Some(Descent::new(self.certificate.as_ref()?, self.annulment.as_ref(), self.recovery.as_ref()))
+    pub fn descent(&self) -> Option<LineagePosition> {
+        Some(LineagePosition::new(
+            self.certificate.as_ref()?,
+            self.annulment.as_ref(),
+            self.recovery.as_ref(),
+        ))
     }
 
     /// Opens the era after an annulled one. No vote carries over.

@@ -10,14 +10,14 @@ use crate::types::{
 };
 
 /// An agent that has been silent for this many seconds is not waited for. It follows when it is back.
-const AGENT_PATIENCE: u64 = 120;
+const AGENT_TIMEOUT_SECONDS: u64 = 120;
 
 /// The machines that a command waits for.
 pub fn awaited_machines(status: &Status) -> Vec<StatusPeer> {
     let is_awaited = |one: &StatusPeer| {
         one.live
             || one.role == Role::Server
-            || one.silent_seconds.is_some_and(|silent| silent < AGENT_PATIENCE)
+            || one.silent_seconds.is_some_and(|silent| silent < AGENT_TIMEOUT_SECONDS)
     };
     status.machines().into_iter().filter(|one| one.runs_k3s() && is_awaited(one)).collect()
 }
@@ -52,7 +52,7 @@ fn describe_listening(status: &Status) -> Blocker {
 /// A machine's progress towards a k3s release.
 pub fn describe_k3s_step(machine: &StatusPeer, release: &str) -> Step {
     let has_release = machine.k3s_version.as_deref() == Some(release);
-    let is_done = has_release && machine.serves() && !machine.unwell;
+    let is_done = has_release && machine.serves() && !machine.unhealthy;
     let note = match () {
         () if !machine.live => "does not answer",
         () if is_done => "done",
@@ -81,7 +81,7 @@ pub fn read_k3s_upgrade(status: &Status, order: &Upgrade) -> Receipt {
     let is_at_work = |one: &StatusPeer| {
         let has_release = one.k3s_version.as_ref() == Some(&order.release);
         let downloads = one.role == Role::Server && one.k3s_next.as_ref() != Some(&order.release);
-        one.serves() && if has_release { one.unwell } else { downloads }
+        one.serves() && if has_release { one.unhealthy } else { downloads }
     };
     let wait = if machines.iter().any(is_at_work) {
         find_own_blocker(status, Cause::Machine, &[Rule::MachineUnwell])

@@ -53,7 +53,8 @@ impl Protocol {
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     /// Something works badly or not as advised without it.
-    Wished,
+    #[serde(rename = "wished")]
+    Recommended,
     /// Pods, services or k3s itself break without it.
     Needed,
 }
@@ -113,7 +114,7 @@ pub enum Effect {
 
 /// The value a sysctl should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum SysctlValue {
     Exactly(&'static str),
     /// This number or more: a larger one, wherever it comes from, is left alone.
     AtLeast(u64),
@@ -237,7 +238,7 @@ pub enum RowKind {
     /// The modules file.
     KeepModules,
     /// A sysctl that is set now.
-    Sysctl(&'static str, Wish),
+    Sysctl(&'static str, SysctlValue),
     /// The sysctl file.
     KeepSysctls,
     /// The NetworkManager file.
@@ -288,8 +289,8 @@ impl Row {
             RowKind::Sysctl(key @ (FORWARDING | IPV6_FORWARDING), _) => format!(
                 "`{key}` is 1, and so is the switch of the node's interface, of the pods' bridge and of `default`"
             ),
-            RowKind::Sysctl(key, Wish::Exactly(value)) => format!("`{key}` is {value}"),
-            RowKind::Sysctl(key, Wish::AtLeast(value)) => format!("`{key}` is {value} or more"),
+            RowKind::Sysctl(key, SysctlValue::Exactly(value)) => format!("`{key}` is {value}"),
+            RowKind::Sysctl(key, SysctlValue::AtLeast(value)) => format!("`{key}` is {value} or more"),
             RowKind::KeepSysctls => format!("`{}` and every file read after it", SYSCTL_FILE),
             RowKind::NetworkManager => format!("`{}`", NETWORK_MANAGER_FILE),
             RowKind::Logind => format!("`{LOGIND_FILE}`, and `InhibitDelayMaxSec` in files of yours"),

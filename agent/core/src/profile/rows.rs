@@ -2,7 +2,7 @@
 
 use super::{
     Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, Need, Package,
-    Protocol, Row, RowKind, Wish,
+    Protocol, Row, RowKind, SysctlValue,
 };
 
 use Blocks::{Everything, Nothing, Server};
@@ -10,10 +10,18 @@ use Check::*;
 use Need::{Advice, K3s, K3sDoesIt, Kubelet, Muster};
 use Protocol::{Tcp, Udp};
 use RowKind::{Module, Sysctl};
-use Wish::{AtLeast, Exactly};
+use SysctlValue::{AtLeast, Exactly};
 
-const fn wished(name: &'static str, kind: RowKind, need: Need, reason: &'static str) -> Row {
-    Row { name, kind, level: Level::Wished, need, applies: Applies::Every, blocks: Blocks::Nothing, reason }
+const fn recommended(name: &'static str, kind: RowKind, need: Need, reason: &'static str) -> Row {
+    Row {
+        name,
+        kind,
+        level: Level::Recommended,
+        need,
+        applies: Applies::Every,
+        blocks: Blocks::Nothing,
+        reason,
+    }
 }
 
 const fn needed(name: &'static str, kind: RowKind, need: Need, blocks: Blocks, reason: &'static str) -> Row {
@@ -47,7 +55,7 @@ pub const ROWS: &[Row] = &[
         Everything,
         "a pod that reaches a cloud's metadata service can get the cluster token from the user-data or with the machine's role",
     ),
-    wished(
+    recommended(
         "swap",
         RowKind::Swap,
         Advice,
@@ -102,7 +110,7 @@ pub const ROWS: &[Row] = &[
         Everything,
         "k3s starts without the modules for the rules of kube-proxy and flannel, but pods then reach no service",
     ),
-    wished(
+    recommended(
         "persist.modules",
         RowKind::KeepModules,
         Advice,
@@ -122,7 +130,7 @@ pub const ROWS: &[Row] = &[
         Nothing,
         "bridged IPv4 packets of pods pass through kube-proxy's rules",
     ),
-    wished(
+    recommended(
         "sysctl.net.bridge.bridge-nf-call-ip6tables",
         Sysctl("net.bridge.bridge-nf-call-ip6tables", Exactly("1")),
         K3sDoesIt,
@@ -136,121 +144,121 @@ pub const ROWS: &[Row] = &[
         "pods' IPv6 packets are routed by the node; on request: an IPv6 `cluster-cidr` or `node-ip`. It waits for ipv6.accept-ra: \
          switched on before, it drops a default route learned from advertisements",
     ),
-    wished(
+    recommended(
         "sysctl.fs.inotify.max_user_instances",
         Sysctl("fs.inotify.max_user_instances", AtLeast(1024)),
         Advice,
         "the default of 128 is used up by a few dozen pods: `too many open files`; k3s does not set it",
     ),
-    wished(
+    recommended(
         "sysctl.fs.inotify.max_user_watches",
         Sysctl("fs.inotify.max_user_watches", AtLeast(524_288)),
         Advice,
         "log and file watchers of pods share it; k3s does not set it",
     ),
-    wished(
+    recommended(
         "sysctl.fs.file-max",
         Sysctl("fs.file-max", AtLeast(1_048_576)),
         Advice,
         "open files of the whole machine; the kernel's default follows its memory and is small on small machines",
     ),
-    wished(
+    recommended(
         "sysctl.fs.nr_open",
         Sysctl("fs.nr_open", AtLeast(1_048_576)),
         Advice,
         "the upper limit for what k3s's unit asks for (LimitNOFILE=1048576)",
     ),
-    wished(
+    recommended(
         "sysctl.net.netfilter.nf_conntrack_max",
         Sysctl("net.netfilter.nf_conntrack_max", AtLeast(131_072)),
         K3sDoesIt,
         "connections that can be tracked; kube-proxy raises it to 32,768 for each processor and no less than this",
     ),
-    wished(
+    recommended(
         "sysctl.net.netfilter.nf_conntrack_tcp_timeout_established",
         Sysctl("net.netfilter.nf_conntrack_tcp_timeout_established", Exactly("86400")),
         K3sDoesIt,
         "the kernel's five days keep dead connections in the table; kube-proxy sets one day",
     ),
-    wished(
+    recommended(
         "sysctl.vm.overcommit_memory",
         Sysctl("vm.overcommit_memory", Exactly("1")),
         Kubelet,
         "refused by the kubelet under protect-kernel-defaults when it differs",
     ),
-    wished(
+    recommended(
         "sysctl.vm.panic_on_oom",
         Sysctl("vm.panic_on_oom", Exactly("0")),
         Kubelet,
         "one pod out of memory must not stop the node",
     ),
-    wished(
+    recommended(
         "sysctl.kernel.panic",
         Sysctl("kernel.panic", Exactly("10")),
         Kubelet,
         "a panicked node comes back by itself after ten seconds",
     ),
-    wished(
+    recommended(
         "sysctl.kernel.panic_on_oops",
         Sysctl("kernel.panic_on_oops", Exactly("1")),
         Kubelet,
         "a node with a damaged kernel goes away instead of half working",
     ),
-    wished(
+    recommended(
         "sysctl.kernel.keys.root_maxkeys",
         Sysctl("kernel.keys.root_maxkeys", AtLeast(1_000_000)),
         Kubelet,
         "each container takes a session key of root",
     ),
-    wished(
+    recommended(
         "sysctl.kernel.keys.root_maxbytes",
         Sysctl("kernel.keys.root_maxbytes", AtLeast(25_000_000)),
         Kubelet,
         "room for those keys",
     ),
-    wished(
+    recommended(
         "persist.sysctls",
         RowKind::KeepSysctls,
         Advice,
         "sysctls hold at boot, before k3s and the kubelet set theirs",
     ),
-    wished(
+    recommended(
         "package.iscsi",
         RowKind::Package(Package::Iscsi),
         Advice,
         "volumes by iSCSI, as Longhorn makes them; on request: `host.packages`",
     ),
-    wished(
+    recommended(
         "multipath",
         check(Multipath),
         Advice,
         "multipathd without a blacklist claims iSCSI volumes, which then cannot be mounted",
     ),
-    wished(
+    recommended(
         "package.nfs",
         RowKind::Package(Package::Nfs),
         Advice,
         "volumes by NFS; on request: `host.packages`",
     ),
-    wished(
+    recommended(
         "package.haproxy",
         RowKind::Package(Package::Haproxy),
         Advice,
         "carries connections on a balancer with `balancer.engine = \"haproxy\"`",
     ),
-    wished(
+    recommended(
         "package.keepalived",
         RowKind::Package(Package::Keepalived),
         Advice,
         "gives the floating address to a balancer with `balancer.engine = \"haproxy-keepalived\"`",
     ),
-    wished(
+    recommended(
         "network-manager",
         RowKind::NetworkManager,
         Advice,
         "NetworkManager must leave the interfaces of flannel and CNI alone",
     ),
-    wished(
+    recommended(
         "shutdown",
         RowKind::Logind,
         Advice,
@@ -270,7 +278,7 @@ pub const ROWS: &[Row] = &[
         Everything,
         "k3s routes the pod and service networks to itself, and a cluster keeps them for life",
     ),
-    wished(
+    recommended(
         "network.routes",
         check(NetworkRoutes),
         Advice,
@@ -291,7 +299,7 @@ pub const ROWS: &[Row] = &[
         "k3s does not start if the interface is missing; names differ between machines",
     ),
     needed("node-address", check(NodeAddress), Muster, Everything, "the other nodes reach this one by it"),
-    wished(
+    recommended(
         "floating-address",
         check(FloatingAddress),
         Muster,
@@ -329,27 +337,27 @@ pub const ROWS: &[Row] = &[
     )
     .server(),
     needed("server-files", check(ServerFiles), K3s, Server, "the API does not start without them").server(),
-    wished("memory", check(Memory(450)), K3s, "documented minimum of an agent: 512 MiB"),
-    wished(
+    recommended("memory", check(Memory(450)), K3s, "documented minimum of an agent: 512 MiB"),
+    recommended(
         "memory.reserve",
         check(MemoryReserve),
         Muster,
         "without it, one pod that leaks memory can stop k3s",
     ),
-    wished(
+    recommended(
         "automatic-reboot",
         check(AutomaticReboot),
         Muster,
         "unattended-upgrades may reboot several servers at once, and drains none",
     ),
-    wished(
+    recommended(
         "sudo-path",
         check(SudoPath),
         Advice,
         "on RHEL and its rebuilds, sudo does not search /usr/local/bin",
     ),
-    wished("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
-    wished(
+    recommended("cpu.server", check(Processors(2)), K3s, "documented minimum of a server").server(),
+    recommended(
         "fast-failover",
         check(FastFailover),
         Muster,
@@ -366,7 +374,7 @@ pub const ROWS: &[Row] = &[
     needed("port.2379", check(Port(Tcp, 2379)), K3s, Server, "etcd clients").server(),
     needed("port.2380", check(Port(Tcp, 2380)), K3s, Server, "etcd peers").server(),
     needed("port.10250", check(Port(Tcp, 10250)), K3s, Everything, "kubelet"),
-    wished("port.8472", check(Port(Udp, 8472)), K3s, "flannel's VXLAN"),
+    recommended("port.8472", check(Port(Udp, 8472)), K3s, "flannel's VXLAN"),
     needed(
         "port.shadowed",
         check(ShadowedPorts),
@@ -375,31 +383,31 @@ pub const ROWS: &[Row] = &[
         "ServiceLB and other host ports redirect connections by packet rules, so a program that listens there loses its clients without an error",
     ),
     needed("port.gossip", check(GossipPort), Muster, Everything, "Muster's own gossip"),
-    wished(
+    recommended(
         "limit.open-files",
         check(OpenFiles),
         Advice,
         "k3s's unit asks for 1,048,576 open files; an init system without the right to raise limits gives less, silently",
     ),
-    wished(
+    recommended(
         "mtu",
         check(Mtu),
         Advice,
         "flannel takes 50 bytes of each packet; under 1280 IPv6 cannot be carried and small packets cost throughput",
     ),
-    wished(
+    recommended(
         "machine-id",
         check(MachineId),
         Muster,
         "Muster recognises a copied disk by it; an image that contains one gives it to every machine made from it",
     ),
-    wished(
+    recommended(
         "product-uuid",
         check(ProductUuid),
         Muster,
         "with the machine-id it reveals a copied disk; some makers give every board the same one",
     ),
-    wished(
+    recommended(
         "mac",
         check(HardwareAddress),
         Advice,
@@ -412,26 +420,26 @@ pub const ROWS: &[Row] = &[
         Everything,
         "in a cluster with IPv6, k3s switches IPv6 forwarding on, and a forwarding host drops a default route learned from advertisements unless accept_ra is 2",
     ),
-    wished(
+    recommended(
         "ipv4.rp-filter",
         check(ReversePath),
         Advice,
         "strict reverse path filtering drops replies of pods on hosts with several interfaces; never changed: it protects against \
          forged addresses, and the host's other networks may need it",
     ),
-    wished(
+    recommended(
         "resolv-conf",
         check(NameServers),
         Advice,
         "with only loopback name servers k3s gives pods 8.8.8.8, which fails behind an air gap: set resolv-conf",
     ),
-    wished(
+    recommended(
         "firewall",
         RowKind::Firewall,
         Advice,
         "ufw, firewalld, nftables and iptables can stop k3s's traffic until its ports and networks are allowed",
     ),
-    wished(
+    recommended(
         "nm-cloud-setup",
         check(NmCloudSetup),
         Advice,
@@ -444,7 +452,7 @@ pub const ROWS: &[Row] = &[
         Nothing,
         "under enforcing SELinux containers need the k3s-selinux policy package",
     ),
-    wished(
+    recommended(
         "apparmor",
         check(AppArmor),
         K3s,
@@ -457,13 +465,13 @@ pub const ROWS: &[Row] = &[
         Everything,
         "Muster does nothing while the configuration has an error",
     ),
-    wished(
+    recommended(
         "servers.odd",
         check(OddServers),
         K3s,
         "an even number of etcd members survives no more failures than one member fewer",
     ),
-    wished(
+    recommended(
         "disk.latency",
         check(DiskLatency),
         K3s,
@@ -505,25 +513,30 @@ pub const ROWS: &[Row] = &[
         Everything,
         "the kubelet reads the kernel's messages and ends where it cannot; containers often lack them",
     ),
-    wished(
+    recommended(
         "disk.free",
         check(DiskFree),
         Advice,
         "images, logs and etcd's snapshots; a full disk stops etcd and makes the kubelet evict pods",
     ),
-    wished(
+    recommended(
         "disk.discarded",
         check(Discarded),
         Muster,
         "data that Muster moved aside waits for a person if it may be the only copy; reported if it is more than 1 GiB, and more than the database in use",
     ),
-    wished(
+    recommended(
         "time.sync",
         check(TimeSync),
         K3s,
         "certificates of a node whose clock is an hour off are refused",
     ),
-    wished("time.offset", check(TimeOffset), K3s, "etcd warns of members whose clocks are a second apart"),
+    recommended(
+        "time.offset",
+        check(TimeOffset),
+        K3s,
+        "etcd warns of members whose clocks are a second apart",
+    ),
     needed(
         "certificates",
         check(Certificates),
@@ -540,12 +553,17 @@ pub const ROWS: &[Row] = &[
     ),
     needed("peer.2379", check(Peers(Some(2379))), K3s, Server, "etcd's clients on other servers").server(),
     needed("peer.2380", check(Peers(Some(2380))), K3s, Server, "etcd's members talk to each other").server(),
-    wished("peer.10250", check(Peers(Some(10250))), K3s, "logs, exec and metrics of pods on other nodes"),
-    wished(
+    recommended(
+        "peer.10250",
+        check(Peers(Some(10250))),
+        K3s,
+        "logs, exec and metrics of pods on other nodes",
+    ),
+    recommended(
         "peer.mtu",
         check(PathMtu),
         K3s,
         "flannel chooses its packet size by the interface alone: packets that are too large for the path are lost",
     ),
-    wished("peer.port", check(Peers(None)), Advice, "a port that was given by its number"),
+    recommended("peer.port", check(Peers(None)), Advice, "a port that was given by its number"),
 ];

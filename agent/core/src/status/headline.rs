@@ -67,13 +67,13 @@ fn state(status: &Status) -> String {
 
 /// For how many seconds listed machines may be missing before that looks like a fault: a person starts them
 /// one after the other.
-const START_PATIENCE: f64 = 300.0;
+const START_GRACE_SECONDS: f64 = 300.0;
 
 /// Names the listed founders that have probably just not been started yet.
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // Messages that cannot be decrypted come from a machine with another token.
-    if !waits || status.since_seconds >= START_PATIENCE || status.gossip.dropped_unopened > 0 {
+    if !waits || status.since_seconds >= START_GRACE_SECONDS || status.gossip.dropped_unopened > 0 {
         return None;
     }
     let live = || status.peers.iter().filter(|peer| peer.live).map(|peer| peer.address);

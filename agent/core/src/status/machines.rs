@@ -48,7 +48,7 @@ impl Status {
             pool: self.node.pool.clone(),
             k3s_version: known(&self.k3s.version),
             k3s_next: self.k3s.next.clone(),
-            unwell: self.k3s.unwell,
+            unhealthy: self.k3s.unhealthy,
             reboots: false,
             muster: self.wanted.muster.clone().map(Box::new),
             version: known(&self.version),

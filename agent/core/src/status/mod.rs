@@ -34,7 +34,7 @@ use self::pause::StatusPause;
 use crate::config::revisions::Change;
 use crate::decide::SourceSeen;
 use crate::decide::founding::annul::Objectors;
-use crate::decide::recover::Outlook;
+use crate::decide::recover::RecoveryPreview;
 use crate::founding::Certificate;
 use crate::gossip::{GossipCounters, Role, role_or_unknown};
 use crate::types::receipt::Receipt;
@@ -215,7 +215,7 @@ pub struct StatusObjections {
     pub annulment: Objectors,
     /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub recovery: Option<Outlook>,
+    pub recovery: Option<RecoveryPreview>,
     /// The requests that this server refuses now, by operation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refusals: Option<BTreeMap<String, Why>>,
@@ -381,8 +381,8 @@ pub struct StatusPeer {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_next: Option<String>,
     /// Whether the checks after a start of k3s have not passed yet, or fail.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unwell: bool,
+    #[serde(rename = "unwell", default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
     /// Whether it has asked for its turn to reboot.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reboots: bool,
@@ -436,8 +436,8 @@ pub struct StatusK3s {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
     /// Whether the checks after a start of k3s have not passed yet, or fail.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unwell: bool,
+    #[serde(rename = "unwell", default, skip_serializing_if = "std::ops::Not::not")]
+    pub unhealthy: bool,
     /// Whether the local etcd member votes; none when unknown or not a server.
     pub voter: Option<bool>,
     /// Whether the local node is Ready; none when unknown.

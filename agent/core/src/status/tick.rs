@@ -15,7 +15,7 @@ use crate::decide::founding::annul;
 use crate::decide::heal::Reach;
 use crate::decide::recover::outlook;
 use crate::decide::{Observed, Plan, UnitSeen, Waits, precedence};
-use crate::feature::Among;
+use crate::feature::GateScope;
 use crate::gossip::{Claim, GossipCounters, Role, WantedRole};
 use crate::ledger::{Data, Record};
 use crate::types::version::Version;
@@ -65,7 +65,7 @@ pub fn status(
             .chain(crate::decide::warnings::of_machine(seen))
             .chain(crate::decide::warn_of_dead_seeds(seen, settings))
             .collect(),
-        awaited_upgrade: seen.view().wait_for_upgrade(Version::V0_8, Among::Servers),
+        awaited_upgrade: seen.view().wait_for_upgrade(Version::V0_8, GateScope::Servers),
         removed: Vec::new(),
         pause,
         queue: queue::list(seen),
@@ -99,7 +99,7 @@ pub fn status(
                 pool: peer.claim.pool.clone(),
                 k3s_version: peer.claim.k3s_version.clone(),
                 k3s_next: peer.claim.restart.next.clone(),
-                unwell: peer.claim.restart.unwell.is_some(),
+                unhealthy: peer.claim.restart.unhealthy.is_some(),
                 reboots: peer.claim.restart.reboot,
                 muster: peer.claim.restart.muster.clone(),
                 version: peer.claim.muster_version.as_deref().map(brief),
@@ -125,7 +125,7 @@ pub fn status(
             unit: unit_state(unit).to_owned(),
             version: k3s_version,
             next: seen.heal.restart.release.next.clone(),
-            unwell: seen.heal.restart.wellness.find_obstacle().is_some(),
+            unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
             voter: fact(&seen.k3s.voter).filter(|_| server),
             ready: fact(&seen.k3s.ready),
             api: fact(&seen.k3s.api).filter(|_| server),
@@ -135,7 +135,7 @@ pub fn status(
             voters: if server { seen.voters().into_owned() } else { BTreeMap::new() },
         },
         against: Some(StatusObjections {
-            annulment: annul::stands(seen),
+            annulment: annul::list_objectors(seen),
             recovery: outlook(seen),
             refusals: Some(refused_requests(seen)),
         }),

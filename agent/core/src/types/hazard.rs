@@ -53,7 +53,7 @@ described! {
         SettingsUntried "k3s has changed settings here that have not passed their trial",
         K3sOnTrial "k3s has just restarted here, or is on trial",
         Busy "another planned operation holds the lock",
-        Unwell "another server or agent restarts or is unhealthy, or a new Muster is on trial",
+        Unhealthy "another server or agent restarts or is unhealthy, or a new Muster is on trial",
         Budget "a disruption budget holds a pod of this machine. If the machine is being terminated, so do grace periods and local volumes",
     }
 }

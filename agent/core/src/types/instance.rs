@@ -74,7 +74,7 @@ impl From<&str> for Instance {
 
 /// A cloud's answer about one instance ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum InstanceStatus {
     /// It runs, or may be started again.
     Exists,
     Terminated,
@@ -88,7 +88,7 @@ pub struct InstancesSeen {
     /// This machine's instance, by the cloud's metadata service.
     pub own: Option<Instance>,
     /// An instance without an entry is unknown.
-    pub fates: BTreeMap<Instance, Fate>,
+    pub fates: BTreeMap<Instance, InstanceStatus>,
     /// Why the last lookup failed.
     pub failure: Option<String>,
     /// The times of the first and the last answer, for instances that have been unlisted in all answers since.
@@ -96,8 +96,8 @@ pub struct InstancesSeen {
 }
 
 impl InstancesSeen {
-    pub fn record(&mut self, instance: Instance, fate: Fate, now: Instant) {
-        if fate == Fate::Unlisted {
+    pub fn record(&mut self, instance: Instance, fate: InstanceStatus, now: Instant) {
+        if fate == InstanceStatus::Unlisted {
             self.unlisted.entry(instance.clone()).or_insert(now..now).end = now;
         } else {
             self.unlisted.remove(&instance);
@@ -121,7 +121,8 @@ impl InstancesSeen {
     }
 
     pub fn is_terminated(&self, instance: &Instance) -> bool {
-        self.fates.get(instance) == Some(&Fate::Terminated) || self.unlisted_for(instance) >= UNLISTED_PERIOD
+        self.fates.get(instance) == Some(&InstanceStatus::Terminated)
+            || self.unlisted_for(instance) >= UNLISTED_PERIOD
     }
 }
 
@@ -138,11 +139,11 @@ mod tests {
             seen.is_terminated(&instance)
         };
 
-        assert!(!ends(Fate::Unlisted, 1_000));
-        assert!(!ends(Fate::Exists, 1_100));
-        assert!(!ends(Fate::Unlisted, 1_300));
-        assert!(!ends(Fate::Unlisted, 1_599));
-        assert!(ends(Fate::Unlisted, 1_600));
+        assert!(!ends(InstanceStatus::Unlisted, 1_000));
+        assert!(!ends(InstanceStatus::Exists, 1_100));
+        assert!(!ends(InstanceStatus::Unlisted, 1_300));
+        assert!(!ends(InstanceStatus::Unlisted, 1_599));
+        assert!(ends(InstanceStatus::Unlisted, 1_600));
     }
 
     #[test]
@@ -151,10 +152,10 @@ mod tests {
         let ends = |last_answer: u64, pause_ends: u64| {
             let mut seen = InstancesSeen::default();
             for seconds in [0, last_answer] {
-                seen.record(instance.clone(), Fate::Unlisted, Instant::from_secs(seconds));
+                seen.record(instance.clone(), InstanceStatus::Unlisted, Instant::from_secs(seconds));
             }
             seen.retain(|_| false, Instant::from_secs(pause_ends));
-            seen.record(instance.clone(), Fate::Unlisted, Instant::from_secs(300));
+            seen.record(instance.clone(), InstanceStatus::Unlisted, Instant::from_secs(300));
             seen.is_terminated(&instance)
         };
 

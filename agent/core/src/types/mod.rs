@@ -42,7 +42,7 @@ pub use encryption::{KeyState, KeyStep};
 pub use hazard::Hazard;
 pub(crate) use hazard::described;
 pub use ids::{CaHash, ClusterId, IdError, NodeId, ParametersHash};
-pub use instance::{Fate, Instance, InstancesSeen};
+pub use instance::{Instance, InstanceStatus, InstancesSeen};
 pub use instant::Instant;
 pub use known::{Known, Missing, Unread, brief, shorten};
 pub(crate) use lenient::or_default;

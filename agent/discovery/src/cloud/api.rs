@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_config::{TokenText, read_token};
 use muster_core::config::discovery::CloudSettings;
-use muster_core::types::{Fate, Instance, Instant, Secret, brief};
+use muster_core::types::{Instance, InstanceStatus, Instant, Secret, brief};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::http::web::{Web, WebRequest};
@@ -19,7 +19,7 @@ use super::Failure;
 
 /// Longest time for one exchange with an API, and with the metadata service on the link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-const LINK_PATIENCE: Duration = Duration::from_secs(3);
+const LINK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most bytes of one answer.
 const MOST_BYTES: usize = 8 << 20;
 /// The most pages of one list. A larger group is not supported.
@@ -65,7 +65,7 @@ impl Api {
             headers: &request.headers,
             secrets: &request.secrets,
             body: request.body.clone(),
-            deadline: if near { LINK_PATIENCE } else { REQUEST_TIMEOUT },
+            timeout: if near { LINK_TIMEOUT } else { REQUEST_TIMEOUT },
             most_bytes: MOST_BYTES,
         };
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
@@ -250,7 +250,7 @@ pub(super) fn endless(what: &str) -> Failure {
 pub(super) trait InstanceApi: Send {
     /// This machine's instance, from the metadata service.
     async fn identify(&mut self, api: &Api) -> Result<Instance, Failure>;
-    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure>;
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure>;
 }
 
 #[cfg(test)]

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::config::discovery::{CloudSettings, InstanceFilter};
 use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen};
-use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_core::types::{Instance, InstanceStatus, Secret, url_encoded};
 use muster_sys::edge::http::HttpResponse;
 use muster_sys::edge::http::aws::{AccessKey, aws_domain};
 use reqwest::Method;
@@ -304,7 +304,7 @@ impl Provider for Aws {
         let mut listing = Listing::new();
         let mut own = None;
         let (key, value) = match self.settings.find.clone() {
-            Find::Group => {
+            InstanceFilter::Group => {
                 let (name, group) = self.group(api).await?;
                 (listing.group_max, own) = match group {
                     Ok(group) => (Ok(group.max), Some(group)),
@@ -312,8 +312,8 @@ impl Provider for Aws {
                 };
                 ("aws:autoscaling:groupName".to_owned(), name)
             }
-            Find::Tag(key, value) => (key, value.unwrap_or_default()),
-            Find::Metadata => return Ok(listing),
+            InstanceFilter::Tag(key, value) => (key, value.unwrap_or_default()),
+            InstanceFilter::Metadata => return Ok(listing),
         };
         let what = "DescribeInstances";
         let mut token: Option<String> = None;
@@ -344,7 +344,7 @@ impl Provider for Aws {
     }
 
     async fn is_gone(&mut self, api: &Api, id: &str) -> Result<bool, Failure> {
-        Ok(self.look_up(api, id).await? == Fate::Terminated)
+        Ok(self.look_up(api, id).await? == InstanceStatus::Terminated)
     }
 }
 
@@ -355,21 +355,21 @@ impl InstanceApi for Aws {
         Ok(Instance::new(&format!("aws/{}/{}", own.account, own.region), &own.instance))
     }
 
-    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure> {
         let what = "DescribeInstances";
         let reply = self.send(api, "ec2", what, &[("InstanceId.1", id.to_owned())]).await?;
         if reply.status == 400
             && super::error_text(&reply.body).as_deref() == Some("InvalidInstanceID.NotFound")
         {
-            return Ok(Fate::Unlisted);
+            return Ok(InstanceStatus::Unlisted);
         }
         let reply = accept(what, reply)?;
         let xml = String::from_utf8_lossy(&reply.body).into_owned();
         let machines = machines(&parse(what, &xml)?);
         Ok(match machines.iter().find(|machine| machine.id == id) {
-            Some(machine) if machine.state == InstanceState::Gone => Fate::Terminated,
-            Some(_) => Fate::Exists,
-            None => Fate::Unlisted,
+            Some(machine) if machine.state == InstanceState::Gone => InstanceStatus::Terminated,
+            Some(_) => InstanceStatus::Exists,
+            None => InstanceStatus::Unlisted,
         })
     }
 }

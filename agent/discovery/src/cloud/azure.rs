@@ -4,9 +4,9 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::config::discovery::{CloudSettings, InstanceFilter};
 use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen, identify_group};
-use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_core::types::{Instance, InstanceStatus, Secret, url_encoded};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::HttpResponse;
 use reqwest::Method;
@@ -182,8 +182,8 @@ impl Azure {
         }
 
         // A Flexible scale set has no list of its own. It names its machines `SET_SUFFIX`.
-        let select = |card: &Value| {
-            let machine = machine(card)?;
+        let select = |interface: &Value| {
+            let machine = machine(interface)?;
             let (prefix, _) = machine.id.rsplit('/').next()?.rsplit_once('_')?;
             prefix.eq_ignore_ascii_case(&set.name).then_some(machine)
         };
@@ -197,7 +197,7 @@ impl Azure {
         top: &str,
         has_tag: &(dyn Fn(&Value) -> bool + Sync),
     ) -> Result<Vec<CloudMachine>, Failure> {
-        let select = |card: &Value| if has_tag(card) { machine(card) } else { None };
+        let select = |interface: &Value| if has_tag(interface) { machine(interface) } else { None };
         let mut machines =
             self.read_pages(api, "network interfaces", format!("{top}/{INTERFACES}"), select).await?;
 
@@ -325,12 +325,12 @@ impl Provider for Azure {
         );
         let mut listing = Listing::new();
         match self.settings.find.clone() {
-            Find::Metadata => {}
-            Find::Tag(key, value) => {
+            InstanceFilter::Metadata => {}
+            InstanceFilter::Tag(key, value) => {
                 let has_tag = |resource: &Value| resource["tags"][&key].as_str() == value.as_deref();
                 listing.machines = self.list_tagged(api, &top, &has_tag).await?;
             }
-            Find::Group => {
+            InstanceFilter::Group => {
                 let name =
                     identity.scale_set.ok_or_else(|| Failure::new("this machine is in no scale set"))?;
                 let is_flexible =
@@ -360,14 +360,14 @@ impl InstanceApi for Azure {
         Ok(Instance::new(&format!("azure/{}", field("subscriptionId")?), &id))
     }
 
-    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure> {
         let parts = id.split_once('#').filter(|(path, _)| is_machine_path(path));
         let (path, vm_id) = parts.ok_or_else(|| Failure::new("the ID is not that of a virtual machine"))?;
-        let Some(reply) = self.read_machine(api, path).await? else { return Ok(Fate::Terminated) };
+        let Some(reply) = self.read_machine(api, path).await? else { return Ok(InstanceStatus::Terminated) };
 
         let json = read_json("virtual machine", &reply)?;
         let is_replaced = text(&json, "/properties/vmId").is_some_and(|now| !now.eq_ignore_ascii_case(vm_id));
-        Ok(if is_replaced { Fate::Terminated } else { Fate::Exists })
+        Ok(if is_replaced { InstanceStatus::Terminated } else { InstanceStatus::Exists })
     }
 }
 
@@ -375,13 +375,13 @@ fn is_machine_path(id: &str) -> bool {
     id.starts_with("/subscriptions/") && !id.contains(['?', '#', ' '])
 }
 
-fn machine(card: &Value) -> Option<CloudMachine> {
+fn machine(interface: &Value) -> Option<CloudMachine> {
     // The id becomes part of a later request, so it must be the path of a machine.
-    let id = text(card, "/properties/virtualMachine/id")?;
+    let id = text(interface, "/properties/virtualMachine/id")?;
     if !is_machine_path(id) {
         return None;
     }
-    let addresses = items(card, "/properties/ipConfigurations");
+    let addresses = items(interface, "/properties/ipConfigurations");
     let ips = addresses.filter_map(|address| ip(address, "/properties/privateIPAddress")).collect();
     Some(CloudMachine { id: id.to_owned(), ips, state: InstanceState::Running })
 }

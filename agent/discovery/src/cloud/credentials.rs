@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use muster_core::config::StoreService;
-use muster_core::config::discovery::{CloudKind, CloudSettings, Find};
+use muster_core::config::discovery::{CloudKind, CloudSettings, InstanceFilter};
 use muster_sys::edge::http::web::Web;
 use muster_sys::edge::store::Access;
 
@@ -40,7 +40,7 @@ pub async fn store_access(
 fn settings_for(kind: CloudKind, clouds: &[CloudSettings]) -> CloudSettings {
     clouds.iter().find(|cloud| cloud.kind == kind).cloned().unwrap_or(CloudSettings {
         kind,
-        find: Find::Metadata,
+        find: InstanceFilter::Metadata,
         endpoint: None,
         metadata: None,
         region: None,

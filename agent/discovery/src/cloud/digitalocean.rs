@@ -2,7 +2,7 @@
 //! needs a token that may read them.
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::config::discovery::{CloudSettings, InstanceFilter};
 use muster_core::types::url_encoded;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
@@ -41,7 +41,7 @@ impl Provider for DigitalOcean {
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
-        let Find::Tag(tag, _) = self.settings.find.clone() else { return Ok(Listing::new()) };
+        let InstanceFilter::Tag(tag, _) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let base = base(&self.settings.endpoint, API).to_owned();
         let (what, mut listing) = ("droplets", Listing::new());
         // Droplets with GPUs are in a list of their own, which the API cannot filter by a tag.

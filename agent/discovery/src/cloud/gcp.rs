@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find, GCP_KUBELET_GRACE};
+use muster_core::config::discovery::{CloudSettings, GCP_KUBELET_GRACE, InstanceFilter};
 use muster_core::decide::group::{Answers, GroupSeen, identify_group};
-use muster_core::types::{Fate, Instance, Secret, url_encoded};
+use muster_core::types::{Instance, InstanceStatus, Secret, url_encoded};
 use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -150,9 +150,9 @@ impl Provider for Gcp {
         let project = self.project(api).await?;
         let mut listing = Listing::new();
         let (filter, group) = match self.settings.find.clone() {
-            Find::Metadata => return Ok(listing),
-            Find::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
-            Find::Group => {
+            InstanceFilter::Metadata => return Ok(listing),
+            InstanceFilter::Tag(key, value) => (format!("labels.{key}={}", value.unwrap_or_default()), None),
+            InstanceFilter::Group => {
                 let by = self.metadata(api, "instance/attributes/created-by").await?;
                 let by = by.as_str().filter(|by| by.contains("/instanceGroupManagers/"));
                 let by = by
@@ -235,8 +235,8 @@ impl InstanceApi for Gcp {
         Ok(Instance::new(&format!("gcp/{project}"), &id))
     }
 
-    async fn look_up(&mut self, api: &Api, id: &str) -> Result<Fate, Failure> {
-        Ok(if self.is_gone(api, id).await? { Fate::Terminated } else { Fate::Exists })
+    async fn look_up(&mut self, api: &Api, id: &str) -> Result<InstanceStatus, Failure> {
+        Ok(if self.is_gone(api, id).await? { InstanceStatus::Terminated } else { InstanceStatus::Exists })
     }
 }
 
@@ -248,9 +248,12 @@ fn machine(instance: &Value) -> Option<CloudMachine> {
         // TERMINATED is a machine that was stopped, and may be started again.
         _ => InstanceState::Other,
     };
-    let addresses = |card: &Value| {
-        let outer = ip(card, "/ipv6AccessConfigs/0/externalIpv6");
-        [ip(card, "/networkIP"), ip(card, "/ipv6Address"), outer].into_iter().flatten().collect::<Vec<_>>()
+    let addresses = |interface: &Value| {
+        let outer = ip(interface, "/ipv6AccessConfigs/0/externalIpv6");
+        [ip(interface, "/networkIP"), ip(interface, "/ipv6Address"), outer]
+            .into_iter()
+            .flatten()
+            .collect::<Vec<_>>()
     };
     Some(CloudMachine { id, ips: items(instance, "/networkInterfaces").flat_map(addresses).collect(), state })
 }

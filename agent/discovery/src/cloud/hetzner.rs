@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::config::discovery::{CloudSettings, InstanceFilter};
 use muster_core::types::url_encoded;
 use muster_sys::edge::http::HttpResponse;
 use serde_json::Value;
@@ -47,7 +47,7 @@ impl Provider for Hetzner {
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
-        let Find::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
+        let InstanceFilter::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let selector = url_encoded(&format!("{key}=={}", value.unwrap_or_default()));
         let (what, mut listing, mut page) = ("servers", Listing::new(), 1_u64);
         for _ in 0..MOST_PAGES {

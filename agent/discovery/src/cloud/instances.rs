@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_core::config::discovery::{CloudKind, CloudSettings};
-use muster_core::types::{Fate, Instance, InstancesSeen};
+use muster_core::types::{Instance, InstanceStatus, InstancesSeen};
 use muster_sys::edge::clock;
 use muster_sys::edge::http::web::Web;
 use tokio::time::Instant;
@@ -118,7 +118,7 @@ impl InstanceLookup {
     async fn confirm_own_instance(&mut self, api: &Api) -> Result<Instance, Failure> {
         let own = self.identify(api).await?;
         if !self.is_confirmed {
-            if self.clouds[0].look_up(api, own.id()).await? != Fate::Exists {
+            if self.clouds[0].look_up(api, own.id()).await? != InstanceStatus::Exists {
                 return Err(Failure::new(format!(
                     "the cloud's API does not know this machine, {}",
                     own.id()

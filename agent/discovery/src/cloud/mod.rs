@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_core::config::Settings;
-use muster_core::config::discovery::{CloudKind, CloudSettings, Find};
+use muster_core::config::discovery::{CloudKind, CloudSettings, InstanceFilter};
 use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen};
 use muster_core::discovery::pace::Pace;
 use muster_sys::edge::http::web::Web;
@@ -41,12 +41,12 @@ use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, S
 
 /// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
 /// the list.
-const DEADLINE: Duration = Duration::from_secs(25);
+const TIMEOUT: Duration = Duration::from_secs(25);
 const NEAR: Duration = Duration::from_secs(8);
 const RESERVE: Duration = Duration::from_secs(2);
 /// The longest time for requests about machines that are no longer listed, because they must not delay the
 /// list.
-const MISSING_PATIENCE: Duration = Duration::from_secs(5);
+const MISSING_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pauses between lists: once enough peers are live, and before that the first one, doubled up to the
 /// longest.
 const SETTLED_PAUSE: Duration = Duration::from_secs(60);
@@ -231,7 +231,7 @@ impl Cloud {
             }
         };
         let running = self.machines.update(&listing.machines);
-        let end = (Instant::now() + MISSING_PATIENCE).min(end + RESERVE / 2);
+        let end = (Instant::now() + MISSING_LOOKUP_TIMEOUT).min(end + RESERVE / 2);
         for id in self.machines.missing(&listing.machines) {
             match timeout_at(end, self.provider.is_gone(api, &id)).await {
                 Ok(Ok(gone)) => self.machines.set_gone(&id, gone),
@@ -249,7 +249,7 @@ impl Cloud {
 impl Source for Cloud {
     fn kind(&self) -> SourceKind {
         // A notice comes two minutes ahead at best, on Google 30 seconds. The API has its own pace.
-        let pace = Pace { deadline: DEADLINE, ..Pace::of(0, 2_000, 10, 10) };
+        let pace = Pace { timeout: TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
         SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
     }
 
@@ -267,7 +267,7 @@ impl Source for Cloud {
             }
             Err(failure) => (Some(failure), true),
         };
-        if self.settings.find == Find::Metadata {
+        if self.settings.find == InstanceFilter::Metadata {
             return match near {
                 Some(failure) if silent => Err(Failure { facts: Some(Box::new(self.facts())), ..failure }),
                 near => {
@@ -286,7 +286,7 @@ impl Source for Cloud {
             self.list_state.at = Some(began);
             self.list_state.times = self.list_state.times.saturating_add(1);
             self.list_state.left_alone = None;
-            match self.list(&api, began + DEADLINE - RESERVE).await {
+            match self.list(&api, began + TIMEOUT - RESERVE).await {
                 Ok(found) => {
                     addresses = Some(found);
                     self.list_state.failed = None;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use muster_core::config::discovery::{CloudSettings, Find};
+use muster_core::config::discovery::{CloudSettings, InstanceFilter};
 use muster_core::types::{Secret, url_encoded};
 use muster_sys::edge::http::HttpResponse;
 use reqwest::Method;
@@ -97,7 +97,7 @@ impl Provider for OpenStack {
     }
 
     async fn list(&mut self, api: &Api) -> Result<Listing, Failure> {
-        let Find::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
+        let InstanceFilter::Tag(key, value) = self.settings.find.clone() else { return Ok(Listing::new()) };
         let (what, mut listing) = ("servers", Listing::new());
         let mut marker = String::new();
         for _ in 0..MOST_PAGES {

@@ -16,7 +16,7 @@ mod lookups;
 mod matrix;
 mod vendors;
 
-fn settings(kind: CloudKind, find: Find, server: &Server) -> CloudSettings {
+fn settings(kind: CloudKind, find: InstanceFilter, server: &Server) -> CloudSettings {
     let base = Some(format!("http://{}", server.at));
     CloudSettings {
         kind,
@@ -67,8 +67,8 @@ fn secret(text: &str) -> tempfile::NamedTempFile {
     file
 }
 
-fn tag(key: &str, value: &str) -> Find {
-    Find::Tag(key.to_owned(), Some(value.to_owned()))
+fn tag(key: &str, value: &str) -> InstanceFilter {
+    InstanceFilter::Tag(key.to_owned(), Some(value.to_owned()))
 }
 
 // --- AWS ---------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ async fn aws_gives_the_group_page_by_page_signed_with_its_largest_size() {
         }
     })
     .await;
-    let mut aws = cloud(settings(CloudKind::Aws, Find::Group, &server));
+    let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Group, &server));
     let found = lookup(&mut aws).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.1 10.0.0.2 10.0.0.3");
     assert_eq!((found.facts.zone.as_deref(), found.facts.group_max), (Some("eu-west-1b"), Some(9)));
@@ -183,7 +183,7 @@ async fn aws_takes_a_new_token_when_the_old_one_has_ended_and_tells_of_notices()
         imds(seen, &token).unwrap()
     })
     .await;
-    let mut aws = cloud(settings(CloudKind::Aws, Find::Metadata, &server));
+    let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Metadata, &server));
     assert_eq!(lookup(&mut aws).await.unwrap().facts.ending, None);
     round.store(1, Ordering::SeqCst);
     let ending = lookup(&mut aws).await.unwrap().facts.ending.unwrap();
@@ -237,7 +237,7 @@ async fn aws_gives_the_groups_machines_of_the_zones_that_answer() {
         }
     })
     .await;
-    let mut aws = cloud(settings(CloudKind::Aws, Find::Group, &server));
+    let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Group, &server));
     let found = lookup(&mut aws).await.unwrap();
     assert_eq!((addresses(&found).as_str(), found.facts.group_max), ("10.0.0.1 10.0.0.3", Some(9)));
 }
@@ -252,7 +252,7 @@ async fn a_machine_that_comes_back_does_not_leave() {
             _ => imds(seen, "t").unwrap(),
         })
         .await;
-        let mut aws = cloud(settings(CloudKind::Aws, Find::Metadata, &server));
+        let mut aws = cloud(settings(CloudKind::Aws, InstanceFilter::Metadata, &server));
         assert_eq!(lookup(&mut aws).await.unwrap().facts.ending.is_some(), ends, "{action}");
     }
     for (restart, ends) in [("TRUE", false), ("FALSE", true)] {
@@ -260,7 +260,7 @@ async fn a_machine_that_comes_back_does_not_leave() {
             r#"{{"zone":"z","preempted":"FALSE","maintenanceEvent":"TERMINATE_ON_HOST_MAINTENANCE","scheduling":{{"automaticRestart":"{restart}"}}}}"#
         );
         let server = Server::start(None, move |_| google(&said)).await;
-        let mut gcp = cloud(settings(CloudKind::Gcp, Find::Metadata, &server));
+        let mut gcp = cloud(settings(CloudKind::Gcp, InstanceFilter::Metadata, &server));
         assert_eq!(lookup(&mut gcp).await.unwrap().facts.ending.is_some(), ends, "{restart}");
     }
 }
@@ -408,7 +408,7 @@ async fn gcp_gives_the_machines_of_its_managed_group_and_its_largest_size() {
         }
     })
     .await;
-    let mut gcp = cloud(settings(CloudKind::Gcp, Find::Group, &server));
+    let mut gcp = cloud(settings(CloudKind::Gcp, InstanceFilter::Group, &server));
     let found = lookup(&mut gcp).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.1 10.0.0.3");
     assert_eq!((found.facts.zone.as_deref(), found.facts.group_max), (Some("europe-west1-b"), Some(7)));
@@ -434,7 +434,7 @@ async fn gcp_tells_of_preemption_takes_no_strangers_metadata_and_heeds_throttlin
         }
     })
     .await;
-    let mut near = cloud(settings(CloudKind::Gcp, Find::Metadata, &server));
+    let mut near = cloud(settings(CloudKind::Gcp, InstanceFilter::Metadata, &server));
     let failure = lookup(&mut near).await.unwrap_err();
     assert_eq!(failure.cause, "metadata: the answer is not that of Google's server");
     mode.store(1, Ordering::SeqCst);
@@ -460,7 +460,7 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
         } else if seen.header("authorization") != Some("Bearer canary") {
             return reply(401, "{}");
         }
-        let card = |n: u8| {
+        let interface = |n: u8| {
             format!(
                 r#"{{"properties":{{"virtualMachine":{{"id":"/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/virtualMachineScaleSets/web/virtualMachines/{n}"}},"ipConfigurations":[{{"properties":{{"privateIPAddress":"10.0.0.{n}"}}}}]}}}}"#
             )
@@ -487,14 +487,14 @@ async fn azure_gives_the_scale_sets_addresses_page_by_page_and_asks_no_other_ser
             ),
             path if path.ends_with("/virtualMachineScaleSets/web/networkInterfaces?api-version=2018-10-01") => {
                 let to = if elsewhere.load(Ordering::SeqCst) == 1 { "evil.example".to_owned() } else { host };
-                reply(200, format!(r#"{{"value":[{},{}],"nextLink":"http://{to}/more?page=2"}}"#, card(1), card(2)))
+                reply(200, format!(r#"{{"value":[{},{}],"nextLink":"http://{to}/more?page=2"}}"#, interface(1), interface(2)))
             }
-            "/more?page=2" => reply(200, format!(r#"{{"value":[{}]}}"#, card(3))),
+            "/more?page=2" => reply(200, format!(r#"{{"value":[{}]}}"#, interface(3))),
             other => reply(404, format!("unexpected {other}")),
         }
     })
     .await;
-    let mut azure = cloud(settings(CloudKind::Azure, Find::Group, &server));
+    let mut azure = cloud(settings(CloudKind::Azure, InstanceFilter::Group, &server));
     let found = lookup(&mut azure).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.1 10.0.0.2 10.0.0.3");
     assert_eq!((found.facts.zone.as_deref(), found.facts.group_max), (Some("westeurope-2"), Some(12)));
@@ -604,7 +604,7 @@ async fn digitalocean_gives_droplets_by_tag() {
     let file = secret("canary-token");
     let told = CloudSettings {
         token_file: Some(file.path().to_owned()),
-        ..settings(CloudKind::DigitalOcean, Find::Tag("k3s:web".to_owned(), None), &server)
+        ..settings(CloudKind::DigitalOcean, InstanceFilter::Tag("k3s:web".to_owned(), None), &server)
     };
     let found = lookup(&mut cloud(told)).await.unwrap();
     assert_eq!(

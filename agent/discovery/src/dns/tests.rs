@@ -196,8 +196,8 @@ async fn a_name_that_is_not_there_is_an_answer_and_a_server_that_fails_is_none()
 async fn a_server_that_is_silent_is_given_up_within_the_deadline() {
     let (at, _) = server(zone()).await;
     let mut source = source(at, &["silent.example"]);
-    let deadline = source.kind().pace.deadline;
-    let answer = tokio::time::timeout(deadline, lookup(&mut source, "10.0.0.9:1")).await;
+    let timeout = source.kind().pace.timeout;
+    let answer = tokio::time::timeout(timeout, lookup(&mut source, "10.0.0.9:1")).await;
     assert!(answer.expect("within its deadline").is_err());
 }
 

@@ -36,14 +36,14 @@ impl Feature for AddOns {
     /// A budget must go whatever the healer's own plan is.
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {
         let Some(cluster) = &seen.own.cluster else { return Work::default() };
-        let Some(mandate) = find_mandate(seen, settings) else { return Work::default() };
+        let Some(mandate) = find_preconditions(seen, settings) else { return Work::default() };
         Work::of(seen.own.spreader.list_steps(&mandate, cluster))
     }
 }
 
 /// The circumstances that the steps depend on. After a change, the driver reads the cluster again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Mandate {
+pub struct Preconditions {
     pub setting: Spreading,
     /// `healing.fast-failover`.
     pub fast_failover: Option<bool>,
@@ -56,15 +56,15 @@ pub struct Mandate {
 }
 
 /// `None` unless this server holds the healer's Lease.
-pub fn find_mandate(seen: View<'_, AddOns>, settings: &Settings) -> Option<Mandate> {
-    seen.tends_objects().then(|| Mandate {
+pub fn find_preconditions(seen: View<'_, AddOns>, settings: &Settings) -> Option<Preconditions> {
+    seen.manages_objects().then(|| Preconditions {
         setting: settings.healing.spreading,
         fast_failover: settings.healing.fast_failover,
         was_adopted: seen.record.adoption.is_some(),
-        may_change_pods: seen.kernel.waits(Operation::Heal).is_none(),
+        may_change_pods: seen.core.waits(Operation::Heal).is_none(),
         is_draining: seen.nodes.is_unknown()
             || seen.listed_nodes().any(|node| node.cordoned && node.is_ready()),
-        ready_peers: seen.live_in_own().filter(|claim| claim.ready == Some(true)).count(),
+        ready_peers: seen.live_members().filter(|claim| claim.ready == Some(true)).count(),
     })
 }
 
@@ -169,7 +169,7 @@ impl AddOnSeen {
     }
 
     /// The step replaces its pods. On a single machine, a new pod might not start next to the old one.
-    fn choose_pings(&self, mandate: &Mandate, are_short: bool) -> Option<AddOnStep> {
+    fn choose_pings(&self, mandate: &Preconditions, are_short: bool) -> Option<AddOnStep> {
         let is_due = match self.pings {
             Pings::Default => are_short && self.has_room_for(2),
             Pings::Short => !are_short,
@@ -193,7 +193,7 @@ pub struct Spreader {
 
 impl Spreader {
     /// Apart from the removal of strays, one step for each add-on, so that neither waits for the other.
-    pub fn list_steps(&self, mandate: &Mandate, cluster: &ClusterSeen) -> Vec<AddOnStep> {
+    pub fn list_steps(&self, mandate: &Preconditions, cluster: &ClusterSeen) -> Vec<AddOnStep> {
         let is_new = cluster.is_marked_as_new || cluster.is_young && !mandate.was_adopted;
         if is_new && !cluster.is_marked_as_new && !cluster.add_ons.is_empty() {
             return vec![AddOnStep::MarkAsNew];
@@ -220,7 +220,7 @@ impl Spreader {
         steps
     }
 
-    fn choose_step(&self, mandate: &Mandate, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {
+    fn choose_step(&self, mandate: &Preconditions, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {
         let add_on = seen.add_on;
         match (is_wanted && seen.needs_budget(), seen.has_budget) {
             (true, false) => return Some(AddOnStep::AddBudget(add_on)),

@@ -4,8 +4,8 @@ use super::AddOn::{CoreDns, Traefik};
 use super::*;
 use crate::testing::{heal_of, healer, settings, view_of};
 
-fn mandate(setting: Spreading) -> Mandate {
-    Mandate { setting, may_change_pods: true, ..Mandate::default() }
+fn mandate(setting: Spreading) -> Preconditions {
+    Preconditions { setting, may_change_pods: true, ..Preconditions::default() }
 }
 
 fn names(machines: &str) -> Vec<String> {
@@ -48,10 +48,10 @@ fn steps_for(seen: AddOnSeen) -> Vec<AddOnStep> {
 fn only_the_healer_works_on_the_add_ons() {
     let ours = settings(&[]);
     let (mut seen, _) = healer(&ours);
-    assert!(find_mandate(view_of(&seen), &ours).is_some_and(|mandate| mandate.may_change_pods));
+    assert!(find_preconditions(view_of(&seen), &ours).is_some_and(|mandate| mandate.may_change_pods));
 
     heal_of(&mut seen).lease = Known::Absent;
-    assert_eq!(find_mandate(view_of(&seen), &ours), None);
+    assert_eq!(find_preconditions(view_of(&seen), &ours), None);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn pings_follow_fast_failover_unless_a_user_has_set_them() {
     let steps = |fast_failover, is_marked_for_failover, pings| {
         let seen = AddOnSeen { pings, ..doubled("a b", "a b") };
         let cluster = ClusterSeen { is_marked_for_failover, ..new_cluster(seen) };
-        Spreader::default().list_steps(&Mandate { fast_failover, ..mandate(Spreading::Auto) }, &cluster)
+        Spreader::default().list_steps(&Preconditions { fast_failover, ..mandate(Spreading::Auto) }, &cluster)
     };
     let set = |are_short| [AddOnStep::SetPings { add_on: CoreDns, are_short }];
 
@@ -97,7 +97,7 @@ fn a_new_cluster_gets_a_second_pod_with_its_second_machine() {
 fn an_existing_or_adopted_cluster_needs_the_setting() {
     let old = ClusterSeen { add_ons: vec![as_deployed("a b")], ..ClusterSeen::default() };
     let young = ClusterSeen { is_young: true, ..old.clone() };
-    let adopted = Mandate { was_adopted: true, ..mandate(Spreading::Auto) };
+    let adopted = Preconditions { was_adopted: true, ..mandate(Spreading::Auto) };
     let spreader = Spreader::default();
 
     assert_eq!(spreader.list_steps(&mandate(Spreading::Auto), &young), [AddOnStep::MarkAsNew]);
@@ -137,14 +137,14 @@ fn musters_values_make_way_for_a_users() {
         |author, has_budget| AddOnSeen { add_on: Traefik, author, has_budget, ..doubled("a b", "a b") };
     assert_eq!(steps_for(traefik(Author::OlderMuster, true)), [AddOnStep::MoveValues]);
 
-    let paused = Mandate { may_change_pods: false, ..mandate(Spreading::Auto) };
+    let paused = Preconditions { may_change_pods: false, ..mandate(Spreading::Auto) };
     let steps = Spreader::default().list_steps(&paused, &new_cluster(traefik(Author::Both, false)));
     assert_eq!(steps, [AddOnStep::Release { add_on: Traefik, scales_down: false }]);
 }
 
 #[test]
 fn the_budget_never_holds_the_last_machines_even_in_a_pause() {
-    let paused = Mandate { may_change_pods: false, ..mandate(Spreading::Auto) };
+    let paused = Preconditions { may_change_pods: false, ..mandate(Spreading::Auto) };
     let steps_in_pause = |seen| Spreader::default().list_steps(&paused, &new_cluster(seen));
     assert_eq!(steps_in_pause(as_deployed("a b")), []);
     assert_eq!(steps_in_pause(doubled("a b", "c")), [], "c takes the pods, one after the other");
@@ -162,7 +162,7 @@ fn pods_on_one_machine_are_separated_once_for_each_set_of_machines() {
     let together = new_cluster(doubled("a a", "a b"));
     let mut spreader = Spreader::default();
     assert_eq!(steps_for(doubled("a a", "a")), []);
-    assert_eq!(spreader.list_steps(&Mandate { is_draining: true, ..auto.clone() }, &together), []);
+    assert_eq!(spreader.list_steps(&Preconditions { is_draining: true, ..auto.clone() }, &together), []);
     assert_eq!(spreader.list_steps(&auto, &together), moved);
 
     spreader.record_success(&moved[0], &together);

@@ -54,7 +54,7 @@ pub struct Conditions {
     pub has_peers: bool,
     /// Whether a server's Muster is silent. That server may come back with the address.
     pub misses_server: bool,
-    /// Whether the card that has the address may belong to a machine of this cluster.
+    /// Whether the MAC address that has the address may belong to a machine of this cluster.
     pub holder_may_be_member: bool,
 }
 
@@ -63,9 +63,9 @@ pub enum Heard {
     Advert(Advert),
     /// The result of the last [`Check`].
     Checked(Answer),
-    /// ARP or neighbour discovery shows the address on this card. The frame may come from a switch's cache.
+    /// ARP or neighbour discovery shows the address on this interface. The frame may come from a switch's cache.
     InUse(MacAddress),
-    /// The default gateway has this card.
+    /// The default gateway has this MAC address.
     Router(MacAddress),
     /// Any other frame of ARP or neighbour discovery. It proves that this machine receives.
     Noise,
@@ -77,9 +77,9 @@ pub struct Output {
     pub advert: Option<Advert>,
     /// It replaces a check that is still running.
     pub check: Option<Check>,
-    /// Whether it asks for the default gateway's card, and then probes for the address.
+    /// Whether it asks for the default gateway's MAC address, and then probes for the address.
     pub probes: bool,
-    /// It tells the neighbours that the address is on this card.
+    /// It tells the neighbours that the address is on this interface.
     pub announces: Option<MacAddress>,
 }
 
@@ -111,7 +111,7 @@ enum State {
     },
 }
 
-/// One machine's part in the election. Each round calls [`Self::decide`], changes the card, and calls
+/// One machine's part in the election. Each round calls [`Self::decide`], changes the MAC address, and calls
 /// [`Self::speak`].
 #[derive(Debug)]
 pub struct Election {
@@ -119,7 +119,7 @@ pub struct Election {
     now: Instant,
     state: State,
     conditions: Conditions,
-    /// Whether the address was on the card at the end of the last round.
+    /// Whether the address was on the interface at the end of the last round.
     is_held: bool,
     released_at: Instant,
     is_unreachable: bool,
@@ -154,7 +154,7 @@ impl Election {
         }
     }
 
-    /// Whether the address belongs on this machine's card.
+    /// Whether the address belongs on this machine's MAC address.
     pub fn decide(&mut self, now: Instant, conditions: Conditions, is_held: bool, heard: Vec<Heard>) -> bool {
         // After a hang or a suspension, nothing is known about the link, or about the time in between.
         if now > self.now + DOWN_INTERVAL {
@@ -236,7 +236,7 @@ impl Election {
     pub fn holder(&self) -> Option<Holder> {
         match self.state {
             _ if self.is_held => Some(Holder::This),
-            State::Deferring { .. } => Some(Holder::Mute(self.neighbours.rival())),
+            State::Deferring { .. } => Some(Holder::Unadvertised(self.neighbours.rival())),
             _ => self.monitor.holder(self.now),
         }
     }
@@ -295,22 +295,22 @@ impl Election {
     fn take_announcement(&mut self) -> Option<MacAddress> {
         match self.holder()? {
             Holder::This => {
-                self.neighbours.note_holder(self.own.card);
+                self.neighbours.note_holder(self.own.mac);
                 let is_due = self.state == State::Active && self.neighbours.take_announcement(self.now);
-                is_due.then_some(self.own.card)
+                is_due.then_some(self.own.mac)
             }
-            Holder::Peer(card) => {
-                self.neighbours.note_holder(card);
+            Holder::Peer(mac) => {
+                self.neighbours.note_holder(mac);
                 None
             }
             // It announces nothing itself. ARP alone may name a dead machine, so it must have answered a check.
-            Holder::Mute(card) => {
-                let card = self.neighbours.rival().or(card)?;
-                if !self.monitor.is_answered() || self.neighbours.is_router(card) {
+            Holder::Unadvertised(mac) => {
+                let mac = self.neighbours.rival().or(mac)?;
+                if !self.monitor.is_answered() || self.neighbours.is_router(mac) {
                     return None;
                 }
-                let previous = self.neighbours.note_holder(card)?;
-                (previous != card).then_some(card)
+                let previous = self.neighbours.note_holder(mac)?;
+                (previous != mac).then_some(mac)
             }
         }
     }
@@ -356,14 +356,14 @@ impl Election {
             }
             Heard::Checked(answer) => self.monitor.note_answer(now, answer),
             // Its adverts say whether it has the address.
-            Heard::InUse(card) if self.peers.has_card(card) => {}
+            Heard::InUse(mac) if self.peers.has_mac(mac) => {}
             // A router with proxy ARP answers for any address.
-            Heard::InUse(card) if self.neighbours.is_router(card) => self.monitor.suggest_card(card),
-            Heard::InUse(card) if self.is_held || matches!(self.state, State::Deferring { .. }) => {
-                self.neighbours.note_rival(now, card);
+            Heard::InUse(mac) if self.neighbours.is_router(mac) => self.monitor.suggest_mac(mac),
+            Heard::InUse(mac) if self.is_held || matches!(self.state, State::Deferring { .. }) => {
+                self.neighbours.note_rival(now, mac);
             }
-            Heard::InUse(card) => self.monitor.note_card(now, card),
-            Heard::Router(card) => self.neighbours.note_router(now, card),
+            Heard::InUse(mac) => self.monitor.record_mac(now, mac),
+            Heard::Router(mac) => self.neighbours.note_router(now, mac),
             Heard::Noise => {}
         }
     }
@@ -383,8 +383,8 @@ impl Election {
         let may_have_rival = self.is_held && self.conditions.misses_server;
         let may_be_cut_off =
             self.is_held && self.conditions.has_peers && self.peers.partners().next().is_none();
-        let lacks_card = match self.holder() {
-            Some(Holder::Mute(card)) => card.is_none() || self.monitor.may_have_moved(),
+        let lacks_mac = match self.holder() {
+            Some(Holder::Unadvertised(mac)) => mac.is_none() || self.monitor.may_have_moved(),
             Some(Holder::This | Holder::Peer(_)) | None => false,
         };
 
@@ -392,7 +392,7 @@ impl Election {
             Some(ADVERT_INTERVAL)
         } else if self.neighbours.rival().is_some() || may_be_cut_off {
             Some(neighbours::FAST_PROBE_INTERVAL)
-        } else if may_have_rival || lacks_card {
+        } else if may_have_rival || lacks_mac {
             Some(neighbours::SLOW_PROBE_INTERVAL)
         } else {
             None

@@ -26,9 +26,9 @@ pub struct Address {
 pub struct AddressSeen {
     /// Whether it takes part in the election of the holder.
     pub works: bool,
-    /// The network card on which it does.
-    pub card: Option<MacAddress>,
-    /// The card of another machine that has the address.
+    /// The network interface on which it does.
+    pub mac: Option<MacAddress>,
+    /// The MAC address of another machine that has the address.
     pub holder: Option<MacAddress>,
 }
 

@@ -13,9 +13,9 @@ use election::{Conditions, Fitness, MacAddress};
 pub use facts::{Address, AddressSeen, TrafficSeen};
 use muster_core::config::{Engine, Settings};
 use muster_core::decide::UnitSeen;
-use muster_core::decide::heal::Off;
+use muster_core::decide::heal::DrillTarget;
 use muster_core::decide::precedence::is_outranked;
-use muster_core::feature::{ClaimPart, Feature, Hold, Passage, Situation, View, WAITING_TICK, Work};
+use muster_core::feature::{Checkpoint, ClaimPart, Feature, Hold, Situation, View, WAITING_TICK, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
@@ -47,8 +47,8 @@ impl Feature for Address {
         Some(ClaimPart::Address(traffic::claim_traffic(seen)))
     }
 
-    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<AddressStep>> {
-        if passage != Passage::StopAgent || !traffic::waits_for_balancer(seen) {
+    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<AddressStep>> {
+        if passage != Checkpoint::StopAgent || !traffic::waits_for_balancer(seen) {
             return None;
         }
 
@@ -118,7 +118,7 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     seen.record.is_member_server() || address.works && may_serve_site && seen.requests.leave.is_none()
 }
 
-/// The election's task adds whether the card has a carrier.
+/// The election's task adds whether the interface has a carrier.
 pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditions {
     let holder = seen.own.floating.and_then(|address| address.holder);
 
@@ -127,17 +127,16 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
         lacks_carrier: false,
         has_peers: list_other_voters(seen).next().is_some() || seen.heard().any(may_hold),
         misses_server: list_silent_voters(seen).next().is_some(),
-        holder_may_be_member: holder.is_some_and(|card| may_be_member(seen, card)),
+        holder_may_be_member: holder.is_some_and(|mac| may_be_member(seen, mac)),
     }
 }
 
 /// After a restart, Muster does not know the cards of the servers that it cannot reach.
-fn may_be_member(seen: View<'_, Address>, card: MacAddress) -> bool {
-    let has_known_card =
-        |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.card.is_some());
+fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
+    let has_known_mac =
+        |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
 
-    seen.heard().any(|claim| claim.traffic.card == Some(card))
-        || !list_silent_voters(seen).all(has_known_card)
+    seen.heard().any(|claim| claim.traffic.mac == Some(mac)) || !list_silent_voters(seen).all(has_known_mac)
 }
 
 fn list_silent_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
@@ -158,7 +157,7 @@ fn list_other_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
 }
 
 fn may_hold(claim: &Claim) -> bool {
-    claim.role == Role::Server || claim.balances || claim.traffic.card.is_some()
+    claim.role == Role::Server || claim.balances || claim.traffic.mac.is_some()
 }
 
 /// What this machine offers. A balancer's task adds whether it reaches an API.
@@ -167,7 +166,7 @@ fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
     if is_balancer(seen, settings) {
         return Fitness { stays: true, ..closed };
     }
-    if seen.requests.drill.is_some_and(|hold| hold.off == Off::Address) {
+    if seen.requests.drill.is_some_and(|hold| hold.off == DrillTarget::Address) {
         return closed;
     }
 
@@ -177,7 +176,7 @@ fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
         is_web_open: seen.own.traffic.is_web_open,
         stays: traffic::stays(seen),
         runs_k3s: matches!(unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting) | Known::Unknown(_)),
-        has_api: seen.kernel.serves(),
+        has_api: seen.core.serves(),
     }
 }
 

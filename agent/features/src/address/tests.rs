@@ -64,7 +64,7 @@ fn a_server_takes_part_while_it_is_a_member_or_its_site_answers() {
 fn a_server_that_is_about_to_go_offers_less() {
     let ours = settings(&[]);
     let drills: Change = |seen| {
-        let hold = Hold::begin(Off::Address, seen.now, Duration::from_secs(9));
+        let hold = Hold::begin(DrillTarget::Address, seen.now, Duration::from_secs(9));
         heal_of(seen).requests.drill = Some(hold);
     };
     let stops: Change = |seen| facts_of::<Address>(seen).traffic.is_stopping = true;
@@ -107,7 +107,7 @@ fn the_answers_for_a_balancer_go_after_an_hour_without_a_check() {
 fn a_card_is_a_strangers_only_if_no_server_may_have_it() {
     let ours = settings(&[]);
     let mut other = server(3, &certified(&ours).1, &ours);
-    other.traffic.card = Some([2; 6]);
+    other.traffic.mac = Some([2; 6]);
     let mut seen = serving(&ours);
     record(&mut seen).voters.insert(other.name.clone(), other.address);
     assert!(may_be_member(view_of(&seen), [9; 6]), "the silent server's card is unknown");

@@ -33,9 +33,9 @@ pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
 
 /// Whether a leaving agent still gives its load balancer the time to drop it.
 pub(super) fn waits_for_balancer(seen: View<'_, Address>) -> bool {
-    let is_early = seen.kernel.departing_for() < BALANCER_DRAIN_TIME;
+    let is_early = seen.core.departing_for() < BALANCER_DRAIN_TIME;
 
-    seen.own.traffic.is_balanced && is_early && !seen.kernel.is_short_of_time()
+    seen.own.traffic.is_balanced && is_early && !seen.core.is_short_of_time()
 }
 
 /// Whether this machine is neither about to stop nor on its way out.
@@ -44,12 +44,12 @@ pub(super) fn stays(seen: View<'_, Address>) -> bool {
 }
 
 pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
-    let card = seen.own.floating.and_then(|address| address.card);
+    let mac = seen.own.floating.and_then(|address| address.mac);
 
     TrafficClaim {
         is_web_open: seen.own.traffic.is_web_open == Some(true),
-        card,
-        sends_adverts: card.is_some(),
+        mac,
+        sends_adverts: mac.is_some(),
     }
 }
 

@@ -74,12 +74,12 @@ impl Feature for AdminBinding {
     }
 }
 
-pub fn is_tended_here(seen: View<'_, AdminBinding>) -> bool {
-    seen.record.is_member_server() && seen.kernel.serves() && seen.record.adopting().is_none()
+pub fn is_managed_here(seen: View<'_, AdminBinding>) -> bool {
+    seen.record.is_member_server() && seen.core.serves() && seen.record.adopting().is_none()
 }
 
 fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<BindingStep> {
-    if !is_tended_here(seen) || seen.peers.retired {
+    if !is_managed_here(seen) || seen.peers.retired {
         return None;
     }
     let group = admin_group(seen.own.token.as_ref()?);

@@ -36,7 +36,7 @@ impl Stage {
             Self::Stopped
         } else if is_due(seen) {
             Self::Last
-        } else if seen.kernel.is_short_of_time() {
+        } else if seen.core.is_short_of_time() {
             Self::Stuck
         } else {
             Self::Ending
@@ -56,7 +56,7 @@ pub fn is_stored(seen: View<'_, Backups>) -> bool {
 
 /// Whether this is the last server, its machine ends, and its k3s is down.
 pub(super) fn has_stopped(seen: View<'_, Backups>) -> bool {
-    is_due(seen) && seen.kernel.is_stopped(Role::Server)
+    is_due(seen) && seen.core.is_stopped(Role::Server)
 }
 
 /// Whether this is the last server of a cluster with a store, and its machine ends.
@@ -67,26 +67,26 @@ pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
 /// The progress on a server that ends, in a cluster with a store.
 fn read_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let progress = seen.own.here.as_ref()?.final_backup.as_ref()?;
-    let is_ending = seen.kernel.is_unattended() && seen.record.is_member_server();
+    let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
 
     // Old data must not become the newest backup of a cluster that has continued elsewhere. Machines that only wait
     // to restore it need this backup.
     let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
     let is_outdated = clusters.any(|other| other.era > seen.record.era);
-    (is_ending && !is_outdated && seen.kernel.datastore() == Datastore::Etcd).then_some(progress)
+    (is_ending && !is_outdated && seen.core.datastore() == Datastore::Etcd).then_some(progress)
 }
 
 /// The progress on the last server, unless that will not agree to go. It would then be stopped and alive, and no
 /// machine could take its place.
 fn read_progress(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let is_last = seen.record.voters.keys().eq([&seen.node.name]);
-    read_ending(seen).filter(|_| is_last && !seen.kernel.objects_to_end())
+    read_ending(seen).filter(|_| is_last && !seen.core.objects_to_end())
 }
 
 /// The snapshot of a server that ends while no other one stays. It runs in the background, next to any plan.
 pub(super) fn store_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
     let progress = read_ending(seen)?;
-    let is_needed = seen.kernel.serves() && !progress.has_snapshot && !seen.kernel.has_staying_server();
+    let is_needed = seen.core.serves() && !progress.has_snapshot && !seen.core.has_staying_server();
 
     (is_needed && may_begin(seen, progress)).then_some(FinalStep::StoreSnapshot)
 }
@@ -108,7 +108,7 @@ pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
 /// The steps once k3s is down. It stays down until the machine boots again, or its notice is withdrawn.
 pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = read_progress(seen)?;
-    if !has_stopped(seen) || seen.kernel.find_target().is_some() {
+    if !has_stopped(seen) || seen.core.find_target().is_some() {
         return None;
     }
     if !progress.has_database {

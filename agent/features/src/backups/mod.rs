@@ -1,4 +1,4 @@
-//! Makes backups, and keeps them on several machines and in a store. Restoring one is the kernel's work.
+//! Makes backups, and keeps them on several machines and in a store. Restoring one is the core's work.
 
 mod facts;
 pub mod final_backup;
@@ -8,7 +8,7 @@ mod step;
 mod warnings;
 
 use muster_core::config::Settings;
-use muster_core::feature::{ClaimPart, Condition, Feature, Hold, Passage, Situation, View, Work};
+use muster_core::feature::{Checkpoint, ClaimPart, Condition, Feature, Hold, Situation, View, Work};
 use muster_core::gossip::Role;
 use muster_core::status::Status;
 
@@ -22,7 +22,7 @@ impl Feature for Backups {
     type Step = BackupStep;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
-        self.serving_since = seen.kernel.serves().then(|| earlier.serving_since.unwrap_or(seen.now));
+        self.serving_since = seen.core.serves().then(|| earlier.serving_since.unwrap_or(seen.now));
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<BackupStep> {
@@ -43,10 +43,10 @@ impl Feature for Backups {
         condition.backups = self.here.as_ref().map(|here| here.own.clone());
     }
 
-    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<BackupStep>> {
+    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<BackupStep>> {
         match passage {
-            Passage::GiveUpVote => final_backup::begin(seen),
-            Passage::StartToLeave => final_backup::finish(seen),
+            Checkpoint::GiveUpVote => final_backup::begin(seen),
+            Checkpoint::StartToLeave => final_backup::finish(seen),
             _ => None,
         }
     }

@@ -15,7 +15,7 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let mut servers = vec![(seen.instances.own.as_ref(), seen.node.name.as_str())];
 
     // A machine claims its role before k3s starts, so it is listed before it can vote.
-    let live = seen.live_in_own().filter(|claim| claim.role == Role::Server);
+    let live = seen.live_members().filter(|claim| claim.role == Role::Server);
     servers.extend(live.map(|claim| (claim.instance.as_ref(), claim.name.as_str())));
 
     let members: Vec<&str> = match seen.k3s.members.yes() {
@@ -38,7 +38,7 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let since = DataVersion { era: certificate.era, recovery, revision: 0 };
     let restored = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.clone());
     Some(Roster {
-        is_paused: seen.kernel.is_paused(),
+        is_paused: seen.core.is_paused(),
         recovery,
         rewind: restored.map(|backup| Rewind { backup, since }),
         servers: if is_in_cloud { servers.into_iter().map(identify).collect() } else { BTreeMap::new() },

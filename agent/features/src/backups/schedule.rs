@@ -62,7 +62,7 @@ pub(super) fn next_step(
     }
     let here = seen.own.here.as_ref().filter(|here| !here.busy)?;
     seen.record.certificate.as_ref()?;
-    let others = seen.live_in_own().filter_map(|claim| {
+    let others = seen.live_members().filter_map(|claim| {
         Some(Holder {
             has: claim.backup.as_ref()?,
             id: &claim.owner,
@@ -76,16 +76,16 @@ pub(super) fn next_step(
         has: &here.own,
         id: &seen.node.id,
         address: seen.node.address,
-        zone: seen.kernel.zone(settings),
+        zone: seen.core.zone(settings),
         server: situation.role == Role::Server,
-        serves: seen.kernel.serves() && situation.phase == Phase::Serving,
+        serves: seen.core.serves() && situation.phase == Phase::Serving,
     };
     let case = Case { seen, settings, here, all: others.chain([own]).collect() };
     STEPS.iter().find_map(|step| step(&case))
 }
 
 fn prune(case: &Case<'_>) -> Option<RoutineStep> {
-    let has_listened = case.seen.kernel.running_for() >= FIRST_PRUNE_DELAY;
+    let has_listened = case.seen.core.running_for() >= FIRST_PRUNE_DELAY;
     (case.here.changed && has_listened).then(|| RoutineStep::Prune { keep: proven(&case.all) })
 }
 
@@ -112,7 +112,7 @@ fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
 fn test(case: &Case<'_>) -> Option<RoutineStep> {
     let Case { seen, here, all, .. } = case;
     // With an external database, a backup holds only files.
-    if seen.kernel.datastore() == Datastore::Database
+    if seen.core.datastore() == Datastore::Database
         || is_removed(case)
         || here.tested_unix.is_some_and(|at| here.now_unix.saturating_sub(at) < DAY)
         || !drills(&seen.node.id, all, here.started_unix, here.now_unix)

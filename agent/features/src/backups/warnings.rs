@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_core::feature::View;
-use muster_core::k3s::trouble::logged;
+use muster_core::k3s::fault::logged;
 use muster_core::types::{Rule, Why};
 
 use super::facts::{Backups, BackupsSeen};

@@ -1,4 +1,4 @@
-//! Tells an autoscaling group that this machine has arrived, or may go. The kernel decides both.
+//! Tells an autoscaling group that this machine has arrived, or may go. The core decides both.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::restarted_within;
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
-use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, Situation, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Due, Feature, RequiredServers, Situation, View, Work};
 use muster_core::gossip::{Claim, Defragmentation, Role};
 use muster_core::types::{Datastore, Instant, Rule, mebibytes};
 
@@ -245,7 +245,7 @@ fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
         return None;
     }
 
-    let keeps_running = restart_stops_api(voters(seen.kernel.members()).count());
+    let keeps_running = restart_stops_api(voters(seen.core.members()).count());
     let busy = seen.other_servers().find(|other| other.restart.defragmentation.is_some());
     Some(Due {
         operation: Operation::Restart,
@@ -255,18 +255,16 @@ fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
             mebibytes(usage.free()),
             mebibytes(usage.file)
         ),
-        cure: "Muster defragments it; pods keep running",
+        fix: "Muster defragments it; pods keep running",
         hold: busy.map(|other| format!("waits until {} is defragmented", other.name).into()),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: keeps_running.then_some(SpaceStep::Defragment),
     })
 }
 
 /// Whether it reads the size of etcd's database. A full etcd answers even while k3s cannot start.
 pub fn is_watched(seen: View<'_, EtcdSpace>) -> bool {
-    seen.record.is_member_server()
-        && seen.kernel.datastore() == Datastore::Etcd
-        && seen.kernel.runs(Role::Server)
+    seen.record.is_member_server() && seen.core.datastore() == Datastore::Etcd && seen.core.runs(Role::Server)
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl Feature for Failover {
         if seen.own.is_creator == Some(false) && is_creating(seen) {
             return Work::of([FailoverStep::NoteCreation]);
         }
-        if seen.kernel.is_paused() || !seen.record.is_member() {
+        if seen.core.is_paused() || !seen.record.is_member() {
             return Work::default();
         }
         let mut work = match is_on(seen) {
@@ -93,8 +93,7 @@ impl Feature for Failover {
             Some(true) => Work::of(plan_disconnect(seen)),
             Some(false) | None => Work::default(),
         };
-        if seen.own.origin == Some(Origin::Young) && seen.own.is_creator == Some(true) && seen.kernel.serves()
-        {
+        if seen.own.origin == Some(Origin::Young) && seen.own.is_creator == Some(true) && seen.core.serves() {
             work.steps.push(FailoverStep::MarkAsNew);
         }
         work
@@ -156,7 +155,7 @@ pub fn list_targets(seen: View<'_, Failover>) -> Targets {
     for peer in seen.peers.peers.values() {
         let claim = &peer.claim;
         let is_target = claim.role == Role::Server || is_server && claim.role == Role::Agent;
-        if !is_target || seen.kernel.silent_for(claim) >= SUSPICION_PERIOD {
+        if !is_target || seen.core.silent_for(claim) >= SUSPICION_PERIOD {
             continue;
         }
         targets.all.insert(claim.address);

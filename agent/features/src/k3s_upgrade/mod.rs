@@ -1,7 +1,7 @@
 //! Upgrades k3s one server at a time: the requested release, and when the turns may begin.
 //!
 //! No progress is stored. Each claim names the running and the staged release, from which every server
-//! derives whether it may restart. The trial and the rollback are the kernel's.
+//! derives whether it may restart. The trial and the rollback are the core's.
 
 mod step;
 
@@ -14,8 +14,8 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{just_restarted, leaves_it_to_a_person, outside_its_slot};
 use muster_core::decide::heal::quorum::{restart_stops_api, voters};
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, ClaimPart, Due, Feature, Hold, Passage, Patience, Saved, Situation, View, WAITING_TICK,
-    Work,
+    CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, Saved, Situation, View,
+    WAITING_TICK, Work,
 };
 use muster_core::founding::Certificate;
 use muster_core::gossip::{Claim, Role};
@@ -95,10 +95,10 @@ impl Feature for K3sUpgrade {
         Known::Yes(QueueEntry { state, operation: Planned::UpgradeK3s, machines_left: staged.len() })
     }
 
-    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<FetchImages>> {
-        if passage != Passage::StartK3s
+    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<FetchImages>> {
+        if passage != Checkpoint::StartK3s
             || !seen.own.fetches_images
-            || seen.kernel.running_for() >= CATCH_UP_TIMEOUT
+            || seen.core.running_for() >= CATCH_UP_TIMEOUT
         {
             return None;
         }
@@ -117,7 +117,7 @@ impl Feature for K3sUpgrade {
 /// so the cluster must list that machine as a voter.
 fn learns(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
-    let voting = seen.other_servers().filter(|claim| seen.kernel.is_voter(&claim.owner) == Some(true));
+    let voting = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
     let all = voting.filter_map(|claim| claim.restart.wanted.as_ref()).chain(&seen.own.request);
     let restored = recall_lost_request(seen, certificate);
     let newest = all.chain(&restored).filter(|wanted| wanted.cluster == *cluster).max()?;
@@ -148,14 +148,14 @@ fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImag
         operation: Operation::UpgradeK3s,
         rule: Rule::K3sUpgrade,
         detail: format!("k3s {next} is downloaded, and {runs} is still running"),
-        cure: "k3s is restarted with it; pods keep running",
+        fix: "k3s is restarted with it; pods keep running",
         hold: would_fail(seen, role, next).or_else(|| match role {
             Role::Server => {
                 is_not_agreed(seen, next).or_else(by_hand).or_else(|| just_restarted(seen.shared()))
             }
             _ => just_restarted(seen.shared()).or_else(|| waits_for_other_agents(seen)),
         }),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: None,
     })
 }
@@ -179,14 +179,14 @@ fn would_fail(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<
         return Some(unfit.clone().into());
     }
     // A server applies the release's manifests, and their pods may go to any machine.
-    let others = seen.live_in_own().filter(|_| role == Role::Server);
+    let others = seen.live_members().filter(|_| role == Role::Server);
     let others = others.map(|claim| (&claim.name, &claim.restart.images));
     let lacks = |images: &String| Release::parse(images) < Release::parse(next);
     let mut all = [(&seen.node.name, &seen.own.images)].into_iter().chain(others);
     if let Some((name, _)) = all.find(|(_, images)| images.as_ref().is_some_and(lacks)) {
         return Some(format!("waits until {name} has the images of {next}: see muster why there").into());
     }
-    let stopped = restart.wellness.stopped.as_ref()?;
+    let stopped = restart.health.stopped.as_ref()?;
     Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
 }
 
@@ -194,7 +194,7 @@ fn would_fail(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<
 /// nothing.
 fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
-    if restart_stops_api(voters(seen.kernel.members()).count()) && !accepted {
+    if restart_stops_api(voters(seen.core.members()).count()) && !accepted {
         let text = format!(
             "waits for a third server, since the API is down for a few seconds otherwise. To begin anyway: muster upgrade k3s {next} \
              --yes"

@@ -1,4 +1,4 @@
-//! The step that prepares a release. The restart is the kernel's.
+//! The step that prepares a release. The restart is the core's.
 
 use std::time::Duration;
 

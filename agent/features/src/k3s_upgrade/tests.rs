@@ -26,7 +26,7 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
     assert!(restarts(&seen, &ours), "{:?}", plan.why);
     type Change = fn(&mut Observed);
     let cases: [(&str, Change, bool); 15] = [
-        ("one is ready and not well", |seen| other(seen).restart.unwell = Some(no_dns()), false),
+        ("one is ready and not well", |seen| other(seen).restart.unhealthy = Some(no_dns()), false),
         ("one lacks the images", |seen| other(seen).restart.images = Some(OLD.into()), false),
         ("one has the images", |seen| other(seen).restart.images = Some(NEW.into()), true),
         ("it lacks the images", |seen| facts_of::<K3sUpgrade>(seen).images = Some(OLD.into()), false),
@@ -35,11 +35,7 @@ fn a_release_begins_when_every_server_has_it_and_the_others_are_well() {
             |seen| facts_of::<K3sUpgrade>(seen).unfit = Some("cgroup v1".into()),
             false,
         ),
-        (
-            "DNS has just stopped",
-            |seen| heal_of(seen).restart.wellness.stopped = Some("coredns".into()),
-            false,
-        ),
+        ("DNS has just stopped", |seen| heal_of(seen).restart.health.stopped = Some("coredns".into()), false),
         ("one has another release", |seen| other(seen).restart.next = Some("v1.38.0+k3s1".into()), false),
         ("one has the old one alone", |seen| other(seen).restart.next = None, false),
         (
@@ -167,7 +163,7 @@ fn changed_settings_pass_their_trial_before_a_release_is_started() {
     heal_of(&mut seen).restart.ready_since = Some(seen.now);
     let applies = |seen: &Observed| acts(seen).contains(&Act::Restart { role: Role::Server, next: false });
     assert!(applies(&seen), "the order for the upgrade ends the operator's time");
-    seen.k3s.members = Known::Yes(seen.view().kernel.members()[..2].to_vec());
+    seen.k3s.members = Known::Yes(seen.view().core.members()[..2].to_vec());
     view(&mut seen).peers.remove(&id(3));
     assert!(!applies(&seen));
     record(&mut seen).upgrade.as_mut().unwrap().outage = true;

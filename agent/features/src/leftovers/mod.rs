@@ -26,7 +26,7 @@ impl Feature for Leftovers {
     type Step = Leftover;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<Leftover> {
-        if !seen.tends_objects() || seen.kernel.waits(Operation::Heal).is_some() {
+        if !seen.manages_objects() || seen.core.waits(Operation::Heal).is_some() {
             return Work::default();
         }
         Work::of(seen.own.found.iter().filter(|found| !is_needed(seen, found)).cloned())
@@ -42,5 +42,5 @@ fn is_needed(seen: View<'_, Leftovers>, found: &Leftover) -> bool {
         return seen.own.is_tested;
     }
     let asks = |claim: &Claim| claim.name == found.node && claim.restart.pod_test.is_some();
-    seen.live_in_own().any(asks)
+    seen.live_members().any(asks)
 }

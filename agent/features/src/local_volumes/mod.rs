@@ -52,7 +52,7 @@ impl Feature for LocalVolumes {
 
     fn plan(seen: View<'_, Self>, settings: &Settings, situation: Situation<'_>) -> Work<VolumeStep> {
         let heals = settings.healing.mode != HealingMode::Off;
-        let step = if situation.tends_cluster { next_step(seen, heals) } else { None };
+        let step = if situation.manages_cluster { next_step(seen, heals) } else { None };
         Work { saves: save(seen, situation), ..Work::of(step) }
             .explained(explain_silence(seen, situation.reasons))
     }
@@ -189,15 +189,15 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
     } else {
         seen.record.are_claims_unknown
     };
-    let has_waited_in_vain = seen.record.are_claims_unknown && seen.kernel.is_short_of_time();
+    let has_waited_in_vain = seen.record.are_claims_unknown && seen.core.is_short_of_time();
     // A person's order, or the end of the whole cluster, lets the machine go.
-    is_unconfirmed && seen.instances.own.is_some() && (seen.kernel.can_wait_for_pods() || has_waited_in_vain)
+    is_unconfirmed && seen.instances.own.is_some() && (seen.core.can_wait_for_pods() || has_waited_in_vain)
 }
 
 /// Saves the claims, because the machine cannot read its Node after it has left.
 fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
     // The command has named the volumes to the person who takes this machine out.
-    let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.kernel.is_unattended();
+    let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
     let claims = match seen.own.named_here.yes() {
         _ if is_accepted => &[][..],
         Some(claims) if seen.record.is_member() => claims,
@@ -213,7 +213,7 @@ fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved>
 pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
     let is_ending = |departure: Option<Departure>| departure.is_some_and(|one| one != Departure::Requested);
 
-    seen.requests.notice.is_some() || seen.live_in_own().any(|one| is_ending(one.departure))
+    seen.requests.notice.is_some() || seen.live_members().any(|one| is_ending(one.departure))
 }
 
 /// A server's next step. Every server names claims, because the healer may be an older Muster.
@@ -226,7 +226,7 @@ fn next_step(seen: View<'_, LocalVolumes>, heals: bool) -> Option<VolumeStep> {
 fn free_claim(seen: View<'_, LocalVolumes>, list: &ClaimList, heals: bool) -> Option<VolumeStep> {
     let (claim, by) = list_stranded(seen, list).find_map(|claim| Some((claim, prove_loss(seen, claim)?)))?;
 
-    let may_free = heals && seen.kernel.is_healer() && seen.kernel.waits(Operation::Heal).is_none();
+    let may_free = heals && seen.core.is_healer() && seen.core.waits(Operation::Heal).is_none();
     may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
 }
 
@@ -285,7 +285,7 @@ fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &
     };
     let own = are_claims_unknown(seen).then_some(&*seen.node.name);
 
-    seen.live_in_own().filter(waits).map(|one| &*one.name).chain(own)
+    seen.live_members().filter(waits).map(|one| &*one.name).chain(own)
 }
 
 /// The claims whose machine is gone. A member whose Node was deleted by mistake registers it again.
@@ -323,7 +323,7 @@ fn name_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     let claims = list_own_claims(seen);
     let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
 
-    let has_api = seen.kernel.serves() || seen.other_servers().any(|server| server.serves());
+    let has_api = seen.core.serves() || seen.other_servers().any(|server| server.serves());
     let next = if seen.record.is_member() && has_api {
         let command = mark_command(claims.first()?);
         format!("{then}. Copy the data, and delete the claim. If the data may be lost: {command}")
@@ -344,7 +344,7 @@ fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
         let next = format!("{then}. Look for volumes on this disk. Then terminate the machine in your cloud");
         return Some(Why::new(Rule::LeaveRefused, detail, next));
     }
-    if seen.kernel.departing_for() < CONFIRMATION_TIMEOUT {
+    if seen.core.departing_for() < CONFIRMATION_TIMEOUT {
         return Some(Why::new(Rule::LeavingWaits, detail, format!("{detail}, so {then}")));
     }
 
@@ -357,7 +357,7 @@ fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
 
 /// Names the volumes of a machine that ends, whatever else it waits for.
 fn explain_silence(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Option<Why> {
-    seen.requests.notice.as_ref().filter(|_| seen.kernel.is_unattended())?;
+    seen.requests.notice.as_ref().filter(|_| seen.core.is_unattended())?;
     let then = "it does not tell its group that it may go";
     // While it is a member, the hold of its departure says this.
     let why = name_own_claims(seen, then)

@@ -5,7 +5,7 @@ use muster_core::decide::group::may_go;
 use muster_core::decide::heal::{LeaveRequest, instances_to_look_up};
 use muster_core::decide::{Act, Observed, Plan};
 use muster_core::ledger::Data;
-use muster_core::types::{Fate, Hazard};
+use muster_core::types::{Hazard, InstanceStatus};
 
 use super::*;
 use crate::testing::{
@@ -100,7 +100,7 @@ fn a_volume_is_tied_to_its_instance_once() {
 #[test]
 fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     let mut precious = with_holder(Some("aws i-0"), false);
-    heal_of(&mut precious).instances.fates.insert("aws i-0".into(), Fate::Terminated);
+    heal_of(&mut precious).instances.fates.insert("aws i-0".into(), InstanceStatus::Terminated);
     assert_eq!(list_rules(&precious), ["volume-stranded"]);
     assert_eq!(plan_step(&precious), None, "the claim does not hold the new machine");
 
@@ -110,7 +110,7 @@ fn a_new_instance_under_an_old_name_has_lost_the_claims() {
     assert_eq!(plan_step(&expendable), None, "the old instance may still run");
     assert_eq!(list_rules(&expendable), ["volume-stranded"]);
 
-    heal_of(&mut expendable).instances.fates.insert("aws i-0".into(), Fate::Terminated);
+    heal_of(&mut expendable).instances.fates.insert("aws i-0".into(), InstanceStatus::Terminated);
     assert!(matches!(plan_step(&expendable), Some(VolumeStep::Free { .. })));
     assert!(list_rules(&expendable).is_empty());
 }

@@ -11,7 +11,7 @@ use muster_core::decide::admission::{Operation, found};
 use muster_core::decide::change::turn_waits::outside_its_slot;
 use muster_core::decide::shared_settings;
 use muster_core::feature::{
-    CATCH_UP_TIMEOUT, ClaimPart, Due, Feature, Hold, Passage, Patience, View, WAITING_TICK, Work,
+    CATCH_UP_TIMEOUT, Checkpoint, ClaimPart, Due, Feature, Hold, RequiredServers, View, WAITING_TICK, Work,
 };
 use muster_core::gossip::{Claim, Role};
 use muster_core::status::Status;
@@ -61,7 +61,7 @@ impl Feature for MusterUpgrade {
     }
 
     fn find_hazard(seen: View<'_, Self>, hazard: Hazard) -> Known<Why> {
-        if hazard != Hazard::Unwell {
+        if hazard != Hazard::Unhealthy {
             return Known::Absent;
         }
         found(
@@ -70,12 +70,12 @@ impl Feature for MusterUpgrade {
         )
     }
 
-    fn hold(seen: View<'_, Self>, passage: Passage) -> Option<Hold<MusterStep>> {
-        if passage != Passage::TakeRole {
+    fn hold(seen: View<'_, Self>, passage: Checkpoint) -> Option<Hold<MusterStep>> {
+        if passage != Checkpoint::TakeRole {
             return None;
         }
         let must_upgrade = shared_settings::lacks(seen.shared()).is_some();
-        if !must_upgrade && seen.kernel.running_for() >= CATCH_UP_TIMEOUT {
+        if !must_upgrade && seen.core.running_for() >= CATCH_UP_TIMEOUT {
             return None;
         }
         upgrade_newcomer(seen, must_upgrade)
@@ -120,7 +120,7 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
 
 /// A server for which the agents wait.
 fn unfinished<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRelease) -> Option<&'a Claim> {
-    let is_gone = |claim: &Claim| seen.kernel.silent_for(claim) >= TRIAL_SILENCE_LIMIT;
+    let is_gone = |claim: &Claim| seen.core.silent_for(claim) >= TRIAL_SILENCE_LIMIT;
     seen.heard().find(|claim| claim.role == Role::Server && !is_gone(claim) && !has_finished(claim, release))
 }
 
@@ -130,7 +130,7 @@ fn offered(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> 
     let offers =
         seen.other_servers().filter_map(|claim| Some((claim, &claim.restart.muster.as_ref()?.release)));
     let trusted = offers.filter(|&(claim, release)| match role {
-        Role::Server => seen.kernel.is_voter(&claim.owner) == Some(true),
+        Role::Server => seen.core.is_voter(&claim.owner) == Some(true),
         _ => unfinished(seen, release).is_none(),
     });
     trusted.map(|(_, release)| release).max()
@@ -159,7 +159,7 @@ fn fetches_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep>
 /// years older, and not know the cluster's settings. A failure ends the attempt, unless it `must_upgrade`.
 fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
     let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
-    if seen.kernel.waits(Operation::UpgradeMuster).is_some()
+    if seen.core.waits(Operation::UpgradeMuster).is_some()
         || waits_for_others(seen, Role::Agent, release).is_some()
     {
         return None;
@@ -248,9 +248,9 @@ fn other_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterS
         operation: Operation::UpgradeMuster,
         rule: Rule::MusterUpgrade,
         detail: format!("Muster {own}"),
-        cure: "Muster restarts with it; k3s keeps running",
+        fix: "Muster restarts with it; k3s keeps running",
         hold: waits_for_others(seen, role, &own.release).or_else(|| outside_its_slot(seen.shared(), role)),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: Some(MusterStep::Try),
     })
 }

@@ -77,7 +77,7 @@ impl Feature for NodePools {
     }
 
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<UpdateNodes> {
-        let is_due = seen.tends_objects()
+        let is_due = seen.manages_objects()
             && !seen.own.outdated.is_empty()
             && shared_settings::lacks(seen.shared()).is_none();
         let work = Work::of(is_due.then(|| UpdateNodes(seen.own.outdated.clone())));
@@ -100,7 +100,7 @@ fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<W
     // A new machine learns the pools when it joins.
     if let Some(pool) = &settings.pool
         && settings.pools.find_named(pool).is_none()
-        && seen.kernel.serves()
+        && seen.core.serves()
     {
         let known = settings.pools.list_names().join(", ");
         let known = if known.is_empty() { "none" } else { &known };

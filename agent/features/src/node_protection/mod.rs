@@ -36,7 +36,7 @@ impl Feature for NodeProtection {
 
 /// A cluster that Muster only watches is not changed.
 pub fn keeps_policy(seen: View<'_, NodeProtection>) -> bool {
-    seen.kernel.serves() && seen.record.adopting().is_none()
+    seen.core.serves() && seen.record.adopting().is_none()
 }
 
 fn report_ignored_orders(seen: View<'_, NodeProtection>) -> Option<Why> {

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::just_restarted;
-use muster_core::feature::{ClaimPart, Condition, Due, Feature, Patience, View, Work};
+use muster_core::feature::{ClaimPart, Condition, Due, Feature, RequiredServers, View, Work};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Known, Planned, QueueEntry, QueueState, Rule, Why};
@@ -100,7 +100,7 @@ impl PasswordsSeen {
 pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
     let own = seen.own.ids.as_ref()?;
     let wanted = own.known.first()?;
-    let of_target = seen.kernel.find_target().and_then(|server| own.of_server(server));
+    let of_target = seen.core.find_target().and_then(|server| own.of_server(server));
     let (configured, running) = (own.configured.as_ref(), own.running.as_ref());
     let allowed = match seen.record.data {
         Data::Member { role: Role::Server, .. } => [
@@ -123,9 +123,9 @@ fn password_changed(seen: View<'_, Passwords>, role: Role) -> Option<Due<Passwor
         operation: Operation::Restart,
         rule: Rule::K3sPasswordsChanging,
         detail: "k3s on this server still accepts the old passwords".to_owned(),
-        cure: "k3s is restarted with the new ones; pods keep running",
+        fix: "k3s is restarted with the new ones; pods keep running",
         hold: just_restarted(seen.shared()),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: None,
     })
 }
@@ -141,7 +141,7 @@ fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
     let report = |detail: String, next| Why::new(Rule::K3sPasswordsChanging, detail, next);
     let (why, step) = if !stored.contains(wanted) {
         let detail = "k3s's new passwords are not in use yet".to_owned();
-        if let Some(next) = seen.kernel.waits(Operation::AddPasswords).or_else(|| leaves_it_to_driver(seen)) {
+        if let Some(next) = seen.core.waits(Operation::AddPasswords).or_else(|| leaves_it_to_driver(seen)) {
             (Why::new(Rule::K3sPasswordsChanging, detail, next), None)
         } else {
             (report(detail, "they are being stored"), Some(PasswordStep::AddPassword))
@@ -164,7 +164,7 @@ fn change(seen: View<'_, Passwords>) -> Option<Work<PasswordStep>> {
 /// The members and joining servers that are not known to run with the wanted password; `None` without a
 /// member list.
 fn behind<'a>(seen: View<'a, Passwords>, own: &PasswordsSeen, wanted: &String) -> Option<BTreeSet<&'a str>> {
-    let servers = || seen.live_in_own().filter(|claim| claim.role == Role::Server);
+    let servers = || seen.live_members().filter(|claim| claim.role == Role::Server);
     let has_it = |name: &str| match name == seen.node.name {
         true => own.running.as_ref() == Some(wanted),
         false => servers().any(|claim| claim.name == name && claim.token.password.as_ref() == Some(wanted)),

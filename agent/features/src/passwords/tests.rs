@@ -111,7 +111,7 @@ fn a_step_towards_a_new_key_waits_unless_etcd_shows_one_entry() {
     let is_held = |stored: Option<&[&str]>| {
         let mut seen = cluster(&settings(&[]), ["new"; 3], stored.unwrap_or_default());
         facts_of::<Passwords>(&mut seen).ids.as_mut().unwrap().stored.take_if(|_| stored.is_none());
-        seen.view().kernel.waits(Operation::RotateKey).is_some()
+        seen.view().core.waits(Operation::RotateKey).is_some()
     };
     assert_eq!([Some(&["new"][..]), Some(&["old", "new"]), None].map(is_held), [false, true, true]);
 }
@@ -126,7 +126,7 @@ fn lacks_a_server() -> Observed {
     facts_of::<Passwords>(&mut seen).ids =
         Some(PasswordsSeen { configured: new, running: old, ..Default::default() });
     heal_of(&mut seen).restart.servers = 3;
-    heal_of(&mut seen).since.uneven = Some(seen.now);
+    heal_of(&mut seen).since.wrong_count = Some(seen.now);
     seen
 }
 

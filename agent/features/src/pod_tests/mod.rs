@@ -163,7 +163,7 @@ impl PodTest {
             *self = Self { start: Some(runtime.start), result: PodResult::Pending, ..Self::default() };
         }
 
-        if seen.kernel.is_ready(*role) {
+        if seen.core.is_ready(*role) {
             let has_new_suspect = reading.suspect.is_some() && reading.suspect != self.suspect;
             self.suspect = reading.suspect;
             if self.open_since_unix.is_none() && (self.result == PodResult::Pending || has_new_suspect) {
@@ -178,7 +178,7 @@ impl PodTest {
             _ => None,
         };
         let network = match reading.flannel_backend {
-            Some(backend) if seen.kernel.is_ready(*role) => {
+            Some(backend) if seen.core.is_ready(*role) => {
                 self.network.observe(seen, &backend, reading.round.as_ref())
             }
             _ => self.network.suspend(),
@@ -233,8 +233,7 @@ fn has_no_tester(seen: View<'_>) -> bool {
 
 /// Each server tests itself. The first by name also tests the agents.
 pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
-    if !seen.record.is_member_server() || seen.record.adopting().is_some() || !seen.kernel.runs(Role::Server)
-    {
+    if !seen.record.is_member_server() || seen.record.adopting().is_some() || !seen.core.runs(Role::Server) {
         return Vec::new();
     }
     let assign = |node: &str, request: &PodTestClaim| Assignment {
@@ -248,7 +247,7 @@ pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
 
     let comes_first = |server: &Claim| server.name < seen.node.name && server.serves() && can_test(server);
     if !seen.other_servers().any(comes_first) {
-        for agent in seen.live_in_own().filter(|claim| claim.role == Role::Agent) {
+        for agent in seen.live_members().filter(|claim| claim.role == Role::Agent) {
             assignments.extend(agent.restart.pod_test.as_ref().map(|request| assign(&agent.name, request)));
         }
     }
@@ -257,7 +256,7 @@ pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
 
 /// The test of this machine, and the failures of the others.
 fn report_tests(seen: View<'_, PodTests>) -> Vec<Why> {
-    let others = seen.live_in_own().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
+    let others = seen.live_members().filter(|claim| claim.ready == Some(true)).filter_map(report_other_test);
     let own = report_own_test(seen).map(|why| why.about(&seen.node.name));
 
     own.into_iter().chain(others).take(MOST_REPORTED).collect()

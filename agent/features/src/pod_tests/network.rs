@@ -193,7 +193,7 @@ impl NetworkTest {
 /// Whether these failures show a fault of this machine. Machines that reach nobody themselves prove none.
 fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
     let is_isolated = |name: &str| {
-        let claim = seen.live_in_own().find(|claim| claim.name == name);
+        let claim = seen.live_members().find(|claim| claim.name == name);
         claim.and_then(|claim| claim.restart.pod_network.as_ref()).is_some_and(|network| network.is_isolated)
     };
     let misses_all_machines = round.misses_all_machines(failures);
@@ -295,7 +295,7 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
             .to_owned(),
     };
 
-    match seen.kernel.describe_firewall() {
+    match seen.core.describe_firewall() {
         Some(firewall) => format!("{checks}. On this machine, {}", firewall.detail),
         None => checks,
     }
@@ -318,7 +318,7 @@ pub fn list_peers(seen: View<'_>) -> Vec<String> {
     let runs_pods = |claim: &&Claim| {
         matches!(claim.role, Role::Server | Role::Agent) && claim.ready == Some(true) && !claim.is_departing()
     };
-    let mut names: Vec<&String> = seen.live_in_own().filter(runs_pods).map(|claim| &claim.name).collect();
+    let mut names: Vec<&String> = seen.live_members().filter(runs_pods).map(|claim| &claim.name).collect();
     names.retain(|name| **name != seen.node.name);
     names.sort_by_key(|name| (**name < seen.node.name, *name));
 

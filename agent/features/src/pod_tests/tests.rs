@@ -19,11 +19,11 @@ fn answered(start: i64, since: i64, result: PodResult) -> PodReading {
     PodReading { answer: Some(PodAnswer { since, result, part: Part::Start }), ..reading(start, since + 5) }
 }
 
-/// Passes a result on to the kernel, as a tick does.
+/// Passes a result on to the core, as a tick does.
 fn show(seen: &mut Observed, pods: PodsSeen) {
     facts_of::<PodTests>(seen).test = pods;
     derive_condition(seen);
-    heal_of(seen).restart.wellness.pods = seen.condition.pods.clone();
+    heal_of(seen).restart.health.pods = seen.condition.pods.clone();
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn silence_holds_nothing_back_and_a_late_failure_is_reported_without_changing_th
     let plan = decide(&seen, &ours);
     let why = plan.why.iter().find(|why| why.rule == Rule::PodsDoNotStart).unwrap();
     assert!(why.detail.contains("no sandbox") && why.detail.contains("nodes.example"), "{why:?}");
-    assert!(why.next.contains("failurePolicy") && !seen.heal.restart.wellness.runs_pods());
+    assert!(why.next.contains("failurePolicy") && !seen.heal.restart.health.runs_pods());
     assert!(plan.phase == Phase::Serving && plan.acts == healthy.acts);
 }
 
@@ -157,7 +157,7 @@ fn a_lasting_fault_of_the_network_is_reported_and_fails_the_test_if_it_is_this_m
             };
             let pods = test.observe(seen.view(), reading);
             show(&mut seen, pods);
-            assert_eq!(seen.heal.restart.wellness.runs_pods(), runs_pods);
+            assert_eq!(seen.heal.restart.health.runs_pods(), runs_pods);
         }
 
         let rule = report_tests(view_of(&seen)).pop().map(|why| why.rule);

@@ -1,5 +1,5 @@
 //! Deletes old data that was moved aside, **only while the cluster that also holds it serves without a recovery in
-//! between.** The kernel marks such data when it moves it. Also deletes the programs of k3s's earlier releases.
+//! between.** The core marks such data when it moves it. Also deletes the programs of k3s's earlier releases.
 
 mod step;
 
@@ -23,7 +23,9 @@ impl Feature for Pruning {
     type Step = PruneStep;
 
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<PruneStep> {
-        Work::of((seen.own.has_unused_programs && tends_programs(seen)).then_some(PruneStep::DeletePrograms))
+        Work::of(
+            (seen.own.has_unused_programs && manages_binaries(seen)).then_some(PruneStep::DeletePrograms),
+        )
     }
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<PruneStep> {
@@ -33,16 +35,14 @@ impl Feature for Pruning {
 }
 
 /// Whether k3s's programs on this machine are Muster's to delete.
-pub fn tends_programs(seen: View<'_, Pruning>) -> bool {
+pub fn manages_binaries(seen: View<'_, Pruning>) -> bool {
     seen.record.is_member() && seen.record.adopting().is_none()
 }
 
 /// The branch whose redundant data may be deleted now.
 pub fn find_deletable(seen: View<'_, Pruning>) -> Option<Branch> {
     let Data::Member { role, .. } = seen.record.data else { return None };
-    if !seen.kernel.is_ready(role)
-        || seen.k3s.damage.only_reports
-        || seen.kernel.waits(Operation::Heal).is_some()
+    if !seen.core.is_ready(role) || seen.k3s.damage.only_reports || seen.core.waits(Operation::Heal).is_some()
     {
         return None;
     }

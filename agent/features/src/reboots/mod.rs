@@ -20,7 +20,9 @@ use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::{server_is_missing, too_few_servers};
 use muster_core::decide::heal::quorum::voters;
 use muster_core::decide::heal::{Advice, NodeSeen, Order, Remedy};
-use muster_core::feature::{ClaimPart, Condition, Due, Feature, HealerSeen, Occasion, Patience, View};
+use muster_core::feature::{
+    ClaimPart, Condition, Due, Feature, HealerPhase, HealerSeen, RequiredServers, View,
+};
 use muster_core::gossip::{Claim, Role};
 use muster_core::ledger::Data;
 use muster_core::types::receipt::{Blocker, Cause, OrderId, OrderKind, Receipt, State};
@@ -62,7 +64,7 @@ impl Feature for Reboots {
     type Step = Reboot;
 
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
-        self.order = earlier.order.next(&seen.kernel.order(), seen.now);
+        self.order = earlier.order.next(&seen.core.order(), seen.now);
     }
 
     fn claim(seen: View<'_, Self>, _: Role) -> Option<ClaimPart> {
@@ -86,7 +88,7 @@ impl Feature for Reboots {
 
     /// Each reboot takes the lock for itself, so other operations can run between two machines.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
-        let others = seen.live_in_own().filter(|claim| wants_reboot(claim)).count();
+        let others = seen.live_members().filter(|claim| wants_reboot(claim)).count();
         let machines_left = others + usize::from(seen.own.is_needed);
         let state = match (ordered(seen).count(), machines_left) {
             (0, 0) => return Known::Absent,
@@ -96,10 +98,10 @@ impl Feature for Reboots {
         Known::Yes(QueueEntry { state, operation: Planned::Reboot, machines_left })
     }
 
-    fn advise_healer(seen: View<'_, Self>, occasion: Occasion<'_>) -> Option<Advice> {
+    fn advise_healer(seen: View<'_, Self>, occasion: HealerPhase<'_>) -> Option<Advice> {
         match occasion {
-            Occasion::Finish => finishes(seen),
-            Occasion::Begin(healer) => Some(begins(seen, healer)),
+            HealerPhase::Finish => finishes(seen),
+            HealerPhase::Begin(healer) => Some(begins(seen, healer)),
         }
     }
 }
@@ -134,7 +136,7 @@ pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
     // In a pause it gives its turn back, and so gets its pods back.
     seen.own.is_needed
-        && !seen.kernel.is_paused()
+        && !seen.core.is_paused()
         && match seen.own.order {
             RebootOrder::Since(_) => true,
             RebootOrder::Absent => objection(seen, role).is_none() && !lets_others_go_first(seen),
@@ -160,13 +162,13 @@ fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
     if let Some(limit) = seen.own.past_reboots.as_ref().and_then(daily_limit) {
         return Some(limit.into());
     }
-    if let Some(by_hand) = too_few_servers(role, voters(seen.kernel.members()).count()) {
+    if let Some(by_hand) = too_few_servers(role, voters(seen.core.members()).count()) {
         return server_is_missing(seen.shared()).or(Some(by_hand.into()));
     }
     if seen.restart.release.replaced {
         return Some("waits for the upgrade of k3s: a reboot would start the new release too early".into());
     }
-    seen.kernel.waits_to_ask(Operation::Reboot)
+    seen.core.waits_to_ask(Operation::Reboot)
 }
 
 /// Why the daily limit forbids another reboot. An unreadable list may be a full one.
@@ -187,7 +189,7 @@ fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot
         operation: Operation::Reboot,
         rule: Rule::RebootDue,
         detail: "this machine needs a reboot".to_owned(),
-        cure: "its pods were moved away, and it reboots now",
+        fix: "its pods were moved away, and it reboots now",
         hold: objection(seen, role).or(match seen.own.order {
             RebootOrder::Since(_) => None,
             RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
@@ -196,7 +198,7 @@ fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot
                     .into(),
             ),
         }),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: Some(Reboot { role }),
     })
 }
@@ -213,7 +215,7 @@ fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
         if name == seen.node.name {
             !asks_for_reboot(seen)
         } else {
-            seen.live_in_own().any(|claim| claim.name == name && done(claim))
+            seen.live_members().any(|claim| claim.name == name && done(claim))
         }
     };
     let name = &ordered(seen).find(|node| node.is_ready() && is_back(&node.name))?.name;
@@ -229,9 +231,9 @@ fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     }
     // Any worker can claim the name of another machine.
     let is_unique = |name: &str| {
-        name != seen.node.name && seen.live_in_own().filter(|claim| claim.name == name).count() == 1
+        name != seen.node.name && seen.live_members().filter(|claim| claim.name == name).count() == 1
     };
-    let asking = seen.live_in_own().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
     let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
     asking.extend(asks_for_reboot(seen).then_some((false, &*seen.node.name, true)));
     asking.sort_by_key(|&(agent, name, _)| (healer.drained != Some(name), agent, name));
@@ -249,7 +251,7 @@ fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
     }
-    let held = seen.kernel.find_held_drain(name)?;
+    let held = seen.core.find_held_drain(name)?;
     let next = format!(
         "Muster retries within {} minutes. Give the pod a ready replica on another machine. To reboot anyway, \
          which can take down the last replica of a database or volume, set host.reboots = \"forced\" on {name}, \
@@ -269,11 +271,11 @@ fn is_forced(seen: View<'_, Reboots>, name: &str) -> bool {
 
 fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Advice {
     let detail = format!("{name} needs a reboot");
-    if let Some(holder) = Hazard::Busy.assumed(seen.kernel.hazard(Hazard::Busy)) {
+    if let Some(holder) = Hazard::Busy.assumed(seen.core.hazard(Hazard::Busy)) {
         return Advice::wait(Why::new(Rule::RebootDue, detail, holder.next));
     }
-    if let Some((other, unwell)) = healer.unwell.iter().find(|(other, _)| *other != name) {
-        let next = format!("waits until {other} is healthy: {}", brief(&unwell.cause));
+    if let Some((other, unhealthy)) = healer.unhealthy.iter().find(|(other, _)| *other != name) {
+        let next = format!("waits until {other} is healthy: {}", brief(&unhealthy.cause));
         return Advice::wait(Why::new(Rule::RebootDue, detail, next));
     }
     match healer.unhealthy_server {
@@ -294,7 +296,7 @@ fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
         |name: &str, blocker| Receipt::new(OrderId::new(OrderKind::Reboot, name), State::Waiting(blocker));
     let mut receipts =
         Vec::from_iter(find_own_blocker(seen).map(|blocker| waiting(&seen.node.name, blocker)));
-    if !seen.kernel.is_healer() {
+    if !seen.core.is_healer() {
         return receipts;
     }
 
@@ -310,7 +312,7 @@ fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
 fn find_own_blocker(seen: View<'_, Reboots>) -> Option<Blocker> {
     let Data::Member { role, .. } = seen.record.data else { return None };
     // Every status shows a pause.
-    if !seen.own.is_needed || seen.kernel.is_paused() {
+    if !seen.own.is_needed || seen.core.is_paused() {
         return None;
     }
 

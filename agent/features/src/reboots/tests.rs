@@ -168,7 +168,7 @@ fn nobody_is_told_to_restart_a_server_while_another_one_is_missing() {
 fn an_order_from_before_the_boot_is_not_obeyed_and_a_new_one_expires() {
     let at = Instant::from_secs;
     let mut seen = alone(&settings(&[]));
-    let mut state = RebootOrder::default().next(&seen.view().kernel.order(), at(0));
+    let mut state = RebootOrder::default().next(&seen.view().core.order(), at(0));
     for (second, ordered, expected) in [
         (1, true, RebootOrder::MayBeOld),
         (2, false, RebootOrder::Absent),
@@ -179,7 +179,7 @@ fn an_order_from_before_the_boot_is_not_obeyed_and_a_new_one_expires() {
     ] {
         let heal = heal_of(&mut seen);
         (heal.own.node, heal.own.order) = (Known::Yes(()), ordered.then_some(Order::Reboot));
-        state = state.next(&seen.view().kernel.order(), at(second));
+        state = state.next(&seen.view().core.order(), at(second));
         assert_eq!(state, expected, "at {second} s");
     }
 }

@@ -83,7 +83,7 @@ impl Feature for RemovedMachines {
         if let Some(id) = seen.own.unreadable.first() {
             return Work::default().explained([report_unreadable_entry(id)]);
         }
-        Work::of((record != *listed && seen.tends_objects()).then_some(RemovalStep::Publish))
+        Work::of((record != *listed && seen.manages_objects()).then_some(RemovalStep::Publish))
     }
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {

@@ -15,10 +15,10 @@ use muster_core::types::{Instant, Why, brief};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::cure::{self, Cure};
 use super::progress::{self, RevisionTrial};
 use super::receipt::RefusedChange;
 use super::rollout::{self, Rollout};
+use super::urgent_restart::{self, UrgentRestart};
 
 /// How often a refusal is checked again, and the files are compared with the revision.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -63,14 +63,14 @@ pub struct RevisionKeeper {
     /// The imported values beneath them.
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
-    /// Whether k3s is unwell, and restarts without a turn for settings that may cure it.
+    /// Whether k3s is unhealthy, and restarts without a turn for settings that may cure it.
     pub runs_failed: bool,
     /// The last request of a command, if this server has refused it.
     pub refused: Option<RefusedChange>,
     /// Since when this machine has waited for a newer copy, or for the end of a change.
-    unsettled_since: Option<Instant>,
+    pending_since: Option<Instant>,
     rollout: Rollout,
-    cure: Cure,
+    urgent_restart: UrgentRestart,
     stored: Option<Revisions>,
     applied: Applied,
     trial: RevisionTrial,
@@ -109,7 +109,7 @@ impl RevisionKeeper {
     /// What the status says about the cluster's settings.
     pub fn find_warning(&self, seen: View<'_>) -> Option<Why> {
         let warning = progress::warning(seen)?;
-        let is_stalled = self.unsettled_since.is_some_and(|since| seen.now >= since + STALLED_AFTER);
+        let is_stalled = self.pending_since.is_some_and(|since| seen.now >= since + STALLED_AFTER);
         Some(if is_stalled { progress::describe_stall(&warning) } else { warning })
     }
 
@@ -212,13 +212,14 @@ impl RevisionKeeper {
             store.save(None)?;
             self.hold(None);
         }
-        self.unsettled_since = progress::is_unsettled(seen).then(|| self.unsettled_since.unwrap_or(seen.now));
+        self.pending_since =
+            progress::is_change_pending(seen).then(|| self.pending_since.unwrap_or(seen.now));
         let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
         if since != self.applied.since {
             let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
             let was_checked =
                 rolling.is_some_and(|since| Some(since.at(Stage::Proposed)) == self.applied.worked_at);
-            let worked_before = was_checked || Self::is_well(seen);
+            let worked_before = was_checked || Self::is_healthy(seen);
             let failed_before = seen.restart.settings.failed.is_some();
             let applied = Applied { since, worked_before, failed_before, ..Applied::default() };
             store.save_applied(&applied)?;
@@ -227,7 +228,7 @@ impl RevisionKeeper {
             self.rollout = Rollout::default();
         }
         let proposed = self.claim.stamp.clone().filter(|stamp| stamp.stage == Stage::Proposed);
-        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_well(seen) {
+        if proposed.is_some() && proposed != self.applied.worked_at && Self::is_healthy(seen) {
             let applied = Applied { worked_at: proposed, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;
@@ -282,12 +283,12 @@ impl RevisionKeeper {
     }
 
     /// Whether a fault from now on may be blamed on a change.
-    fn is_well(seen: View<'_>) -> bool {
-        progress::works(seen) && !cure::is_sick(seen)
+    fn is_healthy(seen: View<'_>) -> bool {
+        progress::works(seen) && !urgent_restart::is_broken(seen)
     }
 
     /// Whether the settings in force are earlier ones, or were ordered while this machine was sick.
-    fn may_cure(&self, seen: View<'_>) -> bool {
+    fn may_repair(&self, seen: View<'_>) -> bool {
         let Some(stored) = &self.stored else { return false };
         let goes_back =
             stored.history.last().is_some_and(|last| last.restores.is_some() || last.undone.is_some());
@@ -321,8 +322,9 @@ impl RevisionKeeper {
         }
         // Any machine may have started with the settings that failed, and one that is down gets no turn.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
-        let is_cure = self.cure.is_due(seen) && self.may_cure(seen);
-        self.runs_failed = progress == Progress::Waiting && (is_cure || is_undone && !progress::works(seen));
+        let is_repair = self.urgent_restart.is_due(seen) && self.may_repair(seen);
+        self.runs_failed =
+            progress == Progress::Waiting && (is_repair || is_undone && !progress::works(seen));
         Ok(())
     }
 }

@@ -1,6 +1,5 @@
 //! Changes the settings of the whole cluster. `keeper.rs` has the order of one machine's writes.
 
-mod cure;
 mod ignored;
 pub mod import;
 mod keeper;
@@ -8,6 +7,7 @@ pub mod progress;
 pub mod receipt;
 pub mod rollout;
 mod step;
+mod urgent_restart;
 
 use muster_core::config::Settings;
 use muster_core::config::revisions::{Progress, Stage, Stamp};

@@ -42,18 +42,18 @@ pub fn reload_delay(seen: View<'_>) -> Duration {
 pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bool {
     // A server is silent for a moment while its Muster restarts.
     let servers = Vec::from_iter(seen.heard().filter(|claim| claim.role == Role::Server));
-    let elects_holder = servers.iter().any(|claim| claim.traffic.card.is_some());
+    let elects_holder = servers.iter().any(|claim| claim.traffic.mac.is_some());
 
     servers.iter().filter(|claim| claim.name < seen.node.name).all(|claim| {
         of(claim).is_some_and(|its| its.stamp.as_ref() == copy && its.progress != Progress::Receiving)
             && claim.takes_requests()
-            && (claim.traffic.card.is_some() || !elects_holder)
+            && (claim.traffic.mac.is_some() || !elects_holder)
     })
 }
 
 /// Whether a fault of this machine from now on may be blamed on a change.
 pub fn works(seen: View<'_>) -> bool {
-    matches!(seen.record.data, Data::Member { role, .. } if seen.kernel.is_ready(role))
+    matches!(seen.record.data, Data::Member { role, .. } if seen.core.is_ready(role))
         && seen.restart.settings.failed.is_none()
 }
 
@@ -61,7 +61,7 @@ pub fn works(seen: View<'_>) -> bool {
 #[derive(Debug, Default)]
 pub struct RevisionTrial {
     began: Option<Instant>,
-    well_since: Option<Instant>,
+    healthy_since: Option<Instant>,
     /// Whether k3s restarts for the change.
     pub(super) restarts: bool,
     is_needless: bool,
@@ -92,24 +92,24 @@ impl RevisionTrial {
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
         let lasts = seen.age(*self.began.get_or_insert(seen.now));
-        if let Some(unwell) = restart.wellness.unwell.as_ref().filter(|_| worked) {
-            self.has_relapsed |= self.well_since.take().is_some();
-            let (limit, cause) = limit_and_cause(seen, &unwell.cause);
+        if let Some(unhealthy) = restart.health.unhealthy.as_ref().filter(|_| worked) {
+            self.has_relapsed |= self.healthy_since.take().is_some();
+            let (limit, cause) = limit_and_cause(seen, &unhealthy.cause);
             return if lasts >= limit {
                 (Progress::Failed, cause)
             } else {
                 (Progress::Trying, String::new())
             };
         }
-        let well_for = seen.age(*self.well_since.get_or_insert(seen.now));
+        let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
         let is_proven = if self.restarts {
-            well_for >= PROVEN_AFTER
+            healthy_for >= PROVEN_AFTER
         } else {
             self.is_needless || lasts >= SHORTEST_TRIAL
         };
         self.is_over = is_proven && restart.settings.tried.is_none();
 
-        let is_healthy = self.restarts && restart.wellness.unwell.is_none() && !self.has_relapsed;
+        let is_healthy = self.restarts && restart.health.unhealthy.is_none() && !self.has_relapsed;
         let is_applied = self.is_over || is_healthy && role == Role::Server && !is_canary(seen);
         (if is_applied { Progress::Applied } else { Progress::Trying }, String::new())
     }
@@ -131,21 +131,21 @@ fn is_canary(seen: View<'_>) -> bool {
 /// The settings that must be the same on all servers, and that a peer has with another value.
 pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
     let theirs = seen.peers.peers.get(&claim.owner).and_then(|peer| peer.parameters.as_ref());
-    let Some(theirs) = theirs.filter(|_| claim.eligible && claim.parameters != seen.kernel.parameters().hash)
+    let Some(theirs) = theirs.filter(|_| claim.eligible && claim.parameters != seen.core.parameters().hash)
     else {
         return Vec::new();
     };
-    let (ours, theirs) = (&seen.kernel.parameters().values.0, &theirs.0);
+    let (ours, theirs) = (&seen.core.parameters().values.0, &theirs.0);
     let keys = ours.keys().chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
     // `founders` counts only until the cluster exists.
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
 /// Whether a change should be making progress.
-pub fn is_unsettled(seen: View<'_>) -> bool {
+pub fn is_change_pending(seen: View<'_>) -> bool {
     let Some(own) = own(seen).filter(|own| own.refuses <= own.stamp) else { return false };
     let is_rolling = own.stamp.as_ref().is_some_and(|stamp| stamp.stage == Stage::Rolling);
-    is_rolling && !seen.kernel.is_paused() || lacks(seen).is_some()
+    is_rolling && !seen.core.is_paused() || lacks(seen).is_some()
 }
 
 pub fn describe_stall(warning: &Why) -> Why {

@@ -52,7 +52,7 @@ fn list_claims<'a>(
 }
 
 pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to::ChangeSettings>, Blocker> {
-    let admitted = seen.kernel.admit_revision(overrides_pause)?;
+    let admitted = seen.core.admit_revision(overrides_pause)?;
 
     if !can_pass(seen, Role::Server) {
         return Err(Blocker::new(Cause::Silent, "this server hears fewer than a majority of the servers"));
@@ -95,7 +95,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
         let voters =
             seen.heard().filter(|claim| has_copy(claim) && seen.record.voters.contains_key(&claim.name));
         awaited.extend(voters.map(|claim| &*claim.name));
-    } else if seen.kernel.running_for() >= ALL_HEARD_WITHIN {
+    } else if seen.core.running_for() >= ALL_HEARD_WITHIN {
         return BTreeSet::new();
     }
 
@@ -140,7 +140,7 @@ impl Rollout {
         }
 
         // A server that is cut off must not blame the others.
-        let is_cut_off = !can_pass(seen, Role::Server) && !seen.kernel.serves();
+        let is_cut_off = !can_pass(seen, Role::Server) && !seen.core.serves();
         let awaited = list_awaited(seen, copy);
         self.silent_since.retain(|name, _| awaited.contains(&**name) && !is_cut_off);
 

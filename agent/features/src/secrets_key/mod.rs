@@ -15,8 +15,8 @@ use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::change::turn_waits::just_restarted;
 use muster_core::decide::heal::quorum::{has_vote, lists, restart_stops_api, voters};
-use muster_core::decide::lasts;
-use muster_core::feature::{ClaimPart, Due, Feature, Patience, Situation, View, Work};
+use muster_core::decide::track_since;
+use muster_core::feature::{ClaimPart, Due, Feature, RequiredServers, Situation, View, Work};
 use muster_core::gossip::{KeysClaim, Role};
 use muster_core::types::{
     Hazard, Instant, KeyState, KeyStep, Known, Phase, Planned, QueueEntry, QueueState, Rule, Why,
@@ -60,9 +60,9 @@ impl Feature for SecretsKey {
     fn recall(&mut self, earlier: &Self, seen: View<'_>) {
         let seen = seen.with(&*self);
         let mut since = earlier.since.clone();
-        lasts(&mut since.keys_behind, seen.now, keys_are_behind(seen));
-        lasts(&mut since.keys_differ, seen.now, with_other_keys(seen).is_some());
-        lasts(&mut since.rewriting, seen.now, rewrites_secrets(seen));
+        track_since(&mut since.keys_behind, seen.now, keys_are_behind(seen));
+        track_since(&mut since.keys_differ, seen.now, with_other_keys(seen).is_some());
+        track_since(&mut since.rewriting, seen.now, rewrites_secrets(seen));
         self.since = since;
     }
 
@@ -184,13 +184,13 @@ fn first_key_waits(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'
     let few = "with fewer than three servers, the API is down during each restart. To begin: muster secrets rotate --yes";
     // A driver that takes over restarts the servers that are behind.
     let begins = state.is_start().then(|| straggler(seen, state)).flatten();
-    begins.or_else(|| restart_stops_api(voters(seen.kernel.members()).count()).then(|| few.into()))
+    begins.or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| few.into()))
 }
 
 /// The request with which the healer begins to drive for a cluster's first key, or takes over.
 pub fn first_key_request(seen: View<'_, SecretsKey>) -> Option<KeysRequest> {
     let state = awaiting_driver(seen)?;
-    (seen.kernel.is_healer() && first_key_waits(seen, state).is_none())
+    (seen.core.is_healer() && first_key_waits(seen, state).is_none())
         .then(|| KeysRequest { from: state.clone() })
 }
 
@@ -211,7 +211,7 @@ fn own_keys(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
 /// Another server whose keys differ from this one's by more than a step, with the keys that its Node shows.
 fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState>)> {
     let own = own_keys(seen)?;
-    let is_voter = |name: &str| name != seen.node.name && has_vote(seen.kernel.members(), name);
+    let is_voter = |name: &str| name != seen.node.name && has_vote(seen.core.members(), name);
     let others = seen.nodes.yes()?.iter().filter(|node| is_voter(&node.name));
     others.map(|node| (node.name.as_str(), node.keys.as_ref())).find(|(name, theirs)| {
         // A server that is off takes the datastore's keys when it starts. Keys that servers made themselves
@@ -317,9 +317,9 @@ fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> 
         operation: if step.is_some() { Operation::RotateKey } else { Operation::LoadKey },
         rule: Rule::SecretsKeyChanging,
         detail: detail.to_owned(),
-        cure: if step.is_some() { "k3s takes the next step" } else { "k3s restarts; pods keep running" },
+        fix: if step.is_some() { "k3s takes the next step" } else { "k3s restarts; pods keep running" },
         hold,
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: step.map(KeysStep::Change),
     };
     if let Some(since) = seen.own.since.keys_behind {

@@ -28,7 +28,7 @@ impl Feature for StrandedPods {
 
     fn plan_while_serving(seen: View<'_, Self>, _: Role) -> Work<RestartPods> {
         let is_due = !seen.own.addresses.is_empty();
-        let may_repair = !seen.k3s.damage.only_reports && !seen.kernel.is_paused();
+        let may_repair = !seen.k3s.damage.only_reports && !seen.core.is_paused();
         Work::of((is_due && may_repair).then_some(RestartPods)).explained(report(seen))
     }
 }
@@ -49,7 +49,7 @@ fn report(seen: View<'_, StrandedPods>) -> Option<Why> {
     let example = pods.addresses.first()?;
     let obstacle = if seen.k3s.damage.only_reports {
         "healing.mode is \"off\"".to_owned()
-    } else if seen.kernel.is_paused() {
+    } else if seen.core.is_paused() {
         "repairs are paused".to_owned()
     } else if let Some(failure) = &pods.failure {
         format!("their restart has failed: {failure}")

@@ -1,4 +1,4 @@
-//! The rows, guards and hazards of the real features. The kernel's tests show with a stand-in what each one does.
+//! The rows, guards and hazards of the real features. The core's tests show with a stand-in what each one does.
 
 use Operation::{AddPasswords, Heal, Repair, RotateKey, UpgradeMuster};
 use muster_core::decide::Observed;
@@ -82,7 +82,7 @@ fn each_hazard_of_a_feature_follows_from_its_facts_alone() {
             };
             key.since.keys_differ = Some(Instant::ZERO);
         }),
-        (Hazard::Unwell, |seen| {
+        (Hazard::Unhealthy, |seen| {
             peer(seen, 3).restart.muster = Some(Box::new(muster(seen, MusterStage::Trial)))
         }),
     ];

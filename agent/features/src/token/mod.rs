@@ -246,7 +246,7 @@ pub fn progress(seen: View<'_, Token>) -> Option<Why> {
 /// The live machines of the cluster that have a cluster token, and were not removed.
 fn holders(seen: View<'_, Token>) -> impl Iterator<Item = &Claim> {
     let removed = &seen.peers.removed;
-    seen.live_in_own().filter(move |claim| !claim.token.worker && !removed.contains(&claim.owner))
+    seen.live_members().filter(move |claim| !claim.token.worker && !removed.contains(&claim.owner))
 }
 
 fn awaited<'a>(seen: View<'a, Token>, next: &TokenChange) -> Vec<&'a Claim> {

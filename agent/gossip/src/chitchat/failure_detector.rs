@@ -39,7 +39,7 @@ struct Heartbeat {
     /// It was dead, and may be back.
     returns: bool,
     /// How long it may be silent before it is pinged.
-    patience: Duration,
+    timeout: Duration,
     /// When it becomes a suspect unless it shows a sign of life.
     suspect: Instant,
     /// When it may be pinged again.
@@ -56,7 +56,7 @@ impl Heartbeat {
     }
 
     fn lives(&mut self, now: Instant) {
-        self.suspect = now + self.patience;
+        self.suspect = now + self.timeout;
         (self.returns, self.asked) = (false, 0);
     }
 }
@@ -91,15 +91,15 @@ impl FailureDetector {
             }
             Some(_) => {}
             None => {
-                let patience = self.interval.mul_f64(SUSPECT);
+                let timeout = self.interval.mul_f64(SUSPECT);
                 let beat = Heartbeat {
                     heartbeat,
                     advances: 0,
                     greetings: 0,
                     asked: 0,
                     returns: false,
-                    patience,
-                    suspect: now + patience,
+                    timeout,
+                    suspect: now + timeout,
                     next: now,
                 };
                 self.beats.insert(id.clone(), beat);
@@ -129,8 +129,8 @@ impl FailureDetector {
         for (id, beat) in &mut self.beats {
             // The longer timeout starts with the next sign of life, so a change of watcher keeps no node
             // alive.
-            beat.patience = if left(id) { long } else { short };
-            beat.suspect = beat.suspect.min(now + beat.patience);
+            beat.timeout = if left(id) { long } else { short };
+            beat.suspect = beat.suspect.min(now + beat.timeout);
         }
     }
 

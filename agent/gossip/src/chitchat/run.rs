@@ -94,7 +94,7 @@ pub(crate) async fn run(
     let mut commands = commands.lock().await;
     let shared = Arc::clone(&run.shared);
     let mut post = shared.post.lock().await;
-    let mut speaks = shared.speaks.subscribe();
+    let mut gossips = shared.gossips.subscribe();
     let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
     let config = config(&run);
     let own = config.chitchat_id.clone();
@@ -132,7 +132,7 @@ pub(crate) async fn run(
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     driver.greet_remembered(FANOUT);
     loop {
-        if !*speaks.borrow_and_update() {
+        if !*gossips.borrow_and_update() {
             let _ = driver.handle.shutdown().await;
             return Ended::Turned;
         }
@@ -146,7 +146,7 @@ pub(crate) async fn run(
                 Ok(())
             }
             () = sleep_until(silence) => driver.ask().await,
-            _ = speaks.changed() => Ok(()),
+            _ = gossips.changed() => Ok(()),
             Some(poll_message) = post.recv() => {
                 if let Some(answer) = shared.serve(&poll_message, true).await {
                     driver.hear(&poll_message, &answer);

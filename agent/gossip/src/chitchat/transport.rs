@@ -110,7 +110,7 @@ fn greetings(live: usize) -> usize {
 
 /// The key under which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub(crate) enum KeyScope {
     /// The group's key, which needs the cluster token.
     Group,
     /// The workers' key.
@@ -118,7 +118,7 @@ pub(crate) enum Lane {
 }
 
 /// A poll or its reply, with its source and key.
-pub(crate) type PollMessage = (SocketAddr, Vec<u8>, Lane);
+pub(crate) type PollMessage = (SocketAddr, Vec<u8>, KeyScope);
 
 /// State shared by the transport, the gossip task and the handle. It outlives restarts of chitchat.
 pub(crate) struct TransportState {
@@ -199,12 +199,12 @@ impl TransportState {
     }
 
     /// The lane of the workers' key. On a machine with a worker token, that is the only key.
-    pub(crate) fn common_lane(&self) -> Lane {
-        if self.clients.is_some() { Lane::Workers } else { Lane::Group }
+    pub(crate) fn common_lane(&self) -> KeyScope {
+        if self.clients.is_some() { KeyScope::Workers } else { KeyScope::Group }
     }
 
     /// Passes on a message that is not for chitchat. It does not wait for a slow consumer: the sender retries.
-    fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, lane: Lane) {
+    fn deliver(&self, from: SocketAddr, bytes: Vec<u8>, lane: KeyScope) {
         match bytes.strip_prefix(MAIL_PREFIX) {
             Some(message) => drop(self.mail.send(message.to_vec())),
             None => drop(self.post.try_send((from, bytes, lane))),
@@ -212,12 +212,12 @@ impl TransportState {
     }
 
     /// Sends a poll, its reply, or a message of the mailbox.
-    pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], lane: Lane) -> io::Result<()> {
+    pub(crate) async fn write(&self, to: SocketAddr, message: &[u8], lane: KeyScope) -> io::Result<()> {
         let mut datagrams = Vec::new();
         match (lane, self.clients()) {
-            (Lane::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),
-            (Lane::Workers, Some(mut clients)) => clients.seal(self.now(), to, message, &mut datagrams),
-            (Lane::Workers, None) => return Ok(()),
+            (KeyScope::Group, _) => self.sealer().seal(self.now(), to, message, &mut datagrams),
+            (KeyScope::Workers, Some(mut clients)) => clients.seal(self.now(), to, message, &mut datagrams),
+            (KeyScope::Workers, None) => return Ok(()),
         }
         .map_err(io::Error::other)?;
         for datagram in datagrams {
@@ -238,12 +238,12 @@ impl TransportState {
     }
 
     /// Addresses from which members have sent recently.
-    pub(crate) fn speakers(&self) -> BTreeSet<IpAddr> {
-        let mut speakers = self.sealer().speakers(self.now(), ADDRESS_PROOF_LIFETIME);
+    pub(crate) fn recent_senders(&self) -> BTreeSet<IpAddr> {
+        let mut recent_senders = self.sealer().recent_senders(self.now(), ADDRESS_PROOF_LIFETIME);
         if let Some(clients) = self.clients() {
-            speakers.extend(clients.speakers(self.now(), ADDRESS_PROOF_LIFETIME));
+            recent_senders.extend(clients.recent_senders(self.now(), ADDRESS_PROOF_LIFETIME));
         }
-        speakers
+        recent_senders
     }
 
     /// Exempts the next greeting to this address from the throttle.
@@ -390,7 +390,7 @@ impl SealedSocket {
         {
             opened = clients.open(now, from, &self.buffer[..length], &mut replies);
             if let Opened::Message(bytes) = opened {
-                self.link.deliver(from, bytes, Lane::Workers);
+                self.link.deliver(from, bytes, KeyScope::Workers);
                 opened = Opened::Partial;
             }
         }
@@ -398,7 +398,7 @@ impl SealedSocket {
         self.outbox.extend(replies.into_iter().take(room));
         match opened {
             Opened::Message(bytes) if is_poll_message(&bytes) || bytes.starts_with(MAIL_PREFIX) => {
-                self.link.deliver(from, bytes, Lane::Group);
+                self.link.deliver(from, bytes, KeyScope::Group);
             }
             Opened::Message(bytes) => match decode(&bytes) {
                 Some(message) => return Some(message),

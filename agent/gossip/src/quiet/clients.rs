@@ -11,7 +11,7 @@ use muster_core::types::NodeId;
 use tokio::time::Instant;
 
 use super::messages::{PollRequest, name_of};
-use crate::chitchat::transport::{Lane, PollMessage};
+use crate::chitchat::transport::{KeyScope, PollMessage};
 
 /// Maximum number of machines to remember.
 const MAX_CLIENTS: usize = 10_000;
@@ -63,14 +63,14 @@ impl Clients {
         &mut self,
         cluster: &str,
         now: Instant,
-        (owner, from, lane): (&NodeId, SocketAddr, Lane),
+        (owner, from, lane): (&NodeId, SocketAddr, KeyScope),
         question: &PollRequest,
     ) -> Recognition {
         if let Some(client) = self.list.get_mut(owner) {
             client.prompts_left = 0;
         }
         // A message under the workers' key cannot update a machine that has the group's key.
-        if lane == Lane::Workers
+        if lane == KeyScope::Workers
             && let Some(known) = self.list.get(owner).filter(|known| known.trusted && known.live)
             && !has_changed_its_token(cluster, owner, question, known)
         {
@@ -93,7 +93,7 @@ impl Clients {
                 None => self.changed = true,
             }
             let digest = name_of(value);
-            let trusted = lane == Lane::Group;
+            let trusted = lane == KeyScope::Group;
             if !trusted {
                 restrict_to_worker(&mut claim);
             }
@@ -138,7 +138,7 @@ impl Clients {
         let Ok((owner, _)) = signed::open(cluster, crate::knowledge::CLAIM, value) else {
             return false;
         };
-        if poll_message.2 == Lane::Workers {
+        if poll_message.2 == KeyScope::Workers {
             return false;
         }
         let question = PollRequest { claim: Some(value.to_owned()), again: 120, ..PollRequest::default() };
@@ -157,11 +157,11 @@ impl Clients {
     }
 
     /// The next machines that have not polled since the news.
-    pub(crate) fn take_prompts(&mut self) -> Vec<(SocketAddr, Lane)> {
+    pub(crate) fn take_prompts(&mut self) -> Vec<(SocketAddr, KeyScope)> {
         let mut prompts = Vec::new();
         for client in self.list.values_mut().filter(|client| client.prompts_left > 0).take(PROMPT_BATCH) {
             client.prompts_left -= 1;
-            prompts.push((client.at, if client.trusted { Lane::Group } else { Lane::Workers }));
+            prompts.push((client.at, if client.trusted { KeyScope::Group } else { KeyScope::Workers }));
         }
         prompts
     }
@@ -224,9 +224,9 @@ impl Clients {
     pub(crate) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
         for (id, client) in &self.list {
             let number = |claim: &Claim| (claim.generation, claim.counter);
-            let speaks =
+            let gossips =
                 |peer: &Peer| peer.live || !client.live || number(&peer.claim) > number(&client.claim);
-            if id == own || view.peers.get(id).is_some_and(speaks) {
+            if id == own || view.peers.get(id).is_some_and(gossips) {
                 continue;
             }
             let peer = Peer {
@@ -267,7 +267,7 @@ fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
 fn restrict_to_worker(claim: &mut Claim) {
     (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
         (None, None, None, None, None);
-    (claim.voter, claim.api, claim.door, claim.backup) = (None, None, PermissionClaim::default(), None);
+    (claim.voter, claim.api, claim.permission, claim.backup) = (None, None, PermissionClaim::default(), None);
     // A worker reserves no server's place, and counts as no copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
     // Otherwise it could get a new cluster token by denying that it is a worker.
@@ -311,7 +311,7 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let question = asks(1, &claim(&id, 1, 1));
         let short = PollRequest { claim: None, ..question.clone() };
-        let who = (&id, at(1), Lane::Workers);
+        let who = (&id, at(1), KeyScope::Workers);
         assert_eq!(clients.hear("lab", Instant::now(), who, &short), Recognition::Unknown);
         assert_eq!(clients.hear("lab", Instant::now(), who, &question), Recognition::Known);
         assert!(clients.settle(Instant::now()));
@@ -334,26 +334,26 @@ mod tests {
         let (mut clients, id) = (Clients::default(), signer(1).node_id().clone());
         let later = asks(1, &claim(&id, 2, 5));
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&id, at(1), Lane::Workers), &later),
+            clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Workers), &later),
             Recognition::Known
         );
         let earlier = asks(1, &claim(&id, 2, 4));
         let known = later.claim.as_deref().unwrap().into();
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &earlier),
+            clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &earlier),
             Recognition::Other(known)
         );
         // No machine can send a claim for another one.
         let other = signer(2).node_id().clone();
         assert_eq!(
-            clients.hear("lab", Instant::now(), (&other, at(2), Lane::Workers), &later),
+            clients.hear("lab", Instant::now(), (&other, at(2), KeyScope::Workers), &later),
             Recognition::Unknown
         );
     }
 
     #[tokio::test(start_paused = true)]
     async fn the_key_of_a_poll_shows_a_worker_whatever_it_claims() {
-        for (lane, is_worker) in [(Lane::Workers, true), (Lane::Group, false)] {
+        for (lane, is_worker) in [(KeyScope::Workers, true), (KeyScope::Group, false)] {
             let mut clients = Clients::default();
             let id = signer(1).node_id().clone();
             clients.hear("lab", Instant::now(), (&id, at(1), lane), &asks(1, &claim(&id, 1, 1)));
@@ -367,9 +367,9 @@ mod tests {
         let certified =
             Claim { certificate: Some(muster_core::founding::testing::certificate(1)), ..claim(&id, 1, 1) };
         let question = asks(1, &certified);
-        clients.hear("lab", Instant::now(), (&id, at(1), Lane::Group), &question);
+        clients.hear("lab", Instant::now(), (&id, at(1), KeyScope::Group), &question);
         // Its poll is recorded, and replayed under the workers' key from another address.
-        clients.hear("lab", Instant::now(), (&id, at(2), Lane::Workers), &question);
+        clients.hear("lab", Instant::now(), (&id, at(2), KeyScope::Workers), &question);
         let mut view = PeerView::default();
         clients.join(&mut view, signer(9).node_id(), &[]);
         let peer = &view.peers[&id];
@@ -379,7 +379,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_machine_with_a_worker_token_in_place_of_the_cluster_token_is_heard_at_once() {
         let (mut clients, id, now) = (Clients::default(), signer(1).node_id().clone(), Instant::now());
-        let (group, workers) = ((&id, at(1), Lane::Group), (&id, at(2), Lane::Workers));
+        let (group, workers) = ((&id, at(1), KeyScope::Group), (&id, at(2), KeyScope::Workers));
         let [earlier, known, later] = [1, 2, 3].map(|generation| asks(1, &claim(&id, generation, 1)));
         let shown = |clients: &Clients| {
             let client = &clients.list[&id];
@@ -390,7 +390,7 @@ mod tests {
         // latest claim from replies.
         clients.hear("lab", now, workers, &earlier);
         clients.hear("lab", now, workers, &PollRequest { claim: None, ..earlier });
-        let answer = (at(2), Vec::new(), Lane::Workers);
+        let answer = (at(2), Vec::new(), KeyScope::Workers);
         assert!(!clients.hear_answer("lab", now, &answer, later.claim.as_deref().unwrap()));
         assert_eq!(shown(&clients), (2, at(1), true));
         // It sends its claim on request.
@@ -411,7 +411,7 @@ mod tests {
             voter: Some(true),
             api: Some(true),
             register: Some(muster_core::founding::Register::default()),
-            door: PermissionClaim { opened: true, ..PermissionClaim::default() },
+            permission: PermissionClaim { opened: true, ..PermissionClaim::default() },
             ..claim(&id, 1, 1)
         };
         let mut humble = bold.clone();

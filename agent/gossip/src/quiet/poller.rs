@@ -9,7 +9,7 @@ use tokio::sync::{Mutex, mpsc};
 use tokio::time::Instant;
 
 use super::messages::{Listed, PollReply, PollRequest, name_of};
-use crate::chitchat::transport::{Lane, SealedTransport, sleep_until};
+use crate::chitchat::transport::{KeyScope, SealedTransport, sleep_until};
 use crate::network::Wire;
 use crate::pace::{Dice, Renewal};
 use crate::state::{Ended, GossipCommand, GossipState, Run};
@@ -64,7 +64,7 @@ pub(crate) async fn run(
 ) -> Ended {
     let (mut commands, shared) = (commands.lock().await, Arc::clone(&run.shared));
     let mut post = shared.post.lock().await;
-    let mut speaks = shared.speaks.subscribe();
+    let mut gossips = shared.gossips.subscribe();
     shared.link.sealer().forget_mark();
     let transport = SealedTransport { link: Arc::clone(&shared.link), wire };
     let mut socket = match chitchat::transport::Transport::open(&transport, run.listen).await {
@@ -89,7 +89,7 @@ pub(crate) async fn run(
     // Servers that knew this machine as a member would miss it until its turn comes.
     asker.tell_news().await;
     loop {
-        if *speaks.borrow_and_update() {
+        if *gossips.borrow_and_update() {
             return Ended::Turned;
         }
         if renewal.is_due(system::now(), system::wall_milliseconds()) {
@@ -108,7 +108,7 @@ pub(crate) async fn run(
             }
             () = shared.republished.notified() => asker.tell_news().await,
             () = shared.link.processed.notified() => shared.show(),
-            _ = speaks.changed() => {}
+            _ = gossips.changed() => {}
             command = commands.recv() => match command {
                 Some(GossipCommand::Meet(address)) => asker.meet(address).await,
                 Some(GossipCommand::Shutdown) | None => return Ended::Asked,
@@ -258,7 +258,7 @@ impl MemberPoller {
         self.open.insert(question.n, (at, Instant::now()));
         if let Some(bytes) = question.signed(&self.shared.cluster, &self.shared.signer) {
             // A poll that cannot be sent times out and is retried elsewhere.
-            let _ = self.shared.link.write(at, &bytes, Lane::Group).await;
+            let _ = self.shared.link.write(at, &bytes, KeyScope::Group).await;
         }
     }
 
@@ -342,7 +342,7 @@ impl MemberPoller {
         let known = self.shared.knowledge().members().iter().any(|one| one.at == from);
         if !known && let Some(answer) = self.shared.pointer(from) {
             // The peer greets again if this is lost.
-            let _ = self.shared.link.write(from, &answer, Lane::Group).await;
+            let _ = self.shared.link.write(from, &answer, KeyScope::Group).await;
         }
     }
 

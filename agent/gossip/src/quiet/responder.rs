@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::clients::Recognition;
 use super::messages::{Heard, Listed, PollReply, PollRequest, name_of, read};
-use crate::chitchat::transport::{Lane, PollMessage};
+use crate::chitchat::transport::{KeyScope, PollMessage};
 use crate::knowledge::{CLAIM, PARAMETERS};
 use crate::state::GossipState;
 
@@ -60,12 +60,12 @@ impl GossipState {
 
     /// The reply of a machine that does not gossip to a greeting.
     pub(crate) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
-        self.reply((&self.node, to, Lane::Group), &PollRequest::default(), false)
+        self.reply((&self.node, to, KeyScope::Group), &PollRequest::default(), false)
     }
 
     fn reply(
         &self,
-        client: (&NodeId, SocketAddr, Lane),
+        client: (&NodeId, SocketAddr, KeyScope),
         question: &PollRequest,
         gossips: bool,
     ) -> Option<Vec<u8>> {

@@ -40,7 +40,7 @@ async fn node(network: &MemoryNetwork, seed: u8, role: Role, directory: Director
         advertise: at(seed),
         keys: GossipKeys::single([key; 32]),
         directory: Some(directory),
-        speaks: role == Role::Server,
+        gossips: role == Role::Server,
         signer: signer(seed),
         interval: Duration::from_secs(1),
         network: Arc::new(network.clone()),
@@ -83,7 +83,7 @@ fn live(view: &PeerView, quiet: bool) -> usize {
 #[tokio::test(start_paused = true)]
 async fn a_worker_that_knows_one_address_knows_the_servers_and_all_of_them_know_it() {
     let network = MemoryNetwork::default();
-    network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+    network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
     let (servers, workers) = group(&network, 5).await;
     for worker in &workers {
         let took = until(worker, "it knows the servers", |view| live(view, false) == 3).await;
@@ -112,7 +112,7 @@ async fn news_that_one_server_has_missed_reaches_it_within_seconds() {
         tokio::time::sleep(Duration::from_secs(30)).await;
 
         let back = Instant::now() + Duration::from_secs(2);
-        network.set_fate(move |from, to, _| {
+        network.set_delivery(move |from, to, _| {
             let is_lost = from == at(10) && to == at(deaf) && Instant::now() < back;
             if is_lost { Vec::new() } else { vec![Duration::from_millis(1)] }
         });
@@ -134,7 +134,7 @@ async fn an_order_of_a_server_reaches_every_idle_worker_at_once_even_if_a_prompt
         tokio::time::sleep(Duration::from_secs(600)).await;
 
         let began = Instant::now();
-        network.set_fate(move |from, _, _| {
+        network.set_delivery(move |from, _, _| {
             let is_lost = from == at(2) && began.elapsed() < loss;
             if is_lost { Vec::new() } else { vec![Duration::from_millis(1)] }
         });
@@ -207,14 +207,14 @@ async fn a_machine_becomes_a_member_and_is_quiet_again() {
     };
     until(&workers[0], "it is invited", |view| view.invited).await;
     until(&servers[2], "it is quiet", is(true)).await;
-    for (speaks, generation) in [(true, 2), (false, 2), (true, 3)] {
-        workers[0].speak(speaks);
+    for (gossips, generation) in [(true, 2), (false, 2), (true, 3)] {
+        workers[0].speak(gossips);
         let next = Claim { generation, ..said(&workers[0], 10, Role::Agent, 5 + generation) };
         // The gossip takes the new generation by itself.
         workers[0].publish(&next, &parameters()).unwrap();
         workers[0].meet(at(1));
         for server in &servers {
-            until(server, "it has turned", is(!speaks)).await;
+            until(server, "it has turned", is(!gossips)).await;
         }
     }
 }

@@ -191,7 +191,7 @@ impl Sealer {
     }
 
     /// Addresses from which sessions have sent within the given time.
-    pub fn speakers(&self, now: Instant, within: Duration) -> BTreeSet<IpAddr> {
+    pub fn recent_senders(&self, now: Instant, within: Duration) -> BTreeSet<IpAddr> {
         let lately = self.sessions.values().filter(|session| now - session.used <= within);
         lately.map(|session| session.address.ip().to_canonical()).collect()
     }

@@ -332,13 +332,13 @@ fn only_who_answers_at_an_address_speaks_from_there() {
     wire.nodes[0].seal(NOW, address(2), b"hello", &mut first).unwrap();
     let claimed = SocketAddr::from(([10, 0, 0, 3], 7846));
     wire.nodes[1].open(NOW, claimed, &first[0].bytes, &mut Vec::new());
-    let speakers = |wire: &Wire, after| {
-        wire.nodes[1].speakers(NOW + Duration::from_secs(after), Duration::from_secs(30))
+    let recent_senders = |wire: &Wire, after| {
+        wire.nodes[1].recent_senders(NOW + Duration::from_secs(after), Duration::from_secs(30))
     };
-    assert!(speakers(&wire, 0).is_empty());
+    assert!(recent_senders(&wire, 0).is_empty());
     wire.say(0, 1, b"hello");
-    assert_eq!(speakers(&wire, 30), [address(1).ip()].into());
-    assert!(speakers(&wire, 31).is_empty());
+    assert_eq!(recent_senders(&wire, 30), [address(1).ip()].into());
+    assert!(recent_senders(&wire, 31).is_empty());
 }
 
 #[test]

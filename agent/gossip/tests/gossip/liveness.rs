@@ -7,7 +7,7 @@ async fn claims_of_forty_nodes_are_split_and_arrive() {
     let network = MemoryNetwork::default();
     let largest = Arc::new(AtomicU64::new(0));
     let seen = Arc::clone(&largest);
-    network.set_fate(move |_, _, bytes| {
+    network.set_delivery(move |_, _, bytes| {
         seen.fetch_max(bytes.len() as u64, Ordering::SeqCst);
         vec![Duration::from_millis(1)]
     });
@@ -93,7 +93,7 @@ async fn a_quiet_network_kills_nobody() {
         let network = MemoryNetwork::default();
         let nodes = live_group(&network, count).await;
         let mut dice = Dice(loss + 1);
-        network.set_fate(
+        network.set_delivery(
             move |_, _, _| {
                 if dice.roll() % 100 < loss { vec![] } else { vec![Duration::from_millis(1)] }
             },
@@ -124,12 +124,13 @@ async fn a_partition_heals_by_itself_even_after_chitchat_has_forgotten() {
     let network = MemoryNetwork::default();
     let nodes = live_group(&network, 5).await;
     let side = |address: SocketAddr| address < memory_address(3);
-    network.set_fate(move |from, to, _| if side(from) == side(to) { vec![Duration::ZERO] } else { vec![] });
+    network
+        .set_delivery(move |from, to, _| if side(from) == side(to) { vec![Duration::ZERO] } else { vec![] });
     let live = |view: &PeerView| view.peers.values().filter(|peer| peer.live).count();
     until(&nodes[0], "the other side is gone", |view| live(view) == 1).await;
     until(&nodes[4], "the other side is gone", |view| live(view) == 2).await;
     tokio::time::sleep(Duration::from_secs(30 * 60)).await;
-    network.set_fate(|_, _, _| vec![Duration::ZERO]);
+    network.set_delivery(|_, _, _| vec![Duration::ZERO]);
     for node in &nodes {
         until(node, "everybody is back", |view| sees(view, 4)).await;
     }
@@ -154,7 +155,7 @@ async fn the_dead_are_noticed_soon_and_only_the_dead() {
             until(node, "all peers are live", |view| sees(view, usize::from(count) - 1)).await;
         }
         let mut loss = Dice(count.into());
-        network.set_fate(
+        network.set_delivery(
             move |_, _, _| {
                 if loss.roll() % 100 < 10 { vec![] } else { vec![Duration::from_millis(1)] }
             },
@@ -193,11 +194,11 @@ async fn the_dead_are_noticed_soon_and_only_the_dead() {
 async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
     const QUESTION: usize = 86;
     let network = MemoryNetwork::default();
-    network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+    network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
     let nodes = live_group(&network, 40).await;
     let (questions, counted) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let asked = Arc::clone(&questions);
-    network.set_fate(move |_, _, datagram| {
+    network.set_delivery(move |_, _, datagram| {
         // Such an agent treats a ping as noise.
         if datagram.len() == QUESTION {
             asked.fetch_add(1, Ordering::Relaxed);
@@ -229,7 +230,7 @@ async fn agents_that_know_no_light_question_are_not_taken_for_dead() {
 async fn idle_traffic_is_small() {
     for (count, bound) in [(3, 2_000), (5, 3_000), (10, 5_000), (40, 28_000)] {
         let network = MemoryNetwork::default();
-        network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+        network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
         let nodes = live_group(&network, count).await;
         let formed: u64 = nodes.iter().map(|node| node.counters().sent_bytes).sum();
         tokio::time::sleep(Duration::from_secs(10)).await;

@@ -35,7 +35,7 @@ fn config(seed: u8, network: Arc<dyn Network>, listen: SocketAddr) -> GossipConf
         advertise: listen,
         keys: GossipKeys::single([7; 32]),
         directory: DirectoryKeys::of_member(GossipKeys::single([18; 32]), &[9; 32]),
-        speaks: true,
+        gossips: true,
         signer: signer(seed),
         interval: INTERVAL,
         network,
@@ -145,7 +145,7 @@ async fn a_lost_fragment_costs_milliseconds_and_not_the_message() {
     let network = MemoryNetwork::default();
     let nodes = live_group(&network, 2).await;
     let large = AtomicU64::new(0);
-    network.set_fate(move |_, _, bytes| match bytes.len() {
+    network.set_delivery(move |_, _, bytes| match bytes.len() {
         // Drop every third fragment, including resent ones, but never a message's last.
         1_000.. if large.fetch_add(1, Ordering::SeqCst).is_multiple_of(3) => vec![],
         _ => vec![Duration::from_millis(1)],
@@ -163,7 +163,7 @@ async fn a_lost_fragment_costs_milliseconds_and_not_the_message() {
 #[tokio::test(start_paused = true)]
 async fn five_nodes_meet_in_milliseconds() {
     let network = MemoryNetwork::default();
-    network.set_fate(|_, _, _| vec![Duration::from_millis(1)]);
+    network.set_delivery(|_, _, _| vec![Duration::from_millis(1)]);
     let start = Instant::now();
     let _nodes = live_group(&network, 5).await;
     let took = start.elapsed();
@@ -200,7 +200,7 @@ async fn another_token_stays_outside_and_is_counted() {
 async fn a_bad_network_only_takes_longer() {
     let network = MemoryNetwork::default();
     let mut n = 0_u64;
-    network.set_fate(move |_, _, _| {
+    network.set_delivery(move |_, _, _| {
         n += 1;
         match n % 10 {
             0 | 3 | 7 => vec![],
@@ -363,7 +363,7 @@ async fn a_panic_in_chitchat_restarts_it_under_a_new_generation() {
     // Others must not learn of the invented members, or they would end the same way.
     let victim = nodes[0].address();
     let rogue_address = memory_address(99);
-    network.set_fate(move |from, to, _| {
+    network.set_delivery(move |from, to, _| {
         let rogue_speaks = from == rogue_address || to == rogue_address;
         if rogue_speaks || (from != victim && to != victim) { vec![Duration::ZERO] } else { vec![] }
     });
@@ -381,7 +381,7 @@ async fn a_panic_in_chitchat_restarts_it_under_a_new_generation() {
         _ = async { loop { rogue.message().await; } } => {}
         () = tokio::time::sleep(Duration::from_secs(60)) => panic!("it never ended"),
     }
-    network.set_fate(|_, _, _| vec![Duration::ZERO]);
+    network.set_delivery(|_, _, _| vec![Duration::ZERO]);
     nodes[0].publish(&claim(nodes[0].node_id(), 1, 2), &parameters()).unwrap();
     let id = nodes[0].node_id();
     for node in &nodes[1..] {
@@ -400,7 +400,7 @@ async fn junk_and_replays_are_never_answered() {
     let network = MemoryNetwork::default();
     let captured = Arc::new(Mutex::new(Vec::new()));
     let tap = Arc::clone(&captured);
-    network.set_fate(move |_, to, bytes| {
+    network.set_delivery(move |_, to, bytes| {
         lock(&tap).push((to, bytes.to_vec()));
         vec![Duration::ZERO]
     });
@@ -451,7 +451,7 @@ async fn replays_to_the_very_receiver_change_nothing_from_any_port() {
     let network = MemoryNetwork::default();
     let captured = Arc::new(Mutex::new(Vec::new()));
     let tap = Arc::clone(&captured);
-    network.set_fate(move |from, to, bytes| {
+    network.set_delivery(move |from, to, bytes| {
         lock(&tap).push((from, to, bytes.to_vec()));
         vec![Duration::ZERO]
     });
@@ -460,7 +460,7 @@ async fn replays_to_the_very_receiver_change_nothing_from_any_port() {
     let attacker = network.bind(memory_address(66)).await.unwrap();
     let (of_attacker, to_attacker) = (attacker.local_addr().unwrap(), Arc::new(AtomicU64::new(0)));
     let count = Arc::clone(&to_attacker);
-    network.set_fate(move |_, to, bytes| {
+    network.set_delivery(move |_, to, bytes| {
         if to == of_attacker {
             count.fetch_add(bytes.len() as u64, Ordering::SeqCst);
         }

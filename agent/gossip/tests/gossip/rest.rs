@@ -27,7 +27,7 @@ fn claim_of(gossip: &Gossip, counter: u64) -> Claim {
 
 fn lose(network: &MemoryNetwork, percent: u64) {
     let mut dice = Dice(percent);
-    network.set_fate(
+    network.set_delivery(
         move |_, _, _| {
             if dice.roll() % 100 < percent { vec![] } else { vec![Duration::from_millis(1)] }
         },
@@ -101,7 +101,7 @@ async fn a_death_makes_no_storm_on_a_slow_and_uneven_way() {
     for (delay, within) in [(0, 1), (20, 5), (150, 20)] {
         let network = MemoryNetwork::default();
         let mut dice = Dice(delay);
-        network.set_fate(move |_, _, _| vec![Duration::from_millis(delay + dice.roll() % within)]);
+        network.set_delivery(move |_, _, _| vec![Duration::from_millis(delay + dice.roll() % within)]);
         let mut nodes = resting(&network, 17).await;
         let sent = |nodes: &[Gossip]| nodes.iter().map(|node| node.counters().sent_datagrams).sum::<u64>();
         let dead = nodes.pop().unwrap();
@@ -125,7 +125,7 @@ async fn a_cut_is_noticed_by_all_on_both_sides_and_heals() {
     let nodes = resting(&network, 10).await;
     let left = |address: SocketAddr| address < memory_address(4);
     let cut = Instant::now();
-    network.set_fate(
+    network.set_delivery(
         move |from, to, _| {
             if left(from) == left(to) { vec![Duration::from_millis(1)] } else { vec![] }
         },

@@ -5,7 +5,7 @@ use muster_core::config::Limits;
 use muster_core::decide::shortcoming::{free_space, latency, offset};
 use muster_core::k3s::authority;
 use muster_core::types::{Known, Why};
-use muster_sys::edge::clock::Discipline;
+use muster_sys::edge::clock::ClockSync;
 use muster_sys::edge::net::path::PathMtu;
 use serde::Serialize;
 use x509_parser::pem::Pem;
@@ -22,7 +22,7 @@ pub struct Examined {
     /// The largest directories there with their sizes, while space is short.
     pub largest: Vec<String>,
     /// The wall clock's discipline.
-    pub clock: Known<Discipline>,
+    pub clock: Known<ClockSync>,
     /// Ports of the peers that were given.
     pub peers: Vec<PeerAnswer>,
     /// The largest packets that get to peers, given or remembered.
@@ -127,7 +127,7 @@ mod tests {
             measured: Known::Yes(GOOD),
             disk_free_mib: Known::Yes(20_000),
             largest: vec![],
-            clock: Known::Yes(Discipline { synchronised: true, offset_micros: 300 }),
+            clock: Known::Yes(ClockSync { synchronised: true, offset_micros: 300 }),
             peers: vec![],
             paths: vec![],
             certificates: Known::Absent,
@@ -139,8 +139,8 @@ mod tests {
         let limits = Limits::default();
         assert_eq!((fitness(&examined(), &limits), shortcomings(&examined(), &limits)), (Some(3), vec![]));
         let slow = Measured { fdatasync_p99_micros: 40_000, ..GOOD };
-        let unsynchronised = Discipline { synchronised: false, offset_micros: 9_000_000 };
-        let off = Discipline { synchronised: true, offset_micros: 9_000_000 };
+        let unsynchronised = ClockSync { synchronised: false, offset_micros: 9_000_000 };
+        let off = ClockSync { synchronised: true, offset_micros: 9_000_000 };
         for (seen, rule) in [
             (Examined { measured: Known::Yes(slow), ..examined() }, Some("host.disk.latency")),
             (Examined { disk_free_mib: Known::Yes(100), ..examined() }, Some("host.disk.free")),

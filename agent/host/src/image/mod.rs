@@ -28,7 +28,7 @@ pub use self::live::{Runner, refusal, runners};
 pub use self::mounts::ImageMounts;
 pub use self::render::{render_sealed, render_verified};
 pub use self::rows::{Class, ImageRow, PathPattern, ROWS, document_table};
-pub use self::scan::{Offence, Scan, ScanFor, SealAction, Skipped, survey};
+pub use self::scan::{Scan, ScanFor, SealAction, Skipped, Violation, survey};
 pub use self::tree::{EntryKind, ImageTree, TreeEntry, TreeError};
 
 /// The most scans in one sealing.
@@ -196,7 +196,7 @@ fn sealed(
     for _ in 0..SCAN_LIMIT {
         let before = done.len();
         failed.clear();
-        for offence in opened.survey().offences {
+        for offence in opened.survey().violations {
             match perform(&opened.tree, &offence) {
                 Ok(Some(change)) => done.push(change),
                 Ok(None) => {}
@@ -213,7 +213,7 @@ fn sealed(
     Ok(SealReport { done, verified: opened.verified(&failed) })
 }
 
-fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeError> {
+fn perform(tree: &ImageTree, offence: &Violation) -> Result<Option<Done>, TreeError> {
     let what = match offence.act {
         SealAction::Remove => {
             tree.remove(&offence.path)?;
@@ -232,7 +232,7 @@ fn perform(tree: &ImageTree, offence: &Offence) -> Result<Option<Done>, TreeErro
 /// One line for each row that is not met.
 fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
-    for offence in &survey.offences {
+    for offence in &survey.violations {
         let failure = failed.iter().find(|(path, _)| *path == offence.path).map(|(_, cause)| cause.as_str());
         let (what, next) = match (offence.act, failure) {
             (_, Some(cause)) => (cause.to_owned(), "fix that and seal again".to_owned()),
@@ -262,12 +262,12 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
             }),
         }
     }
-    all.extend(survey.unlooked.iter().map(|unlooked| ImageFinding {
-        row: unlooked.row.name,
-        class: unlooked.row.class,
-        path: unlooked.path.clone(),
+    all.extend(survey.uninspected.iter().map(|uninspected| ImageFinding {
+        row: uninspected.row.name,
+        class: uninspected.row.class,
+        path: uninspected.path.clone(),
         more: 0,
-        what: unlooked.cause.clone(),
+        what: uninspected.cause.clone(),
         next: "Muster cannot check this: fix it, and verify again".to_owned(),
     }));
     let synced = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");

@@ -41,7 +41,7 @@ pub enum SealAction {
 
 /// One path that keeps a row from being met.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Offence {
+pub struct Violation {
     pub row: &'static ImageRow,
     /// The path within the image.
     pub path: PathBuf,
@@ -62,8 +62,8 @@ pub struct Skipped {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Scan {
     /// In the order of the table.
-    pub offences: Vec<Offence>,
-    pub unlooked: Vec<Skipped>,
+    pub violations: Vec<Violation>,
+    pub uninspected: Vec<Skipped>,
 }
 
 /// Secrets to search for, in addition to the table.
@@ -127,16 +127,16 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    fn offend(&mut self, path: PathBuf, act: SealAction) {
+    fn add_violation(&mut self, path: PathBuf, act: SealAction) {
         // Do not report a path inside one that is removed anyway.
-        let covers = |other: &Offence| other.act == SealAction::Remove && path.starts_with(&other.path);
-        if !self.found.offences.iter().any(covers) {
-            self.found.offences.push(Offence { row: self.row, path, act });
+        let covers = |other: &Violation| other.act == SealAction::Remove && path.starts_with(&other.path);
+        if !self.found.violations.iter().any(covers) {
+            self.found.violations.push(Violation { row: self.row, path, act });
         }
     }
 
-    fn unlooked(&mut self, path: &Path, cause: String) {
-        self.found.unlooked.push(Skipped { row: self.row, path: path.to_owned(), cause });
+    fn uninspected(&mut self, path: &Path, cause: String) {
+        self.found.uninspected.push(Skipped { row: self.row, path: path.to_owned(), cause });
     }
 
     /// Returns the value, or records that it could not be read.
@@ -144,7 +144,7 @@ impl Scanner<'_> {
         match outcome {
             Ok(value) => value,
             Err(error) => {
-                self.unlooked(path, format!("{error}: {}", error.source));
+                self.uninspected(path, format!("{error}: {}", error.source));
                 None
             }
         }
@@ -165,7 +165,7 @@ impl Scanner<'_> {
         }
         if !self.wanted.live {
             let cause = "a temporary file system is mounted over it; unmount it and verify again".to_owned();
-            self.unlooked(path, cause);
+            self.uninspected(path, cause);
         }
         true
     }
@@ -183,7 +183,7 @@ impl Scanner<'_> {
             };
             let text = std::str::from_utf8(&bytes).context("it is not UTF-8");
             if let Err(cause) = text.and_then(|text| self.configured.add(text)) {
-                self.unlooked(
+                self.uninspected(
                     file,
                     format!("it is not TOML, so Muster cannot tell where its token is: {cause}"),
                 );
@@ -251,7 +251,7 @@ impl Scanner<'_> {
         if kind == EntryKind::Link && self.row.class != Class::Trace && self.behind(&path) {
             return;
         }
-        self.offend(path, SealAction::Remove);
+        self.add_violation(path, SealAction::Remove);
     }
 
     /// Handles a link to a secret or an identity. A target file is removed first. A target directory may hold
@@ -261,11 +261,11 @@ impl Scanner<'_> {
         let Some(real) = self.note_failure(link, self.tree.real(link)) else { return false };
         match self.kind(&real) {
             Some(EntryKind::File) if self.row.class != Class::K3s && !self.hidden(&real) => {
-                self.offend(real, SealAction::Remove);
+                self.add_violation(real, SealAction::Remove);
                 false
             }
             Some(EntryKind::Directory) if !link.parent().is_some_and(|parent| real.starts_with(parent)) => {
-                self.offend(
+                self.add_violation(
                     link.to_owned(),
                     SealAction::Name("a link to a directory elsewhere: remove both"),
                 );
@@ -347,7 +347,7 @@ impl Scanner<'_> {
             return;
         }
         if depth > DEPTH_LIMIT {
-            self.unlooked(path, format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"));
+            self.uninspected(path, format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"));
             return;
         }
         for entry in self.names(path) {
@@ -356,7 +356,7 @@ impl Scanner<'_> {
                 _ if self.is_kept(&at) => {}
                 EntryKind::Directory => self.no_files(&at, depth + 1),
                 EntryKind::Link => {}
-                EntryKind::File | EntryKind::Other => self.offend(at, SealAction::Remove),
+                EntryKind::File | EntryKind::Other => self.add_violation(at, SealAction::Remove),
             }
         }
     }
@@ -370,19 +370,20 @@ impl Scanner<'_> {
         // Two rows that want different texts in one file would alternate forever, so replace the link with an
         // empty file.
         if self.is_renewed(&real) {
-            return self.offend(path.to_owned(), SealAction::Put(""));
+            return self.add_violation(path.to_owned(), SealAction::Put(""));
         }
         match self.kind(&real) {
             None => return,
             Some(EntryKind::File) => {}
             // A bind mount of a file, or a device in the place of the file.
             Some(_) => {
-                return self.unlooked(&real, "it is not a regular file; put an empty one there".to_owned());
+                return self
+                    .uninspected(&real, "it is not a regular file; put an empty one there".to_owned());
             }
         }
         let Some(bytes) = self.note_failure(&real, self.tree.read(&real, SMALL_FILE_BYTES)) else { return };
         if !matches!(bytes.as_slice(), b"" | b"uninitialized" | b"uninitialized\n") {
-            self.offend(real, SealAction::Put(""));
+            self.add_violation(real, SealAction::Put(""));
         }
     }
 
@@ -422,7 +423,7 @@ impl Scanner<'_> {
             if kind == EntryKind::Link && self.behind(path) {
                 return;
             }
-            self.offend(
+            self.add_violation(
                 path.to_owned(),
                 if kind == EntryKind::Directory { SealAction::Remove } else { SealAction::Put(text) },
             );
@@ -471,7 +472,7 @@ impl Scanner<'_> {
                 continue;
             }
             if depth > DEPTH_LIMIT {
-                self.unlooked(
+                self.uninspected(
                     &directory,
                     format!("it lies more than {DEPTH_LIMIT} directories deep; remove it"),
                 );
@@ -506,14 +507,16 @@ impl Scanner<'_> {
                 secrets::stream_holds(file, secret).map(Some).map_err(|source| TreeError::read(at, source))
             });
             if self.note_failure(at, holds) == Some(true) {
-                return self
-                    .offend(at.to_owned(), SealAction::Name("the secret of --secret-file: remove it"));
+                return self.add_violation(
+                    at.to_owned(),
+                    SealAction::Name("the secret of --secret-file: remove it"),
+                );
             }
         }
         if !in_usr && size <= TOKEN_SEARCH_BYTES {
             let bytes = self.note_failure(at, self.tree.read(at, TOKEN_SEARCH_BYTES));
             if let Some(what) = bytes.as_deref().and_then(secrets::token_in) {
-                self.offend(at.to_owned(), SealAction::Name(what));
+                self.add_violation(at.to_owned(), SealAction::Name(what));
             }
         }
     }

@@ -184,11 +184,11 @@ fn a_seal_that_was_cut_off_is_found_out_and_goes_on_where_it_ended() {
     let whole = used_machine();
     seal(&order(whole.path())).unwrap();
     let wanted = snapshot(whole.path());
-    let count = OpenImage::of(&order(used_machine().path())).unwrap().survey().offences.len();
+    let count = OpenImage::of(&order(used_machine().path())).unwrap().survey().violations.len();
     for cut in 0..count {
         let image = used_machine();
         let opened = OpenImage::of(&order(image.path())).unwrap();
-        for offence in &opened.survey().offences[..cut] {
+        for offence in &opened.survey().violations[..cut] {
             perform(&opened.tree, offence).unwrap();
         }
         assert_ne!(verify(&order(image.path())).unwrap().findings, [], "cut off after {cut} of {count}");
@@ -473,5 +473,5 @@ fn images_stay_when_a_directory_that_is_emptied_links_to_them() {
 
 #[test]
 fn the_document_holds_the_generated_table() {
-    muster_sys::manual::stands("images.md", "seal", &document_table());
+    muster_sys::manual::assert_section("images.md", "seal", &document_table());
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use muster_core::profile::{
-    FORWARDING, IPV6_FORWARDING, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, RowKind, SYSCTL_FILE, Wish,
+    FORWARDING, IPV6_FORWARDING, MODULES_FILE, NETWORK_MANAGER_FILE, ROWS, RowKind, SYSCTL_FILE, SysctlValue,
 };
 use muster_core::types::{Known, Unread, try_known};
 use muster_sys::edge::fs::mounts::Mount;
@@ -90,7 +90,7 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
 /// A sysctl of the running kernel. Keys of a module that is about to be loaded are set after it.
 pub(super) fn sysctl(
     key: &'static str,
-    wish: Wish,
+    wanted_value: SysctlValue,
     facts: &HostFacts,
     wanted: &HostWanted,
 ) -> Option<RowResult> {
@@ -108,15 +108,15 @@ pub(super) fn sysctl(
         }
         Known::Unknown(unread) => return Some(RowResult::unknown(unread)),
     };
-    let after = match wish {
-        Wish::Exactly(wish) if value == wish => {
+    let after = match wanted_value {
+        SysctlValue::Exactly(wanted_value) if value == wanted_value => {
             return Some(match key {
                 FORWARDING | IPV6_FORWARDING => interfaces(key, &value, live, wanted),
                 _ => RowResult::ok(value),
             });
         }
-        Wish::Exactly(wanted) => wanted.to_owned(),
-        Wish::AtLeast(least) => match value.parse::<u64>() {
+        SysctlValue::Exactly(wanted) => wanted.to_owned(),
+        SysctlValue::AtLeast(least) => match value.parse::<u64>() {
             Ok(number) if number >= least => return Some(RowResult::ok(value)),
             Ok(_) => least.to_string(),
             Err(_) => {
@@ -125,7 +125,7 @@ pub(super) fn sysctl(
             }
         },
     };
-    let detail = format!("{key} is {value}, wanted {}", describe_wish(wish));
+    let detail = format!("{key} is {value}, wanted {}", describe_wanted(wanted_value));
     if OUTSIDE_ONLY.contains(&key)
         && let Some(manager) = try_fact!(live.container)
     {
@@ -186,10 +186,10 @@ fn learned_route(live: &LiveFacts) -> Known<String> {
     })
 }
 
-fn describe_wish(wish: Wish) -> String {
-    match wish {
-        Wish::Exactly(value) => value.to_owned(),
-        Wish::AtLeast(least) => format!("{least} or more"),
+fn describe_wanted(wanted_value: SysctlValue) -> String {
+    match wanted_value {
+        SysctlValue::Exactly(value) => value.to_owned(),
+        SysctlValue::AtLeast(least) => format!("{least} or more"),
     }
 }
 
@@ -222,16 +222,16 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
     let mut unread = None;
     let mut overridden = Vec::new();
     for row in ROWS.iter().filter(|row| !wanted.skip.contains(row.name) && wanted.asks(row)) {
-        let RowKind::Sysctl(key, wish) = row.kind else { continue };
+        let RowKind::Sysctl(key, wanted_value) = row.kind else { continue };
         let mine = ours.iter().find(|(path, ..)| *path == key_path(key)).map(|(_, value, _)| value.clone());
-        let value = match (kept_key(key, facts, wanted), wish) {
+        let value = match (kept_key(key, facts, wanted), wanted_value) {
             (Known::Absent, _) => None,
             (Known::Unknown(what), _) => {
                 unread = Some(what);
                 mine
             }
-            (Known::Yes(()), Wish::Exactly(value)) => Some(value.to_owned()),
-            (Known::Yes(()), Wish::AtLeast(least)) => {
+            (Known::Yes(()), SysctlValue::Exactly(value)) => Some(value.to_owned()),
+            (Known::Yes(()), SysctlValue::AtLeast(least)) => {
                 match enough_already(key, least, facts, others, mine.is_some()) {
                     Ok(true) => None,
                     Ok(false) => Some(largest(key, least, others).to_string()),
@@ -243,7 +243,7 @@ pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
             }
         };
         if let Some(value) = value {
-            overridden.extend(later_override(key, wish, others));
+            overridden.extend(later_override(key, wanted_value, others));
             keep.push((key, value));
         }
     }
@@ -323,7 +323,7 @@ fn largest(key: &str, least: u64, others: &[SysctlFile]) -> u64 {
 }
 
 /// A file that is read after ours and sets the key to an insufficient value.
-fn later_override(key: &str, wish: Wish, others: &[SysctlFile]) -> Option<(String, String)> {
+fn later_override(key: &str, wanted_value: SysctlValue, others: &[SysctlFile]) -> Option<(String, String)> {
     let next = || format!("remove the line, or leave this row to others: host.skip = [\"sysctl.{key}\"]");
     if matches!(key, FORWARDING | IPV6_FORWARDING) {
         let (file, line, path) = off_at_boot(key, others)?;
@@ -335,9 +335,9 @@ fn later_override(key: &str, wish: Wish, others: &[SysctlFile]) -> Option<(Strin
     let later: Vec<SysctlFile> =
         others.iter().filter(|file| file.name.as_str() > our_name || file.name.is_empty()).cloned().collect();
     let (path, value, line) = last_set(key, &later)?;
-    let met = match wish {
-        Wish::Exactly(wanted) => value == wanted,
-        Wish::AtLeast(least) => value.parse::<u64>().is_ok_and(|number| number >= least),
+    let met = match wanted_value {
+        SysctlValue::Exactly(wanted) => value == wanted,
+        SysctlValue::AtLeast(least) => value.parse::<u64>().is_ok_and(|number| number >= least),
     };
     (!met).then(|| {
         (format!("line {line} of {path} sets {key} to {value} at boot, after {SYSCTL_FILE}"), next())

@@ -44,7 +44,7 @@ pub enum BoltError {
 }
 
 /// A callback that receives each key and value in turn.
-pub type Each<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), BoltError>;
+pub type EntryVisitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Result<(), BoltError>;
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     Some(u16::from_le_bytes(bytes.get(at..at + 2)?.try_into().ok()?))
@@ -229,7 +229,7 @@ impl Bolt {
     }
 
     /// Calls a function for every key of a bucket with its value, in order.
-    pub fn each(&self, bucket: &BoltBucket, each: Each<'_>) -> Result<(), BoltError> {
+    pub fn each(&self, bucket: &BoltBucket, each: EntryVisitor<'_>) -> Result<(), BoltError> {
         self.walk(self.root_page(&bucket.root)?, &mut |(_, key, value)| each(key, value))
     }
 

@@ -18,7 +18,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use muster_core::identity::BackupKey;
 use muster_sys::edge::clock;
 use muster_sys::edge::http::challenge::{self, Challenges};
-use muster_sys::edge::http::serve::{Body, Handler, now, response};
+use muster_sys::edge::http::serve::{Body, Handler, respond_now, response};
 use muster_sys::edge::http::{Credentials, Http, HttpRequest};
 
 use super::BackupDir;
@@ -26,7 +26,7 @@ use super::BackupDir;
 /// The URL path of the backups.
 pub const PATH: &str = "/backups/";
 /// Longest transfer, whatever its size.
-pub const AT_MOST: Duration = Duration::from_secs(1_800);
+pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
 /// The most bytes per second, because etcd uses the same disk.
@@ -39,7 +39,7 @@ fn signed_text(challenge: &str, id: &str) -> String {
 /// Serves the backups of this directory. Without a key it serves none.
 pub fn answers(backup_dir: BackupDir, key: Option<BackupKey>) -> Handler {
     let challenges = Challenges::default();
-    Arc::new(move |request| now(answer(request, &backup_dir, key.as_ref(), &challenges)))
+    Arc::new(move |request| respond_now(answer(request, &backup_dir, key.as_ref(), &challenges)))
 }
 
 fn answer<T>(
@@ -122,7 +122,7 @@ pub async fn fetch(
         Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
     };
     let credentials = Credentials::Proof(&proof);
-    let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, AT_MOST, 4_096) };
+    let ask = HttpRequest { credentials, ..HttpRequest::anonymous(&url, CONNECTION_TIMEOUT, 4_096) };
     let answer = http.stream(&ask, None, &mut write).await?;
     anyhow::ensure!(answer.status == 200, "{url} answers {}: {}", answer.status, answer.excerpt());
     Ok(to.sync_all()?)
@@ -148,7 +148,7 @@ mod tests {
         backup(&scratch.path().join("one"), &said, token, 300_000);
         backup_dir.put(&said.id, &scratch.path().join("one")).unwrap();
         let answers = answers(backup_dir, Some(key(token)));
-        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST);
+        let served = HttpServer::start(([127, 0, 0, 1], 0).into(), answers, CONNECTION_TIMEOUT);
         let at = served.address().await;
         let http = Http::new();
         let file = |name: &str| other.path().join(name);

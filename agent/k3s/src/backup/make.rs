@@ -15,7 +15,7 @@ use muster_core::config::revisions::{Failure, Stage};
 use muster_core::config::{DatastoreSettings, Settings};
 use muster_core::founding::Certificate;
 use muster_core::identity::BackupKey;
-use muster_core::identity::successor::ages;
+use muster_core::identity::successor::token_history;
 use muster_core::k3s::K3sRole;
 use muster_core::status::Status;
 use muster_core::types::{ClusterId, Known, Secret, try_yes};
@@ -71,7 +71,7 @@ impl BackupMaker {
         let secrets = of_k3s
             .chain([worker, token.clone()])
             .chain(settings.previous_token.clone())
-            .chain(ages(&token))
+            .chain(token_history(&token))
             .collect();
         Some(Self {
             backup_dir: BackupDir::new(&settings.state_dir),

@@ -53,7 +53,7 @@ pub enum ClaimResult {
     /// Another machine has restored it, or is about to.
     By(Restorer),
     /// The store ignores conditional writes, so the result is unknown.
-    Untold,
+    Unknown,
 }
 
 /// The descriptions that were read before, by key and size; `None` for a damaged one. A backup never changes.
@@ -358,7 +358,7 @@ impl Store {
             };
         }
         if put != PutResult::Unmet {
-            return Ok(ClaimResult::Untold);
+            return Ok(ClaimResult::Unknown);
         }
         let Some((other, tag)) = found else {
             return Err(failed("another machine wrote its mark at the same moment"));
@@ -369,7 +369,7 @@ impl Store {
         Ok(match self.bucket.put(&key, &text, WriteIf::Same(&tag)).await? {
             PutResult::Done => ClaimResult::Ours,
             PutResult::Unmet => ClaimResult::By(other),
-            PutResult::Unconditional => ClaimResult::Untold,
+            PutResult::Unconditional => ClaimResult::Unknown,
         })
     }
 
@@ -396,7 +396,7 @@ impl Store {
             PutResult::Unmet => Err(failed("its mark has changed")),
             // Without this condition, no machine takes the mark over unless an operator commands it.
             PutResult::Unconditional => {
-                self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Untold)
+                self.claim_for_operator(cluster, &sealed).await.map(|()| ClaimResult::Unknown)
             }
         }
     }

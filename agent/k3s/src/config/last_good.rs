@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use muster_core::config::k3s_flags::is_for_operators;
 use muster_core::decide::change::last_good::{self, WrittenFlags};
-use muster_core::decide::change::{SettingsSeen, SettingsVerdict, Untried};
+use muster_core::decide::change::{SettingsSeen, SettingsVerdict, UntestedSettings};
 use muster_core::types::{Unread, chain};
 use muster_sys::edge::fs;
 use muster_sys::edge::fs::state::StateFile;
@@ -139,7 +139,7 @@ impl LastGood {
         Started::is_current(&self.paths) == Some(true)
     }
 
-    pub fn untried(&self) -> Option<Untried> {
+    pub fn untried(&self) -> Option<UntestedSettings> {
         self.written.untried(self.good().as_ref(), || self.runs_written())
     }
 

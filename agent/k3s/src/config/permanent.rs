@@ -11,7 +11,7 @@ use muster_config::{DATABASE_FLAG, PermanentFlags, items};
 use muster_core::config::discovery::Cidr;
 use muster_core::config::k3s_flags::is_kept_for_life;
 use muster_core::k3s::K3sRole;
-use muster_core::k3s::trouble::StartHazard;
+use muster_core::k3s::fault::StartHazard;
 use muster_core::types::CaHash;
 use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};

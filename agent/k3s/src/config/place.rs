@@ -10,7 +10,7 @@ use super::own;
 use super::render::WantedFile;
 
 /// Whether a file is known to have the wanted content and mode.
-fn stands(file: &WantedFile) -> bool {
+fn is_in_place(file: &WantedFile) -> bool {
     let content = fs::known_text(&file.path).map(Secret::new);
     let mode = fs::known_entry(&file.path).map(|metadata| metadata.mode() & 0o7777);
     content == Known::Yes(file.content.clone()) && mode == Known::Yes(file.mode)
@@ -26,7 +26,7 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     let mut written = Vec::new();
     for file in files {
         let directory = fs::directory_of(&file.path);
-        let mut changed = !stands(file);
+        let mut changed = !is_in_place(file);
         if changed {
             // k3s's configuration shares its directory with the kubeconfig, which a group may read.
             let is_shared = file.mode & 0o004 != 0 || directory.ends_with("etc/rancher/k3s");

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use muster_config::files::yaml;
 use muster_core::k3s::facts::ForeignKind;
-use muster_core::k3s::trouble::Trouble;
+use muster_core::k3s::fault::K3sFault;
 use muster_core::types::{Known, Rule, Unread, Why, try_known, try_yes};
 use muster_sys::edge::fs;
 
@@ -43,7 +43,7 @@ pub fn reasons(paths: &Paths) -> Vec<Why> {
     let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
     let next = "correct that file. Until then k3s keeps the settings that it has";
     let kept = kept.map(|unread| Why::new(Rule::K3sFileUnreadable, unread.to_string(), next));
-    faults.into_iter().map(|fault| Trouble::Unreadable(fault).why()).chain(kept).collect()
+    faults.into_iter().map(|fault| K3sFault::Unreadable(fault).why()).chain(kept).collect()
 }
 
 fn unknown(path: &Path, cause: impl ToString) -> Known<()> {

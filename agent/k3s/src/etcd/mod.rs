@@ -176,7 +176,7 @@ impl<'a> EtcdReader<'a> {
     /// A `sink` gets a snapshot as it arrives.
     async fn send_within(
         &self,
-        deadline: Duration,
+        timeout: Duration,
         path: &str,
         body: &Value,
         mut sink: Option<BodySink<'_>>,
@@ -184,7 +184,7 @@ impl<'a> EtcdReader<'a> {
         let mut failed = anyhow!("no address of etcd is known");
         for at in &self.at {
             let (url, body) = (format!("https://{at}/{path}"), body.to_string().into_bytes());
-            let ask = self.tls.request(&url, deadline, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
+            let ask = self.tls.request(&url, timeout, if sink.is_some() { 64 * 1024 } else { 1024 * 1024 });
             let answer = match &mut sink {
                 Some(sink) => self.http.stream(&ask, Some(body), &mut **sink).await,
                 None => self.http.write(WriteMode::Create, &ask, body).await,

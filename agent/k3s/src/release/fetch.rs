@@ -31,7 +31,7 @@ use crate::upgrade::kept;
 /// How long a binary may take to print its version.
 const VERSION: Duration = Duration::from_secs(20);
 /// How long a verified binary waits for a source's checksum file.
-const SOURCE_PATIENCE: Duration = Duration::from_secs(5);
+const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most bytes of a checksum file.
 const SUMS_BYTES: usize = 1024 * 1024;
 
@@ -236,8 +236,8 @@ async fn attempt(
 ) -> Result<Installed, AttemptError> {
     let candidate = candidate(source, super::is_directory(source), wanted.settings, wanted.arch)
         .map_err(AttemptError::Source)?;
-    let patience = if in_place.is_some() { SOURCE_PATIENCE } else { Duration::MAX };
-    let answer = tokio::time::timeout(patience, wanted_sum(&candidate)).await;
+    let checksum_timeout = if in_place.is_some() { CHECKSUM_TIMEOUT } else { Duration::MAX };
+    let answer = tokio::time::timeout(checksum_timeout, wanted_sum(&candidate)).await;
     let sha256 = answer.map_err(|_| unreadable(&candidate.sums.to_string(), "it does not answer"))??;
     if let Some(installed) = in_place.filter(|installed| *installed.sha256() == sha256) {
         return Ok(installed.clone());

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::transfer::{AttemptError, BINARY_BYTES, Progress, STALL_TIMEOUT, unreadable, write_error};
-use crate::backup::exchange::AT_MOST;
+use crate::backup::exchange::CONNECTION_TIMEOUT;
 
 pub(super) const PATH: &str = "/k3s/";
 /// The name of this source in messages.
@@ -109,7 +109,7 @@ async fn download(
     let mut received = progress.subscribe();
     let stall = async { while timeout(STALL_TIMEOUT, received.changed()).await.is_ok() {} };
 
-    let request = HttpRequest::anonymous(&place, AT_MOST, 4_096);
+    let request = HttpRequest::anonymous(&place, CONNECTION_TIMEOUT, 4_096);
     let answer = tokio::select! {
         answer = http.stream(&request, None, &mut write) => answer.map_err(|error| unreadable(&server.to_string(), error))?,
         () = stall => return Err(unreadable(&place, "the server has stopped sending")),

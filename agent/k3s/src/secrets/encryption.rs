@@ -94,8 +94,8 @@ pub async fn of_server(
 ) -> anyhow::Result<ServerFlags> {
     let (url, trust) = (format!("{base}/v1-k3s/config"), Trust::Only(ca.pinned()));
     let credentials = Credentials::Password { user: "node", password: agent_password };
-    let deadline = crate::supervisor::DEADLINE;
-    let request = HttpRequest { url: &url, trust: &trust, credentials, deadline, most_bytes: 1 << 20 };
+    let timeout = crate::supervisor::TIMEOUT;
+    let request = HttpRequest { url: &url, trust: &trust, credentials, timeout, most_bytes: 1 << 20 };
     let failed = format!("cannot ask {base} for the cluster's flags");
     let answer = http.get(&request).await.with_context(|| failed.clone())?;
     ensure!(answer.status == 200, "{failed}: it answers {}: {}", answer.status, answer.excerpt());
@@ -171,7 +171,7 @@ impl EncryptionApi<'_> {
         let url = format!("{}/v1-k3s/{path}", server_url(self.loopback));
         let credentials = Credentials::Password { user: "server", password: self.password };
         let request =
-            HttpRequest { url: &url, trust: &trust, credentials, deadline: TIMEOUT, most_bytes: 1 << 20 };
+            HttpRequest { url: &url, trust: &trust, credentials, timeout: TIMEOUT, most_bytes: 1 << 20 };
         let answer = match body {
             Some(body) => {
                 self.http.write(WriteMode::Replace, &request, body.to_string().into_bytes()).await?

@@ -5,7 +5,7 @@
 //! come before general ones, because k3s wraps one message in another and the first row that matches a line
 //! wins.
 
-use muster_core::k3s::trouble::logged;
+use muster_core::k3s::fault::logged;
 use muster_core::types::{Rule, Why, shorten};
 use muster_kube::quotes::unquote;
 

@@ -17,13 +17,13 @@ fn path(paths: &Paths) -> PathBuf {
 }
 
 /// Whether the permit was given in this boot and not taken back.
-pub fn stands(paths: &Paths) -> bool {
+pub fn is_granted(paths: &Paths) -> bool {
     fs::known_there(&path(paths)).assume_absent("the gate then refuses").is_some()
 }
 
 /// Gives the permit, or takes it back. The file is written only when that changes.
 pub fn give(paths: &Paths, right: bool) -> Result<(), FsError> {
-    if right == stands(paths) {
+    if right == is_granted(paths) {
         return Ok(());
     }
     if !right {

@@ -20,7 +20,7 @@ const RESULTS: &str = "var/lib/cni/results";
 /// The addresses that k3s's own network has given out, one file for each.
 pub(super) const RESERVATIONS: &str = "var/lib/cni/networks/cbr0";
 const HOST_PROGRAMS: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const PLUGIN_BOUNDS: Bounds = Bounds { deadline: Duration::from_secs(20), most_bytes: 64 << 10 };
+const PLUGIN_BOUNDS: Bounds = Bounds { timeout: Duration::from_secs(20), most_bytes: 64 << 10 };
 
 /// One interface of one container.
 #[derive(Default, Deserialize)]
@@ -132,7 +132,7 @@ impl Plugins {
         ];
 
         let answer = exec::bounded("sh", &arguments, &environment, PLUGIN_BOUNDS).await;
-        if matches!(answer, Err(BoundedError::Deadline(_))) {
+        if matches!(answer, Err(BoundedError::Timeout(_))) {
             self.silent.insert(name.to_owned());
         }
         answer.map(drop).with_context(|| format!("the network plug-in {name} has failed"))

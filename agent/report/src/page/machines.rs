@@ -21,23 +21,23 @@ const EXCEPTIONS: usize = 30;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MachineState {
     Silent,
-    Unwell,
+    Unhealthy,
     Unknown,
-    Coming,
-    Well,
+    Starting,
+    Healthy,
 }
 
 impl MachineState {
-    const ALL: [Self; 5] = [Self::Silent, Self::Unwell, Self::Unknown, Self::Coming, Self::Well];
+    const ALL: [Self; 5] = [Self::Silent, Self::Unhealthy, Self::Unknown, Self::Starting, Self::Healthy];
 
     /// The state's class in the style sheet, its sign, and the sign's meaning.
     fn shown(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Silent => ("silent", "×", "silent"),
-            Self::Unwell => ("unwell", "!", "not healthy"),
+            Self::Unhealthy => ("unwell", "!", "not healthy"),
             Self::Unknown => ("unknown", "?", "not known"),
-            Self::Coming => ("coming", "…", "on the way"),
-            Self::Well => ("well", "✓", "healthy"),
+            Self::Starting => ("coming", "…", "on the way"),
+            Self::Healthy => ("well", "✓", "healthy"),
         }
     }
 }
@@ -65,14 +65,14 @@ impl MachineRow<'_> {
 fn describe(phase: Phase, ready: Option<bool>, why: &str) -> (MachineState, String) {
     let because = if why.is_empty() { String::new() } else { format!(": {why}") };
     match (phase, ready) {
-        (Phase::Serving, Some(true)) => (MachineState::Well, "serving".to_owned()),
-        (Phase::Serving, Some(false)) => (MachineState::Unwell, "not Ready".to_owned()),
+        (Phase::Serving, Some(true)) => (MachineState::Healthy, "serving".to_owned()),
+        (Phase::Serving, Some(false)) => (MachineState::Unhealthy, "not Ready".to_owned()),
         (Phase::Serving, None) => {
             (MachineState::Unknown, "serving; whether it is Ready is not known".to_owned())
         }
-        (Phase::Degraded | Phase::Parked, _) => (MachineState::Unwell, format!("{phase}{because}")),
+        (Phase::Degraded | Phase::Parked, _) => (MachineState::Unhealthy, format!("{phase}{because}")),
         (Phase::Unknown, _) => (MachineState::Unknown, "state not known".to_owned()),
-        _ => (MachineState::Coming, format!("{phase}{because}")),
+        _ => (MachineState::Starting, format!("{phase}{because}")),
     }
 }
 
@@ -170,7 +170,7 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
                 @let is_server = machine.peer.role == Role::Server;
                 i class={ (class) @if is_server { " server" } }
                     title={ (name(&machine.peer.name)) ": " (machine.role()) ", " (name(&machine.state)) } {
-                    @if machine.mark != MachineState::Well { (sign) } @else if is_server { "S" }
+                    @if machine.mark != MachineState::Healthy { (sign) } @else if is_server { "S" }
                 }
             }
         }
@@ -194,7 +194,7 @@ fn legend(machines: &[MachineRow<'_>]) -> Markup {
                 @let (class, sign, word) = mark.shown();
                 @if count > 0 {
                     li {
-                        i class=(class) aria-hidden="true" { @if mark != MachineState::Well { (sign) } }
+                        i class=(class) aria-hidden="true" { @if mark != MachineState::Healthy { (sign) } }
                         (count) " " (word)
                     }
                 }
@@ -204,7 +204,8 @@ fn legend(machines: &[MachineRow<'_>]) -> Markup {
 }
 
 fn exceptions(machines: &[MachineRow<'_>]) -> Markup {
-    let mut others: Vec<_> = machines.iter().filter(|machine| machine.mark != MachineState::Well).collect();
+    let mut others: Vec<_> =
+        machines.iter().filter(|machine| machine.mark != MachineState::Healthy).collect();
     others.sort_by_key(|machine| machine.mark);
     html! {
         @if !others.is_empty() { h3 { "Exceptions" } }

@@ -68,7 +68,7 @@ fn collect<'a>(command: &'a Command, path: &str, into: &mut Vec<(String, &'a Com
 #[test]
 fn the_page_of_commands_is_what_the_program_takes() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    muster_sys::manual::stands("commands.md", "commands", &generated());
+    muster_sys::manual::assert_section("commands.md", "commands", &generated());
     let path = root.join("tests/commands.txt");
     if std::env::var_os("MUSTER_BLESS").is_some() {
         fs::write_volatile(&path, grammar().as_bytes(), 0o644).unwrap();

@@ -3,7 +3,7 @@
 use anyhow::Context;
 use muster_client::cli::context::Invocation;
 use muster_client::cli::{DONE, FAILED, print_json, runtime};
-use muster_core::backup::{Lack, Outcome, StoreCheck};
+use muster_core::backup::{MissingAbility, Outcome, StoreCheck};
 use muster_core::config::{Settings, StoreSettings};
 use muster_core::types::columns;
 
@@ -36,7 +36,7 @@ fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
     println!("{}", columns(&rows.collect::<Vec<_>>()));
 
     let lacks = check.lacks(wanted);
-    for Lack { ability, cause, advice, .. } in &lacks {
+    for MissingAbility { ability, cause, advice, .. } in &lacks {
         paragraph!(
             "Muster cannot {}, so {}. The cause: {cause}. To fix it, {advice}.",
             ability.words(),

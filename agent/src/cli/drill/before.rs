@@ -2,7 +2,7 @@
 
 use muster_client::cli::status::cluster::ClusterHealth;
 use muster_core::decide::admission::requirements::{DrillHealth, DrillOutage};
-use muster_core::decide::heal::Off;
+use muster_core::decide::heal::DrillTarget;
 use muster_core::order::check::own::{address_drill, drill_place};
 use muster_core::status::Status;
 use muster_core::status::findings::FixedBy;
@@ -11,7 +11,7 @@ use super::{Drill, DrillCommand};
 use crate::drill::shortfall;
 
 /// Why the cluster is not healthy enough for a drill.
-pub(super) fn hindered(looked: &ClusterHealth) -> Option<String> {
+pub(super) fn find_health_blocker(looked: &ClusterHealth) -> Option<String> {
     let problems = looked.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
         is_agent_silent: looked.old,
@@ -72,8 +72,8 @@ impl Drill<'_> {
             return address_drill(status, self.settings.api_addresses.first());
         }
         let (off, seconds) = match *command {
-            DrillCommand::Server { seconds, .. } => (Off::K3s, seconds),
-            DrillCommand::Quorum { seconds, .. } => (Off::Quorum, seconds),
+            DrillCommand::Server { seconds, .. } => (DrillTarget::K3s, seconds),
+            DrillCommand::Quorum { seconds, .. } => (DrillTarget::Quorum, seconds),
             _ => return None,
         };
         let (wanted_servers, grace) = (status.wanted.servers, self.settings.healing.grace);

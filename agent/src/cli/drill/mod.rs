@@ -12,7 +12,7 @@ use muster_client::cli::status::cluster::check_cluster;
 use muster_client::cli::{DONE, FAILED, print_json, runtime};
 use muster_core::config::Settings;
 use muster_core::decide::admission::Operation;
-use muster_core::decide::heal::{Hold, Off};
+use muster_core::decide::heal::{DrillTarget, Hold};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::order::check::admit_by_status;
@@ -24,9 +24,9 @@ use muster_k3s::Paths;
 use muster_sys::edge::{clock, exec, fs, systemd};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::before::hindered;
+use self::before::find_health_blocker;
 use super::backup;
-use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillRecord, Gathering, shortfall};
+use crate::drill::{ClientReport, DrillClient, DrillOutcome, DrillParticipants, DrillRecord, shortfall};
 use crate::engine::requests;
 
 /// How long the agent may take to stop k3s.
@@ -128,7 +128,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
     for line in drill.notice(&command, &looked.status) {
         drill.say(line);
     }
-    let refused = hindered(&looked).or_else(|| drill.unfit(&command, &looked.status));
+    let refused = find_health_blocker(&looked).or_else(|| drill.unfit(&command, &looked.status));
     if let Some(cause) = refused {
         return drill.refuse(Blocker::new(Cause::Machine, cause));
     }
@@ -246,7 +246,7 @@ impl Drill<'_> {
         }
         // From here on no other drill can start, but one may just have ended.
         let looked = check_cluster(self.ctx).await?;
-        if let Some(cause) = hindered(&looked) {
+        if let Some(cause) = find_health_blocker(&looked) {
             client.end().await;
             return self.refuse(Blocker::new(Cause::Machine, cause));
         }
@@ -278,7 +278,7 @@ impl Drill<'_> {
         if endpoints.is_empty() { own.into_iter().collect() } else { endpoints }
     }
 
-    fn hold(&self, off: Off, lasts: Duration) -> anyhow::Result<Hold> {
+    fn hold(&self, off: DrillTarget, lasts: Duration) -> anyhow::Result<Hold> {
         let hold = Hold::begin(off, clock::now(), lasts);
         requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
@@ -293,15 +293,15 @@ impl Drill<'_> {
     ) -> anyhow::Result<bool> {
         ensure!(!stop.within(BASELINE_PERIOD).await, "it was ended before anything stopped");
         let passed = match command {
-            DrillCommand::Server { seconds, .. } => self.pause(Off::K3s, *seconds, stop).await?,
+            DrillCommand::Server { seconds, .. } => self.pause(DrillTarget::K3s, *seconds, stop).await?,
             DrillCommand::Quorum { seconds, .. } => {
                 tokio::time::sleep(READ_BY_ALL).await;
-                self.pause(Off::Quorum, *seconds, stop).await?
+                self.pause(DrillTarget::Quorum, *seconds, stop).await?
             }
             DrillCommand::Balancer { .. } => self.let_go(before, stop).await?,
             DrillCommand::Last => true,
         };
-        let after = self.well(stop).await?;
+        let after = self.await_health(stop).await?;
         let names = |status: &Status| status.k3s.voters.keys().cloned().collect::<BTreeSet<_>>();
         let cluster = |status: &Status| status.certificate.as_ref().map(|one| one.cluster_id.clone());
         ensure!(
@@ -314,14 +314,14 @@ impl Drill<'_> {
     }
 
     /// Stops k3s for the given time.
-    async fn pause(&mut self, off: Off, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
+    async fn pause(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let alarm = Alarm::set(seconds).await;
         let went = self.paused(off, seconds, stop).await;
         alarm.end().await;
         went
     }
 
-    async fn paused(&mut self, off: Off, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
+    async fn paused(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let hold = self.hold(off, Duration::from_secs(seconds))?;
         let path = requests::path::<Hold>(&self.settings.run_dir);
         let read_state =
@@ -357,7 +357,7 @@ impl Drill<'_> {
 
     /// Releases the floating address, so that another server takes it.
     async fn let_go(&mut self, before: &Status, stop: &mut Stop) -> anyhow::Result<bool> {
-        self.hold(Off::Address, FAILOVER_TIMEOUT)?;
+        self.hold(DrillTarget::Address, FAILOVER_TIMEOUT)?;
         let mut successor = None;
         let read_state = async || {
             let holder = self.ctx.status()?.floating_address.and_then(|floating| floating.holder);
@@ -377,13 +377,13 @@ impl Drill<'_> {
     }
 
     /// Waits until the cluster is healthy again.
-    async fn well(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
+    async fn await_health(&mut self, stop: &mut Stop) -> anyhow::Result<Status> {
         let began = clock::now();
         self.say("Waiting until the cluster is healthy again.");
 
         let read_state = async || {
             let looked = check_cluster(self.ctx).await?;
-            Ok(match hindered(&looked) {
+            Ok(match find_health_blocker(&looked) {
                 None if looked.status.phase == Phase::Serving => State::Done,
                 cause => State::Waiting(Blocker::new(Cause::Machine, cause.unwrap_or_default())),
             })
@@ -414,7 +414,7 @@ impl Drill<'_> {
         client.join(name, needed).await?;
         loop {
             let seen = client.read_lease().await?;
-            let found = seen.as_ref().and_then(|seen| Gathering::read(seen.holder.as_deref()?));
+            let found = seen.as_ref().and_then(|seen| DrillParticipants::read(seen.holder.as_deref()?));
             let found = found.filter(|found| found.nodes.contains(name));
             let mut joined = found.context("another drill has taken the place of this one")?;
             if joined.begins {

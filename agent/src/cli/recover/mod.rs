@@ -22,7 +22,7 @@ use muster_client::cli::{DONE, FAILED, record, runtime, status};
 use muster_config::Flags;
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::quorum::majority;
-use muster_core::decide::recover::{FoldRequest, Outlook, RecoverRequest};
+use muster_core::decide::recover::{FoldRequest, RecoverRequest, RecoveryPreview};
 use muster_core::gossip::Role;
 use muster_core::k3s::K3sRole;
 use muster_core::ledger::{Data, Record};
@@ -171,8 +171,8 @@ fn command(own: &str, args: &RecoverArgs) -> String {
 }
 
 /// Describes the data that would be lost and the steps that would be taken.
-fn explain(outlook: &Outlook, voters: usize, destroyed: &BTreeSet<String>) {
-    let Outlook { silent, living, .. } = outlook;
+fn explain(outlook: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String>) {
+    let RecoveryPreview { silent, living, .. } = outlook;
     for (name, (was, now)) in &outlook.moved {
         paragraph!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
     }

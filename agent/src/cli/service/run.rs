@@ -76,7 +76,7 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
 }
 
 /// Runs the agent. The world that it creates stays in `made` when this ends.
-async fn serve(flags: &Flags, made: &mut Option<engine::Real>) -> anyhow::Result<Ending> {
+async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::Result<Ending> {
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
     let watch = ConfigWatcher::of(&K3sOnDisk, Path::new("/"), Env::of_process(), flags, &loaded);

@@ -201,10 +201,10 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     if successor::is_full(&new) {
         eprintln!(
             "A token opens only backups from the last {} changes. If you archive backups for longer, archive this token with them.",
-            successor::ages(&new).len().saturating_sub(3)
+            successor::token_history(&new).len().saturating_sub(3)
         );
     }
-    let has_passwords = successor::password_sources(&new).first() == Some(&successor::own(&new));
+    let has_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
     if args.passwords && !has_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");
     }

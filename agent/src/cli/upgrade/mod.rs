@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn an_upgrade_is_not_done_while_a_machine_may_still_go_back() {
         let mut status = cluster();
-        (status.k3s.version, status.k3s.unwell) = (NEW.to_owned(), true);
+        (status.k3s.version, status.k3s.unhealthy) = (NEW.to_owned(), true);
         status.peers.iter_mut().for_each(|peer| peer.k3s_version = Some(NEW.to_owned()));
         assert!(table(&status, None).contains("checks that k3s works"));
         assert!(!is_done(&status));

@@ -24,10 +24,10 @@ use super::census::inspect_node;
 use super::leadership;
 use super::name_request::NameRequest;
 use super::survey::Surveyor;
-use crate::engine::Real;
+use crate::engine::RealWorld;
 use crate::engine::k3s::member;
 
-impl Real {
+impl RealWorld {
     pub(crate) async fn answers(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts {
         let mut facts = GuardFacts::new(seen);
         for question in questions {
@@ -170,7 +170,7 @@ impl Real {
     }
 }
 
-impl ClusterOps for Real {
+impl ClusterOps for RealWorld {
     async fn node(&mut self, name: &str) -> Known<NodeSeen> {
         let client = self.kube_client();
         let api = try_yes!(client.kube().or_else(|| Known::unknown(format!("node {name}"), UNCERTIFIED)));
@@ -191,7 +191,7 @@ impl ClusterOps for Real {
                 return Outcome::Begun;
             }
             leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
-            self.drivers.step_aside().await;
+            self.drivers.prepare_for_k3s_stop().await;
         }
         if member.seen.datastore == Datastore::Database {
             let Some(node) = node else {
@@ -223,7 +223,7 @@ impl ClusterOps for Real {
         }
         if node.name == self.node.name {
             leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
-            self.drivers.step_aside().await;
+            self.drivers.prepare_for_k3s_stop().await;
         }
         let result = match self.kube_client().kube().required(UNCERTIFIED) {
             Ok(api) => api.delete_node(&node.name, &node.uid).await.map_err(Into::into),

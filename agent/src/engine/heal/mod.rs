@@ -23,9 +23,9 @@ use muster_k3s::facts::K3sFacts;
 use muster_k3s::loopback;
 
 use self::survey::Surveyor;
-use super::Real;
+use super::RealWorld;
 
-impl Real {
+impl RealWorld {
     pub(super) fn surveyor(&self) -> Surveyor {
         Surveyor {
             http: std::sync::Arc::clone(&self.http),
@@ -49,7 +49,7 @@ impl Real {
     ) -> HealReadings {
         self.k3s.check_certificates(now);
         let etcd = self.read_etcd_log(now, record, k3s, peers).await;
-        let senders = self.peers.gossip.speakers();
+        let senders = self.peers.gossip.recent_senders();
         let facts = self.k3s.facts();
         HealReadings {
             node: self.k3s.node().map(|node| OwnNode {

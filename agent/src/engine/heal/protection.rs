@@ -2,9 +2,9 @@
 
 use muster_core::decide::heal::Remedy;
 
-use crate::engine::Real;
+use crate::engine::RealWorld;
 
-impl Real {
+impl RealWorld {
     /// Without the policy, a machine would be drained for an order that it ignores. And any agent could have written
     /// the silence, the instance or the address by which a Node is judged gone.
     pub(in crate::engine) async fn check_protection(&self, remedy: &Remedy) -> anyhow::Result<()> {

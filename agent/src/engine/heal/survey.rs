@@ -193,12 +193,12 @@ impl Survey {
         surveyor: Surveyor,
         node: &NodeSeen,
         purpose: DrainFor,
-        at_most: Duration,
+        timeout: Duration,
     ) -> bool {
         let (wake, one) = (Arc::clone(&surveyor.wake), node.clone());
         let kept = if purpose == DrainFor::Leave { self.kept.clone() } else { Vec::new() };
         let begun =
-            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, &kept, at_most).await });
+            self.drain.begin(&wake, async move { surveyor.drain(&one, purpose, &kept, timeout).await });
         if begun {
             (self.drains.draining, self.drains.drained) = (Some(node.name.clone()), None);
         }
@@ -331,15 +331,15 @@ impl Surveyor {
     }
 
     /// Evicts a machine's pods.
-    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, kept: &[String], at_most: Duration) -> Drained {
+    async fn drain(&self, node: &NodeSeen, purpose: DrainFor, kept: &[String], timeout: Duration) -> Drained {
         let leaves = purpose == DrainFor::Leave;
         let gives_way = purpose == DrainFor::Reboot { forced: false };
         let drained = async {
             let api = self.kube().required("there is no admin certificate")?;
             anyhow::Ok(if gives_way {
-                api.drain_unless_lost(&node.name, &node.uid, at_most).await?
+                api.drain_unless_lost(&node.name, &node.uid, timeout).await?
             } else {
-                api.drain(&node.name, &node.uid, leaves, kept, at_most).await?
+                api.drain(&node.name, &node.uid, leaves, kept, timeout).await?
             })
         };
         let drained = drained.await.map_err(|error| format!("{error:#}"));
@@ -540,7 +540,7 @@ impl Surveyor {
     }
 
     async fn probe(&self, url: &str, trust: &Trust, credentials: Credentials<'_>) -> Reach {
-        let request = HttpRequest { url, trust, credentials, deadline: PROBE_TIMEOUT, most_bytes: 64 * 1024 };
+        let request = HttpRequest { url, trust, credentials, timeout: PROBE_TIMEOUT, most_bytes: 64 * 1024 };
         match self.http.get(&request).await {
             Ok(_) => Reach::Answers,
             Err(error) if error.shows_life() && !matches!(trust, Trust::Anyone) => Reach::Answers,

@@ -141,7 +141,7 @@ impl Host {
     }
 
     /// Why a running k3s must not be restarted into this release yet.
-    pub(super) fn unfit_for(&self, release: &str) -> Option<String> {
+    pub(super) fn find_host_blocker(&self, release: &str) -> Option<String> {
         if !self.seen(Some(release)).prepared {
             return Some(format!("waits until this host has been checked for {release}"));
         }
@@ -299,7 +299,7 @@ fn warn<'a>(warnings: impl IntoIterator<Item = &'a Why>) {
 #[cfg(test)]
 mod tests {
     use muster_host::Measured;
-    use muster_sys::edge::clock::Discipline;
+    use muster_sys::edge::clock::ClockSync;
 
     use super::*;
 
@@ -315,7 +315,7 @@ mod tests {
             paths: vec![],
             certificates: Known::Absent,
         };
-        let clock = |offset_micros| Known::Yes(Discipline { synchronised: true, offset_micros });
+        let clock = |offset_micros| Known::Yes(ClockSync { synchronised: true, offset_micros });
         let mut host = Host::new(watch::channel(Arc::default()).1, &Arc::default());
         host.examined = Some(examined);
         let mut with_clock = |reading| {

@@ -11,7 +11,7 @@ use muster_core::gossip::{PeerView, Role};
 use muster_core::ledger::Data;
 use muster_core::types::{Instant, Known, Why};
 use muster_host::{Examined, HostWanted, OpenPorts, ProbeTarget};
-use muster_sys::edge::clock::{self, Discipline};
+use muster_sys::edge::clock::{self, ClockSync};
 use muster_sys::ledger;
 use tokio::sync::watch;
 
@@ -132,7 +132,7 @@ impl ClockSensor {
 }
 
 impl Sensor for ClockSensor {
-    type Reading = Option<Known<Discipline>>;
+    type Reading = Option<Known<ClockSync>>;
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let seen = muster_host::clock().await;
@@ -173,9 +173,9 @@ impl DiskSensor {
     }
 
     fn is_due(&self, now: Instant) -> bool {
-        let is_cured = self.is_short(&self.examined.disk_free_mib)
+        let is_fixed = self.is_short(&self.examined.disk_free_mib)
             && !self.is_short(&muster_host::disk_free(&self.data_dir));
-        is_cured || now - self.checked >= DISK_INTERVAL
+        is_fixed || now - self.checked >= DISK_INTERVAL
     }
 
     fn check(mut self) -> Examined {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use muster_core::config::{BinarySource, K3sSettings};
 use muster_core::decide::Binary;
-use muster_core::decide::release::Aim;
+use muster_core::decide::release::BinaryGoal;
 use muster_core::types::{Instant, Upgrade, Why};
 use muster_k3s::Paths;
 use muster_k3s::release::fetch::{self, AskVersion, Installed, Progress, RunBinary, WantedBinary};
@@ -41,7 +41,7 @@ pub(crate) struct Fetch {
     /// The release that is in place, or was tried.
     version: String,
     /// The release that this machine should have; `None` before the first observation.
-    aim: Option<Aim>,
+    aim: Option<BinaryGoal>,
     /// The operator's latest request, which may have the release's checksum.
     requested: Option<Upgrade>,
     failures: u32,
@@ -72,23 +72,23 @@ impl Fetch {
     }
 
     /// Sets the wanted release. A change takes effect without a back-off.
-    pub(crate) fn aim(&mut self, aim: Aim) {
+    pub(crate) fn aim(&mut self, aim: BinaryGoal) {
         self.collect_result();
         if self.aim.as_ref() == Some(&aim) {
             return;
         }
-        if let Aim::Keep(Some(why)) = &aim {
+        if let BinaryGoal::Keep(Some(why)) = &aim {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
         let other = match &aim {
-            Aim::Have(version) | Aim::Prepare(version) => *version != self.version,
-            Aim::First(_) => self.binary != Binary::Ready,
-            Aim::Keep(_) => false,
+            BinaryGoal::Have(version) | BinaryGoal::Prepare(version) => *version != self.version,
+            BinaryGoal::First(_) => self.binary != Binary::Ready,
+            BinaryGoal::Keep(_) => false,
         };
         if other && !matches!(self.binary, Binary::Fetching { .. }) {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
-        if other && !matches!(aim, Aim::First(_)) {
+        if other && !matches!(aim, BinaryGoal::First(_)) {
             self.withdrawn.notify_one();
         }
         self.aim = Some(aim);
@@ -103,7 +103,7 @@ impl Fetch {
 
     /// The release that this server stages, until the first attempt ends.
     pub(crate) fn staging(&self) -> Option<&str> {
-        let Some(Aim::Prepare(release)) = &self.aim else { return None };
+        let Some(BinaryGoal::Prepare(release)) = &self.aim else { return None };
         (self.failures == 0 && self.prepared().is_none()).then_some(release)
     }
 
@@ -140,18 +140,18 @@ impl Fetch {
             BinarySource::Url(_) => false,
         };
         match &self.aim {
-            Some(Aim::Have(version) | Aim::Prepare(version)) => Some(version),
+            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version)) => Some(version),
             // Not `installed`: it may have been read before the file was in place.
-            Some(Aim::First(_)) if self.binary == Binary::Ready => Some(&self.version),
-            Some(Aim::First(version)) => Some(&**version).filter(|_| !sources.iter().any(brings)),
-            Some(Aim::Keep(_)) | None => installed,
+            Some(BinaryGoal::First(_)) if self.binary == Binary::Ready => Some(&self.version),
+            Some(BinaryGoal::First(version)) => Some(&**version).filter(|_| !sources.iter().any(brings)),
+            Some(BinaryGoal::Keep(_)) | None => installed,
         }
     }
 
     /// Why k3s stays at the release it has although the configuration names another one.
     pub(crate) fn kept(&self) -> Option<Why> {
         match &self.aim {
-            Some(Aim::Keep(why)) => why.clone(),
+            Some(BinaryGoal::Keep(why)) => why.clone(),
             _ => None,
         }
     }
@@ -160,8 +160,8 @@ impl Fetch {
     pub(crate) fn binary(&mut self, now: Instant) -> Binary {
         self.collect_result();
         match &self.aim {
-            Some(Aim::Keep(_)) => return Binary::Ready,
-            Some(Aim::Have(version) | Aim::Prepare(version))
+            Some(BinaryGoal::Keep(_)) => return Binary::Ready,
+            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version))
                 if self.binary == Binary::Ready && *version != self.version =>
             {
                 self.binary = Binary::Wanted;
@@ -205,7 +205,9 @@ impl Fetch {
     /// The release that is staged for this server's turn.
     pub(crate) fn prepared(&self) -> Option<&str> {
         match &self.aim {
-            Some(Aim::Prepare(version)) if self.binary == Binary::Ready && *version == self.version => {
+            Some(BinaryGoal::Prepare(version))
+                if self.binary == Binary::Ready && *version == self.version =>
+            {
                 Some(version)
             }
             _ => None,
@@ -218,18 +220,18 @@ impl Fetch {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
         }
-        let any_here = matches!(self.aim, Some(Aim::First(_)));
+        let any_here = matches!(self.aim, Some(BinaryGoal::First(_)));
         let k3s = match &self.aim {
-            Some(Aim::Have(version) | Aim::Prepare(version) | Aim::First(version)) => {
+            Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version) | BinaryGoal::First(version)) => {
                 self.settings_for(settings, version)
             }
-            Some(Aim::Keep(_)) => return,
+            Some(BinaryGoal::Keep(_)) => return,
             None => settings.clone(),
         };
         let skips_mirror = k3s.sources != settings.sources;
         self.version.clone_from(&k3s.version);
         self.binary = Binary::Fetching { progress: "looking at the sources".to_owned() };
-        let staged = matches!(self.aim, Some(Aim::Prepare(_)));
+        let staged = matches!(self.aim, Some(BinaryGoal::Prepare(_)));
         let place = if staged { kept::path(&paths.binary, &k3s.version) } else { paths.binary.clone() };
         let (target, held) = (place, paths.state_dir.join(INSTALL_LOCK));
         self.progress.send_replace(Progress::default());
@@ -347,7 +349,7 @@ mod tests {
     #[test]
     fn a_new_clusters_release_is_known_unless_a_file_brings_another_one() {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
-        fetch.aim(Aim::First("v1.36.3+k3s1".into()));
+        fetch.aim(BinaryGoal::First("v1.36.3+k3s1".into()));
         let here = tempfile::tempdir().unwrap();
         let file = here.path().join("k3s");
         let sources = [BinarySource::Path(file.clone()), BinarySource::Url("https://example.org".into())];
@@ -379,21 +381,21 @@ mod tests {
     #[test]
     fn another_release_is_wanted_at_once_and_what_is_kept_is_ready() {
         let mut fetch = Fetch::new(Arc::default(), no_peers());
-        let have = |version: &str| Aim::Have(version.to_owned());
+        let have = |version: &str| BinaryGoal::Have(version.to_owned());
         fetch.aim(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         (fetch.binary, fetch.version) = (Binary::Ready, "v1.36.3+k3s1".into());
         fetch.aim(have("v1.36.3+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         // Before there is a cluster, whatever this machine brings is good.
-        fetch.aim(Aim::First("v1.37.0+k3s1".into()));
+        fetch.aim(BinaryGoal::First("v1.37.0+k3s1".into()));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Ready);
         assert_eq!(fetch.release(Some("v1.36.3+k3s1"), &[]), Some("v1.36.3+k3s1"));
         // The machine finds a cluster whose servers have another release.
         fetch.aim(have("v1.35.6+k3s1"));
         assert_eq!(fetch.binary(Instant::ZERO), Binary::Wanted);
         let why = || Why::new(Rule::K3sUpgradeRefused, "it skips a minor release", "");
-        fetch.aim(Aim::Keep(Some(why())));
+        fetch.aim(BinaryGoal::Keep(Some(why())));
         assert_eq!((fetch.binary(Instant::ZERO), fetch.kept()), (Binary::Ready, Some(why())));
     }
 

@@ -6,9 +6,9 @@ use muster_core::k3s::K3sRole;
 use muster_core::types::lock;
 use muster_k3s::config::memory_reserve::{self, Choice};
 
-use crate::engine::Real;
+use crate::engine::RealWorld;
 
-impl Real {
+impl RealWorld {
     pub(in crate::engine) fn reserve_memory(&self, wanted: &K3sWanted, role: K3sRole) -> anyhow::Result<()> {
         let choice = match self.settings.host.reserves_memory {
             Some(is_on) => Choice::Set(is_on),

@@ -204,10 +204,10 @@ impl K3s {
 
     /// Probes when due: several times a second while k3s comes up, and then at each tick that the plan asks for.
     pub(super) async fn refresh(&mut self, now: Instant, record: &Record) {
-        let is_well = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
+        let is_healthy = || self.facts().is_some_and(|facts| facts.node_ready() == Known::Yes(true));
         let pace = match &record.data {
             Data::None => Duration::from_secs(2),
-            Data::Member { .. } if record.served && is_well() => {
+            Data::Member { .. } if record.served && is_healthy() => {
                 self.tick.max(Duration::from_secs(1)) * 4 / 5
             }
             _ => Duration::from_millis(400),

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use muster_core::config::K3sSettings;
 use muster_core::k3s::K3sRole;
+use muster_core::k3s::fault::StartHazard;
 use muster_core::k3s::token::TokenFile;
-use muster_core::k3s::trouble::StartHazard;
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{CaHash, Known, Rule, Why};
 use muster_k3s::CaBundle;

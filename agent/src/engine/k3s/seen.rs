@@ -3,8 +3,8 @@
 use muster_core::decide::gate::{last_refusal, may_start};
 use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
 use muster_core::k3s::facts::{ForeignKind, UNREADABLE};
+use muster_core::k3s::fault::K3sFault;
 use muster_core::k3s::gate::GateLedger;
-use muster_core::k3s::trouble::Trouble;
 use muster_core::ledger::{Data, Record};
 use muster_core::types::{Datastore, Instant, Known, MemberSeen, Rule, Why, url_host};
 use muster_k3s::Paths;
@@ -39,11 +39,11 @@ impl K3s {
         }
         let node = facts.live.yes().and_then(|live| live.node.yes());
         seen.not_ready = node.and_then(|node| node.not_ready.clone());
-        seen.trouble.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
-        let refused = gated(facts, record, &self.paths).map(Trouble::Gated);
-        seen.trouble.splice(0..0, refused);
+        seen.faults.splice(0..0, node.and_then(|node| plugin_missing(&self.settings.flannel_backend, node)));
+        let refused = gated(facts, record, &self.paths).map(K3sFault::Gated);
+        seen.faults.splice(0..0, refused);
         if seen.ready != Known::Yes(true) {
-            seen.trouble.splice(0..0, unreadable::for_k3s(&self.paths).into_iter().map(Trouble::Unreadable));
+            seen.faults.splice(0..0, unreadable::for_k3s(&self.paths).into_iter().map(K3sFault::Unreadable));
         }
         seen
     }
@@ -60,10 +60,10 @@ impl K3s {
 }
 
 /// Without a pod network no Node becomes Ready.
-fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<Trouble> {
+fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
     let lacks_plugin =
         node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
-    (backend == "none" && lacks_plugin).then_some(Trouble::NoNetworkPlugin)
+    (backend == "none" && lacks_plugin).then_some(K3sFault::NoNetworkPlugin)
 }
 
 pub(crate) fn member(member: &ListedMember) -> MemberSeen {
@@ -128,7 +128,7 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
             let address = config.server.as_deref().and_then(|url| url_host(url).parse().ok());
             address.map_or(Known::Absent, Known::Yes)
         }),
-        trouble: trouble(facts),
+        faults: list_faults(facts),
         learner: facts.live.yes().and_then(|live| live.learner),
         ..K3sSeen::default()
     }
@@ -162,7 +162,7 @@ pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_
 }
 
 /// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.
-fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
+fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
     // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong
     // then.
     let meant = |finding: &&JournalFinding| match facts.datastore() {
@@ -172,10 +172,10 @@ fn trouble(facts: &K3sFacts) -> Vec<Trouble> {
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
     let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
     let logged = findings.into_iter().flatten().filter(meant).rev();
-    let logged = logged.map(|finding| Trouble::Logged(finding.pattern.rule, finding.line.clone()));
+    let logged = logged.map(|finding| K3sFault::Logged(finding.pattern.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);
-    foreign.cloned().map(Trouble::Foreign).chain(logged).collect()
+    foreign.cloned().map(K3sFault::Foreign).chain(logged).collect()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use muster_core::types::{CaHash, Instant, Known, MemberSeen, Secret, server_url}
 use muster_k3s::CaBundle;
 use muster_k3s::config::permanent::Permanent;
 use muster_k3s::supervisor::SupervisorApi;
-use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::address::lan::Lan;
 use muster_sys::edge::address::neighbour::MacAddress;
 use muster_sys::edge::clock;
@@ -173,8 +173,8 @@ impl Supervisors {
 
 /// The hardware address of the machine that has this address on the LAN; an error if the probe failed.
 async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<MacAddress>> {
-    let mut lan = Lan::open(NetworkCard::of(address, node)?, address)?;
-    Ok(lan.find_card().await?.map(|found| found.card))
+    let mut lan = Lan::open(Interface::of(address, node)?, address)?;
+    Ok(lan.find_mac().await?.map(|found| found.mac))
 }
 
 #[cfg(test)]

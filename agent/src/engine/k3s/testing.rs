@@ -1,4 +1,4 @@
-//! Gives the drivers of a test what the kernel would have probed.
+//! Gives the drivers of a test what the core would have probed.
 
 use muster_core::decide::Readings;
 use muster_core::types::Known;

@@ -12,7 +12,7 @@ use muster_core::types::{Rule, Why};
 use muster_report::decisions::chain::Entry;
 use muster_report::metrics;
 use muster_sys::edge::clock;
-use muster_sys::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
+use muster_sys::edge::http::serve::{Body, CONNECTION_TIMEOUT, Handler, HttpServer, respond_now, response};
 use tokio::sync::watch;
 
 use super::page;
@@ -54,8 +54,8 @@ impl Metrics {
         let elsewhere = !listen.ip().is_loopback() && !listen.ip().is_unspecified();
         let own = SocketAddr::from((Ipv4Addr::LOCALHOST, listen.port()));
         Self {
-            _page: elsewhere.then(|| HttpServer::start(own, Arc::clone(&answers), AT_MOST)),
-            served: Some((sender, HttpServer::start(listen, answers, AT_MOST))),
+            _page: elsewhere.then(|| HttpServer::start(own, Arc::clone(&answers), CONNECTION_TIMEOUT)),
+            served: Some((sender, HttpServer::start(listen, answers, CONNECTION_TIMEOUT))),
         }
     }
 
@@ -81,8 +81,10 @@ impl Metrics {
 /// Answers with the page at its path, and with the metrics at theirs.
 fn answers(shown: watch::Receiver<Option<ShownStatus>>, port: u16) -> Handler {
     Arc::new(move |request: &Request<Incoming>| match request.uri().path() {
-        page::PATH => now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page))),
-        path => now(answer(request.method(), path, || {
+        page::PATH => {
+            respond_now(page::answer(request, port, || shown.borrow().as_ref().map(ShownStatus::page)))
+        }
+        path => respond_now(answer(request.method(), path, || {
             shown.borrow().as_ref().map(|shown| metrics::text(&shown.status)).unwrap_or_default()
         })),
     })
@@ -112,9 +114,9 @@ mod tests {
     #[tokio::test]
     async fn the_page_is_read_and_nothing_else_is_there() {
         let page: Handler = Arc::new(|request| {
-            now(answer(request.method(), request.uri().path(), || "muster_era 1\n".to_owned()))
+            respond_now(answer(request.method(), request.uri().path(), || "muster_era 1\n".to_owned()))
         });
-        let server = HttpServer::start((Ipv4Addr::LOCALHOST, 0).into(), page, AT_MOST);
+        let server = HttpServer::start((Ipv4Addr::LOCALHOST, 0).into(), page, CONNECTION_TIMEOUT);
         let at = server.address().await;
         for (request, status, body) in [
             ("GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n", "HTTP/1.1 200 ", "muster_era 1\n"),

@@ -123,7 +123,7 @@ async fn send(url: Url, report: &MonitorReport) -> anyhow::Result<()> {
         headers: &[("content-type", "text/plain; charset=utf-8")],
         secrets: &[],
         body,
-        deadline: TIMEOUT,
+        timeout: TIMEOUT,
         most_bytes: MAX_ANSWER_BYTES,
     };
 
@@ -137,7 +137,7 @@ async fn send(url: Url, report: &MonitorReport) -> anyhow::Result<()> {
 fn hide_url(error: HttpError, url: &Url) -> anyhow::Error {
     match error {
         HttpError::Refused { .. } => anyhow!("it refuses the connection"),
-        HttpError::Deadline { .. } => anyhow!("it does not answer within {} s", TIMEOUT.as_secs()),
+        HttpError::Timeout { .. } => anyhow!("it does not answer within {} s", TIMEOUT.as_secs()),
         HttpError::TooLong { .. } => anyhow!("its answer is too long"),
         HttpError::Tls { cause, .. } | HttpError::Prepare { cause, .. } | HttpError::Other { cause, .. } => {
             anyhow!(if cause.contains(url.path()) { "the request failed".to_owned() } else { cause })

@@ -11,7 +11,7 @@ use muster_core::types::Instant;
 use muster_sys::edge::systemd::{InitKind, UnitState};
 use muster_sys::edge::{clock, exec, fs};
 
-use crate::engine::Real;
+use crate::engine::RealWorld;
 use crate::engine::tasks::{Output, Sensor};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -141,7 +141,7 @@ impl K3sDeaths {
     }
 }
 
-impl Real {
+impl RealWorld {
     pub(in crate::engine) fn watch_memory(&mut self, seen: &Observed) {
         let init = self.k3s.init.kind();
         self.health.shortage.run_if(seen.record.data != Data::None, || ShortageCheck::new(init));

@@ -30,7 +30,7 @@ use super::metrics::Metrics;
 use super::monitor::Monitor;
 use super::publisher::Publisher;
 use super::status_endpoint::StatusEndpoint;
-use crate::engine::Real;
+use crate::engine::RealWorld;
 
 /// The status is written again at least this often, so that its age tells whether the agent lives.
 const STATUS_INTERVAL: Duration = Duration::from_secs(5);
@@ -205,7 +205,7 @@ fn discarded_warning(seen: &Discarded) -> Option<Why> {
     ))
 }
 
-impl Real {
+impl RealWorld {
     /// Starts reporting changes to the settings that the agent started with.
     pub(crate) fn watch(&mut self, settings: ConfigWatcher) {
         self.reporter.settings = Some(settings);

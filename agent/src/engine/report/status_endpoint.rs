@@ -12,7 +12,7 @@ use muster_core::config::Settings;
 use muster_core::identity::{GroupToken, StatusKey};
 use muster_core::types::{Secret, lock};
 use muster_report::file::status_path;
-use muster_sys::edge::http::serve::{AT_MOST, Body, Handler, HttpServer, now, response};
+use muster_sys::edge::http::serve::{Body, CONNECTION_TIMEOUT, Handler, HttpServer, respond_now, response};
 use muster_sys::edge::{clock, fs};
 
 use crate::balance::Ready;
@@ -68,10 +68,11 @@ impl StatusEndpoint {
         let ready = Ready::default();
         let loopback = if listen.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() };
         let handler: Handler = Arc::new(move |request| {
-            let answer = ready.answer_for_web(request, loopback).or_else(|| self.answer(request).map(now));
-            answer.unwrap_or_else(|| now(response(StatusCode::NOT_FOUND, "there is only a status\n")))
+            let answer =
+                ready.answer_for_web(request, loopback).or_else(|| self.answer(request).map(respond_now));
+            answer.unwrap_or_else(|| respond_now(response(StatusCode::NOT_FOUND, "there is only a status\n")))
         });
-        HttpServer::start(listen, handler, AT_MOST)
+        HttpServer::start(listen, handler, CONNECTION_TIMEOUT)
     }
 }
 

@@ -5,7 +5,7 @@ use muster_core::gossip::Role;
 use muster_core::types::AdoptionStep;
 use muster_k3s::CaBundle;
 
-use super::KernelStory;
+use super::CoreStory;
 use super::host::{
     CA, CONFIG, DATABASE, GATE_DROP_IN, LATEST_ORDER, NODE, SQLITE, UNIT, is_on_disk, ledger,
     write_certificates,
@@ -50,7 +50,7 @@ fn order_adoption(server: &mut Server) {
     });
 }
 
-const MOVE_TO_ETCD: KernelStory = KernelStory {
+const MOVE_TO_ETCD: CoreStory = CoreStory {
     prepare: order_adoption,
     goal: |host, outside| {
         let has_moved = adoption_step(outside) == Some(AdoptionStep::Watching) && !outside.has(SQLITE);
@@ -69,7 +69,7 @@ fn the_move_from_sqlite_leaves_a_running_k3s_with_the_users_data_and_files() {
 
 #[test]
 fn a_move_that_k3s_does_not_finish_is_taken_back() {
-    let story = KernelStory {
+    let story = CoreStory {
         prepare: |server| {
             order_adoption(server);
             server.with_host(|host, _| host.fails_to_migrate = true);
@@ -91,7 +91,7 @@ fn order_take_over(server: &mut Server) {
     server.with_host(|_, outside| requests::submit(&outside.paths.state_dir, &request).unwrap());
 }
 
-const TAKE_OVER: KernelStory = KernelStory {
+const TAKE_OVER: CoreStory = CoreStory {
     prepare: order_take_over,
     goal: |host, outside| {
         let is_done = adoption_step(outside) == Some(AdoptionStep::Done) && !outside.has(GATE_DROP_IN);

@@ -1,4 +1,4 @@
-//! Runs the kernel's own engine on one server, with a failure and a crash at each effect.
+//! Runs the core's own engine on one server, with a failure and a crash at each effect.
 //!
 //! The loop, the ledger, the gate and all files are real. Only systemd and k3s are models, in `host.rs`. A story
 //! names a goal, and an invariant about the user's data that is checked before every effect.
@@ -14,14 +14,14 @@ use self::host::Condition;
 use self::server::Server;
 use super::testing::{Fault, Target};
 
-struct KernelStory {
+struct CoreStory {
     /// Brings a new machine to the start of the story. No fault strikes meanwhile.
     prepare: fn(&mut Server),
     goal: Condition,
     invariant: Condition,
 }
 
-impl KernelStory {
+impl CoreStory {
     fn begin(&self, fault: Option<Fault>) -> Server {
         let mut server = Server::new();
         (self.prepare)(&mut server);

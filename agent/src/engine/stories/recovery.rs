@@ -5,7 +5,7 @@ use std::time::Duration;
 use muster_core::decide::recover::RecoverRequest;
 use muster_sys::edge::clock;
 
-use super::KernelStory;
+use super::CoreStory;
 use super::host::{LATEST_ORDER, is_on_disk, ledger};
 use super::server::Server;
 use crate::engine::requests;
@@ -40,7 +40,7 @@ fn order_recovery(server: &mut Server) {
     server.with_host(|_, outside| requests::submit(&outside.paths.state_dir, &request).unwrap());
 }
 
-const RECOVERY: KernelStory = KernelStory {
+const RECOVERY: CoreStory = CoreStory {
     prepare: order_recovery,
     goal: |host, outside| host.serves(outside, LATEST_ORDER) && host.members(outside) == "1",
     // k3s's reset may delete its snapshots, so they are copied first.

@@ -12,7 +12,7 @@ use muster_k3s::backup::pack::{self, Manifest};
 use muster_k3s::data::reset::restored;
 use muster_sys::edge::clock;
 
-use super::KernelStory;
+use super::CoreStory;
 use super::host::{BACKED_UP_ORDER, CA, LATEST_ORDER, is_on_disk, ledger, write_snapshot};
 use super::server::Server;
 use crate::engine::permission::{OrderedRestore, request_opening};
@@ -40,7 +40,7 @@ fn order_restore_on_new_machine(server: &mut Server) {
     });
 }
 
-const ON_NEW_MACHINE: KernelStory = KernelStory {
+const ON_NEW_MACHINE: CoreStory = CoreStory {
     prepare: order_restore_on_new_machine,
     goal: |host, outside| host.serves(outside, BACKED_UP_ORDER) && ledger(outside).unwrap().is_member(),
     invariant: |host, outside| host.empty_starts == 0 && outside.has(backup_file(outside)),
@@ -84,7 +84,7 @@ fn order_restore_on_running_server(server: &mut Server) {
     });
 }
 
-const ON_RUNNING_SERVER: KernelStory = KernelStory {
+const ON_RUNNING_SERVER: CoreStory = CoreStory {
     prepare: order_restore_on_running_server,
     goal: |host, outside| host.serves(outside, BACKED_UP_ORDER),
     invariant: |host, outside| host.empty_starts == 1 && is_on_disk(outside, LATEST_ORDER),

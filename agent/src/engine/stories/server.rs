@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use super::host::{Condition, Host};
 use crate::engine::start::assemble;
 use crate::engine::testing::{Fault, Outside, Script, build_runtime, load_settings, place_of};
-use crate::engine::{DriverList, Real};
+use crate::engine::{DriverList, RealWorld};
 
 const MOST_TICKS: usize = 400;
 /// Longer than the shortest tick of the product, so that a story takes fewer of them.
@@ -171,7 +171,7 @@ impl Drop for Server {
 }
 
 /// The engine without its preparation of the host, which would examine the machine that runs the test.
-struct OnPreparedHost(Real);
+struct OnPreparedHost(RealWorld);
 
 impl World for OnPreparedHost {
     async fn observe(&mut self) -> Observed {
@@ -225,8 +225,8 @@ impl World for OnPreparedHost {
         self.0.set_gossip(gossips);
     }
 
-    async fn wait(&mut self, at_most: Duration) {
-        self.0.wait(at_most).await;
+    async fn wait(&mut self, timeout: Duration) {
+        self.0.wait(timeout).await;
     }
 
     fn is_outdated(&self) -> bool {

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use muster_sys::edge::fs;
 
-use super::KernelStory;
+use super::CoreStory;
 use super::host::{CONFIG, LATEST_ORDER, UNIT, is_on_disk, ledger};
 use super::server::Server;
 
 #[test]
 fn a_new_machine_creates_one_cluster_whatever_fails() {
-    let story = KernelStory {
+    let story = CoreStory {
         prepare: |_| {},
         goal: |host, outside| host.is_running && host.is_enabled && ledger(outside).unwrap().is_member(),
         // A reboot must not start a cluster that no certificate names.
@@ -23,7 +23,7 @@ fn a_new_machine_creates_one_cluster_whatever_fails() {
 
 #[test]
 fn a_server_that_has_lost_its_unit_and_settings_returns_with_its_data() {
-    let story = KernelStory {
+    let story = CoreStory {
         prepare: |server: &mut Server| {
             server.create_cluster();
             server.stop_muster();

@@ -10,7 +10,7 @@ use muster_core::types::Rule;
 use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Tick};
 
-/// The last feature of the list. It always has one step before the kernel's, and one after all others.
+/// The last feature of the list. It always has one step before the core's, and one after all others.
 #[derive(Debug, Clone, Default)]
 pub struct Bystander;
 

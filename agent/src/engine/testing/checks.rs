@@ -114,7 +114,7 @@ fn is_own<S: Story>(act: &Act) -> bool {
     matches!(act, Act::Feature(step) if step.feature == FeatureOf::<S>::NAME)
 }
 
-/// `None` for routine steps of the kernel, and for those of other features.
+/// `None` for routine steps of the core, and for those of other features.
 fn find_expected<S: Story>(act: &Act) -> Option<&'static Expected> {
     if !is_own::<S>(act) && !matches!(act, Act::Restart { .. } | Act::Heal { .. }) {
         return None;

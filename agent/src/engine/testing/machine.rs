@@ -23,7 +23,7 @@ use super::process::{Process, TICK, is_named, load_settings};
 use super::script::{Fault, Script};
 use super::story::Story;
 use crate::engine::start::{Place, assemble};
-use crate::engine::{DriverList, Real};
+use crate::engine::{DriverList, RealWorld};
 
 /// Twenty minutes.
 const MOST_TICKS: usize = 240;
@@ -123,7 +123,7 @@ impl<S: Story> Machine<S> {
     }
 
     /// Runs code of the real engine on this machine, next to the scene's peers. It has no feature.
-    pub fn call_engine<T>(&self, work: impl AsyncFnOnce(&mut Real, &Observed) -> T) -> T {
+    pub fn call_engine<T>(&self, work: impl AsyncFnOnce(&mut RealWorld, &Observed) -> T) -> T {
         let scene = &self.process.scene;
         let place = place_of(&scene.node.name, scene.node.address);
 

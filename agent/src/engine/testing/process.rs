@@ -1,4 +1,4 @@
-//! One run of Muster. The driver is real; the kernel's readings come from a scene, and its acts go to the story.
+//! One run of Muster. The driver is real; the core's readings come from a scene, and its acts go to the story.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -205,7 +205,7 @@ async fn open_mailbox(settings: &Settings) -> Mailbox {
         advertise: address,
         keys: gossip_keys(settings),
         directory: None,
-        speaks: false,
+        gossips: false,
         signer: signer(1),
         interval: TICK,
         network: Arc::new(MemoryNetwork::default()),
@@ -257,7 +257,7 @@ impl<S: Story> World for Process<S> {
 
     fn keep_up(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
-        drivers.steer(seen, context);
+        drivers.update_sensors(seen, context);
     }
 
     fn waits(&mut self) -> &mut Waits {
@@ -282,7 +282,7 @@ impl<S: Story> World for Process<S> {
             });
         }
         if questions.contains(&Question::ServerDown) {
-            facts.server_down = Known::Yes(seen.view().kernel.is_stopped(Role::Server));
+            facts.server_down = Known::Yes(seen.view().core.is_stopped(Role::Server));
         }
         facts
     }
@@ -320,7 +320,7 @@ impl<S: Story> World for Process<S> {
             if matches!(act, Act::Restart { .. }) {
                 self.restarted = Some(seen.now);
             }
-            self.script.with_story(|story, outside| story.follow_kernel(outside, act, seen));
+            self.script.with_story(|story, outside| story.follow_core(outside, act, seen));
             return Outcome::Done;
         };
 

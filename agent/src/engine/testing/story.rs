@@ -20,7 +20,7 @@ use crate::engine::driver::Driver;
 /// A call has a name such as `write etc/a.conf`, `run systemctl reboot` or `PATCH /api/v1/nodes/node2`.
 pub(crate) trait Story: Sized + Send + 'static {
     type Driver: Driver;
-    /// Every step of its stories, with the restarts and remedies that it asks of the kernel.
+    /// Every step of its stories, with the restarts and remedies that it asks of the core.
     const STEPS: &[Expected];
     const FACTS: &[OwnFact] = &[];
     /// The beginnings of the effects whose failure need be neither reported nor retried. The goal is still checked.
@@ -38,7 +38,7 @@ pub(crate) trait Story: Sized + Send + 'static {
     fn prepare(&mut self, _outside: &mut Outside, _record: &mut Record) {}
     /// Comes at each start of Muster.
     fn configure(&mut self, _outside: &Outside, _settings: &mut Settings) {}
-    /// Changes what the kernel reads in a tick.
+    /// Changes what the core reads in a tick.
     fn edit_readings(&mut self, _outside: &Outside, _readings: &mut Readings) {}
 
     /// Whether a connection for this request is accepted at all.
@@ -55,7 +55,7 @@ pub(crate) trait Story: Sized + Send + 'static {
     }
     /// Changes the world after Muster has decided on one of the driver's steps, and before it takes that step.
     fn precede_step(&mut self, _outside: &mut Outside, _step: &Act) {}
-    fn follow_kernel(&mut self, _outside: &mut Outside, _act: &Act, _seen: &Observed) {}
+    fn follow_core(&mut self, _outside: &mut Outside, _act: &Act, _seen: &Observed) {}
     /// Plays Kubernetes and the other machines, which have heard this claim.
     fn pass_time(&mut self, _outside: &mut Outside, _claim: &Claim, _seen: &Observed) {}
     /// For a goal that only a person sees.
@@ -82,7 +82,7 @@ pub enum Need {
     Turn,
     /// The answers that a guard gets just before the step.
     Answers,
-    /// The success of the kernel's first step, which configures k3s.
+    /// The success of the core's first step, which configures k3s.
     Configuration,
     Own(&'static str),
 }

@@ -68,9 +68,9 @@ impl ApiProxy {
 
     /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
     /// given time to finish.
-    pub(crate) async fn end(mut self, patience: Duration) {
+    pub(crate) async fn end(mut self, drain_timeout: Duration) {
         // A task that has ended has no connections.
-        let _ = self.end.send(patience);
+        let _ = self.end.send(drain_timeout);
         let _ = (&mut self.task.0).await;
     }
 }
@@ -99,13 +99,13 @@ impl HealthChecker {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
         };
-        let patience = tokio::select! {
+        let drain_timeout = tokio::select! {
             biased;
-            patience = ended => patience,
+            drain_timeout = ended => drain_timeout,
             never = checks => never,
         };
         if let Some(proxy) = proxy {
-            proxy.end(patience.unwrap_or_default()).await;
+            proxy.end(drain_timeout.unwrap_or_default()).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! The background task that takes part in the election, and puts its result on the network card.
+//! The background task that takes part in the election, and puts its result on the network interface.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,7 +13,7 @@ use muster_features::address::election::{
     ADDRESS_LIFETIME, ADVERT_INTERVAL, Conditions, Election, Fitness, Holder, Identity, MacAddress,
 };
 use muster_gossip::Mailbox;
-use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::clock;
 use muster_sys::edge::net::sockets;
 use tokio::sync::watch;
@@ -36,7 +36,7 @@ const MAX_API_FAILURES: u32 = 3;
 
 /// What the loop tells the task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Mandate {
+pub(super) struct CandidateInputs {
     pub(super) conditions: Conditions,
     /// Without a cluster, port 6443 must refuse connections. Otherwise no machine could tell that none answers.
     pub(super) knows_cluster: bool,
@@ -54,7 +54,7 @@ pub(super) enum Ending {
 /// What the task tells the loop.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Reading {
-    pub(super) card: Option<MacAddress>,
+    pub(super) mac: Option<MacAddress>,
     /// The holder, and since when it is known.
     pub(super) holder: Option<(Holder, Instant)>,
     pub(super) fault: Option<Why>,
@@ -74,7 +74,7 @@ pub(super) struct Candidate {
     pub(super) api_failures: AtomicU32,
 }
 
-/// The address while it is on the card.
+/// The address while it is on the interface.
 struct Assigned {
     /// When the kernel removes the address.
     ends: Instant,
@@ -84,9 +84,9 @@ struct Assigned {
 }
 
 impl Candidate {
-    pub(super) async fn run(self, mut mandate: watch::Receiver<Mandate>) {
+    pub(super) async fn run(self, mut inputs: watch::Receiver<CandidateInputs>) {
         if self.checker.server_list.is_none() {
-            return self.take_part(&mut mandate).await;
+            return self.take_part(&mut inputs).await;
         }
 
         self.api_failures.store(MAX_API_FAILURES, Ordering::Relaxed);
@@ -98,7 +98,7 @@ impl Candidate {
             }
         };
         tokio::select! {
-            () = self.take_part(&mut mandate) => {}
+            () = self.take_part(&mut inputs) => {}
             never = checks => never,
         }
     }
@@ -112,13 +112,13 @@ impl Candidate {
         }
     }
 
-    /// Begins again after every failure of the card, until the mandate ends.
-    async fn take_part(&self, mandate: &mut watch::Receiver<Mandate>) {
+    /// Begins again after every failure of the interface, until the loop withdraws its inputs.
+    async fn take_part(&self, inputs: &mut watch::Receiver<CandidateInputs>) {
         let (address, mut assigned) = (self.address, None);
         loop {
-            let fault = match NetworkCard::of(address, self.checker.who.own) {
+            let fault = match Interface::of(address, self.checker.who.own) {
                 Err(error) => describe_unassigned(address, &error),
-                Ok(card) => match self.elect(card, mandate, &mut assigned).await {
+                Ok(interface) => match self.elect(interface, inputs, &mut assigned).await {
                     Ok(()) => return,
                     Err(error) => Why::new(
                         Rule::FloatingAddressFailed,
@@ -130,7 +130,7 @@ impl Candidate {
             };
             self.report(Some(fault));
 
-            if mandate.borrow().ending.is_some() {
+            if inputs.borrow().ending.is_some() {
                 return;
             }
             tokio::time::sleep(RETRY_DELAY).await;
@@ -139,34 +139,37 @@ impl Candidate {
 
     async fn elect(
         &self,
-        card: NetworkCard,
-        mandates: &mut watch::Receiver<Mandate>,
+        interface: Interface,
+        mandates: &mut watch::Receiver<CandidateInputs>,
         assigned: &mut Option<Assigned>,
     ) -> io::Result<()> {
         let at = SocketAddr::new(self.address, self.checker.page);
-        let mut link = Link::open(card.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
-        let (began, is_on_card) = (clock::now(), leftover::is_on_card(self.address));
-        if !is_on_card {
+        let mut link = Link::open(interface.clone(), at, self.mailbox.clone(), self.contacts.clone())?;
+        let (began, is_assigned) = (clock::now(), leftover::is_assigned(self.address));
+        if !is_assigned {
             *assigned = None;
         } else if !self.is_delegated() {
             assigned.get_or_insert(Assigned { ends: began + ADDRESS_LIFETIME, renew_at: began, proxy: None });
         }
-        let own =
-            Identity { node: self.checker.who.own, card: card.hardware, is_delegated: self.is_delegated() };
-        let mut election = Election::new(began, own, is_on_card);
+        let own = Identity {
+            node: self.checker.who.own,
+            mac: interface.hardware,
+            is_delegated: self.is_delegated(),
+        };
+        let mut election = Election::new(began, own, is_assigned);
         let mut paused_until = Instant::ZERO;
 
         loop {
             let now = clock::now();
-            let mandate = *mandates.borrow_and_update();
+            let inputs = *mandates.borrow_and_update();
             assigned.take_if(|assigned| now >= assigned.ends);
             let is_held = self.is_held(assigned);
 
             // A machine that ends must not be chosen as a successor.
-            let withdraws = mandate.ending.is_some() && !is_held && !election.is_handing_over();
-            let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(mandate) };
+            let withdraws = inputs.ending.is_some() && !is_held && !election.is_handing_over();
+            let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(inputs) };
             let conditions =
-                Conditions { fitness, lacks_carrier: card.lacks_carrier(), ..mandate.conditions };
+                Conditions { fitness, lacks_carrier: interface.lacks_carrier(), ..inputs.conditions };
             let heard = link.read()?;
             let wants = election.decide(now, conditions, is_held, heard);
 
@@ -176,11 +179,11 @@ impl Candidate {
                 if is_held && election.is_reached() == Some(false) {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
                 }
-                let patience = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
-                self.remove(&card, assigned, patience).await;
+                let drain_timeout = if election.has_rival() { Duration::ZERO } else { DRAIN_TIMEOUT };
+                self.remove(&interface, assigned, drain_timeout).await;
             } else if (assigned.as_ref().is_none_or(|assigned| now >= assigned.renew_at)
-                || mandate.ending.is_some())
-                && let Err(error) = self.add(&card, assigned, mandate)
+                || inputs.ending.is_some())
+                && let Err(error) = self.add(&interface, assigned, inputs)
             {
                 paused_until = now + FAILURE_PAUSE;
                 self.report(Some(describe_unassigned(self.address, &error)));
@@ -190,11 +193,11 @@ impl Candidate {
             let output = election.speak(now, self.is_held(assigned));
             link.send(output, &election).await?;
             if now >= paused_until {
-                self.report(self.find_fault(&election, &card));
+                self.report(self.find_fault(&election, &interface));
             }
-            self.publish(card.hardware, election.holder());
+            self.publish(interface.hardware, election.holder());
 
-            if mandate.ending.is_some() && !election.is_handing_over() {
+            if inputs.ending.is_some() && !election.is_handing_over() {
                 // Clients of the API reconnect, and reach k3s itself.
                 if let Some(proxy) = assigned.take().and_then(|assigned| assigned.proxy) {
                     proxy.end(DRAIN_TIMEOUT).await;
@@ -214,14 +217,14 @@ impl Candidate {
     }
 
     fn is_held(&self, assigned: &Option<Assigned>) -> bool {
-        if self.is_delegated() { leftover::is_on_card(self.address) } else { assigned.is_some() }
+        if self.is_delegated() { leftover::is_assigned(self.address) } else { assigned.is_some() }
     }
 
-    fn complete_fitness(&self, mandate: Mandate) -> Option<Fitness> {
-        if mandate.ending == Some(Ending::Release) {
+    fn complete_fitness(&self, inputs: CandidateInputs) -> Option<Fitness> {
+        if inputs.ending == Some(Ending::Release) {
             return None;
         }
-        let fitness = mandate.conditions.fitness?;
+        let fitness = inputs.conditions.fitness?;
         if self.checker.server_list.is_none() {
             return Some(fitness);
         }
@@ -230,12 +233,15 @@ impl Candidate {
         Some(Fitness { balances: has_api, has_api, ..fitness })
     }
 
-    fn find_fault(&self, election: &Election, card: &NetworkCard) -> Option<Why> {
+    fn find_fault(&self, election: &Election, interface: &Interface) -> Option<Why> {
         let address = self.address;
         if election.is_isolated() {
             return Some(Why::new(
                 Rule::FloatingAddressFailed,
-                format!("this machine does not take {address}, because it receives nothing on {}", card.name),
+                format!(
+                    "this machine does not take {address}, because it receives nothing on {}",
+                    interface.name
+                ),
                 "check the cable and the switch's port. Muster continues when any neighbour answers",
             ));
         }
@@ -253,20 +259,25 @@ impl Candidate {
     }
 
     /// Adds the address, or renews its lifetime.
-    fn add(&self, card: &NetworkCard, assigned: &mut Option<Assigned>, mandate: Mandate) -> io::Result<()> {
+    fn add(
+        &self,
+        interface: &Interface,
+        assigned: &mut Option<Assigned>,
+        inputs: CandidateInputs,
+    ) -> io::Result<()> {
         let is_new = assigned.is_none();
         let proxy = assigned.take().and_then(|assigned| assigned.proxy);
-        let proxy = (mandate.knows_cluster && self.engine == Engine::Muster)
+        let proxy = (inputs.knows_cluster && self.engine == Engine::Muster)
             .then(|| proxy.unwrap_or_else(|| ApiProxy::begin(self.checker.clone(), self.address)));
 
         let lifetime =
-            if mandate.is_alone || mandate.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
+            if inputs.is_alone || inputs.ending.is_some() { LONG_LIFETIME } else { ADDRESS_LIFETIME };
         leftover::record(&self.run_dir, self.address);
         let now = clock::now();
-        card.add_address(self.address, lifetime.as_secs() as u32)?;
+        interface.add_address(self.address, lifetime.as_secs() as u32)?;
 
         if is_new {
-            tracing::info!(address = %self.address, card = %card.name, "this machine holds the floating address now");
+            tracing::info!(address = %self.address, interface = %interface.name, "this machine holds the floating address now");
         }
         *assigned =
             Some(Assigned { ends: now + lifetime - EXPIRY_MARGIN, renew_at: now + ADVERT_INTERVAL, proxy });
@@ -274,17 +285,17 @@ impl Candidate {
     }
 
     /// Disconnects clients, then removes the address. Afterwards no packet could reach them from it.
-    async fn remove(&self, card: &NetworkCard, assigned: &mut Option<Assigned>, patience: Duration) {
+    async fn remove(&self, interface: &Interface, assigned: &mut Option<Assigned>, drain_timeout: Duration) {
         let Some(Assigned { proxy, .. }) = assigned.take() else { return };
         if let Some(proxy) = proxy {
-            proxy.end(patience).await;
+            proxy.end(drain_timeout).await;
         }
         // HAProxy may have clients here, and so may k3s after a time without Muster.
         if let Err(error) = sockets::abort_incoming(SocketAddr::new(self.address, API_PORT)) {
             tracing::warn!(address = %self.address, %error, "some clients of the API were not disconnected");
         }
 
-        match card.remove_address(self.address) {
+        match interface.remove_address(self.address) {
             Ok(()) => {
                 leftover::forget(&self.run_dir);
                 tracing::info!(address = %self.address, "this machine gave the floating address up");
@@ -295,13 +306,13 @@ impl Candidate {
         }
     }
 
-    fn publish(&self, card: MacAddress, holder: Option<Holder>) {
+    fn publish(&self, mac: MacAddress, holder: Option<Holder>) {
         self.update(|reading| {
             let since = match (reading.holder, holder) {
-                (Some((old, since)), Some(new)) if old.card() == new.card() => since,
+                (Some((old, since)), Some(new)) if old.mac() == new.mac() => since,
                 _ => clock::now(),
             };
-            (reading.card, reading.holder) = (Some(card), holder.map(|holder| (holder, since)));
+            (reading.mac, reading.holder) = (Some(mac), holder.map(|holder| (holder, since)));
         });
     }
 

@@ -14,7 +14,7 @@ use muster_core::types::Secret;
 use muster_features::address::Duty;
 use muster_k3s::config::place;
 use muster_k3s::config::render::{WantedFile, unit_path};
-use muster_sys::edge::http::serve::{AT_MOST, Handler, HttpServer, now, response};
+use muster_sys::edge::http::serve::{CONNECTION_TIMEOUT, Handler, HttpServer, respond_now, response};
 use muster_sys::edge::systemd::InitKind;
 use muster_sys::edge::{exec, fs};
 
@@ -102,9 +102,11 @@ fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
         let is_api_check = request.uri().path() == "/ready";
         let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
 
-        ready.answer_for_web(request, own).unwrap_or_else(|| now(response(status, "Muster is not running\n")))
+        ready
+            .answer_for_web(request, own)
+            .unwrap_or_else(|| respond_now(response(status, "Muster is not running\n")))
     });
-    HttpServer::start(listen, handler, AT_MOST)
+    HttpServer::start(listen, handler, CONNECTION_TIMEOUT)
 }
 
 /// Frees the gossip port.

@@ -18,7 +18,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::api_proxy::{ApiProxy, HealthChecker};
-use super::candidate::{Candidate, Ending, Mandate, Reading};
+use super::candidate::{Candidate, CandidateInputs, Ending, Reading};
 use super::leftover;
 use super::link::Contacts;
 use super::programs::Programs;
@@ -39,7 +39,7 @@ pub(crate) struct Floating {
     page: u16,
     /// The cluster's servers. Clients are proxied to them.
     servers: watch::Sender<BTreeSet<IpAddr>>,
-    mandate: watch::Sender<Mandate>,
+    inputs: watch::Sender<CandidateInputs>,
     reading: watch::Sender<Reading>,
     task: Option<JoinHandle<()>>,
     /// Whether an earlier run has left the address here, and no task looks after it yet.
@@ -77,7 +77,7 @@ impl Floating {
             contacts: watch::Sender::default(),
             page: settings.gossip_port,
             servers: watch::Sender::default(),
-            mandate: watch::Sender::default(),
+            inputs: watch::Sender::default(),
             reading: watch::Sender::default(),
             task: None,
             has_leftover: address.is_some_and(|address| leftover::exists(&settings.run_dir, address)),
@@ -104,7 +104,7 @@ impl Floating {
 
     /// Whether this machine takes part in the election, or proxies at its own address.
     pub(crate) fn works(&self) -> bool {
-        let takes_part = self.is_running() && self.mandate.borrow().ending.is_none();
+        let takes_part = self.is_running() && self.inputs.borrow().ending.is_none();
         takes_part || self.has_leftover || self.address.is_none() && self.own.is_some()
     }
 
@@ -117,8 +117,8 @@ impl Floating {
     }
 
     pub(super) fn seen(&self) -> AddressSeen {
-        let Reading { card, holder, .. } = self.read();
-        AddressSeen { works: self.works(), card, holder: holder.and_then(|(holder, _)| holder.card()) }
+        let Reading { mac, holder, .. } = self.read();
+        AddressSeen { works: self.works(), mac, holder: holder.and_then(|(holder, _)| holder.mac()) }
     }
 
     /// The holder and since when it is known, as far as this machine knows.
@@ -130,10 +130,10 @@ impl Floating {
         self.contacts.send_replace(contacts);
     }
 
-    pub(super) fn steer(&self, next: Mandate) {
-        self.mandate.send_if_modified(|mandate| {
-            let next = Mandate { ending: mandate.ending, ..next };
-            std::mem::replace(mandate, next) != next
+    pub(super) fn update_sensors(&self, next: CandidateInputs) {
+        self.inputs.send_if_modified(|inputs| {
+            let next = CandidateInputs { ending: inputs.ending, ..next };
+            std::mem::replace(inputs, next) != next
         });
     }
 
@@ -169,7 +169,7 @@ impl Floating {
 
         let Some(address) = self.address else { return };
         if !may {
-            return self.mandate.send_modify(|mandate| mandate.ending = Some(Ending::Release));
+            return self.inputs.send_modify(|inputs| inputs.ending = Some(Ending::Release));
         }
         // A task that is releasing the address must finish before the next one starts.
         if self.is_running() {
@@ -191,37 +191,37 @@ impl Floating {
         };
         self.has_leftover = false;
         self.reading.send_replace(Reading::default());
-        self.mandate.send_modify(|mandate| mandate.ending = None);
-        self.task = Some(spawn(candidate.run(self.mandate.subscribe())));
+        self.inputs.send_modify(|inputs| inputs.ending = None);
+        self.task = Some(spawn(candidate.run(self.inputs.subscribe())));
     }
 
     /// Offers the address to the other machines before k3s or Muster stops. It stays if none of them is as good.
-    pub(crate) async fn step_aside(&self) {
-        self.mandate.send_modify(|mandate| {
-            mandate.conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false)
+    pub(crate) async fn prepare_for_k3s_stop(&self) {
+        self.inputs.send_modify(|inputs| {
+            inputs.conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false)
         });
 
-        if matches!(self.holder(), Some((Holder::This, _))) && !self.mandate.borrow().is_alone {
+        if matches!(self.holder(), Some((Holder::This, _))) && !self.inputs.borrow().is_alone {
             let has_moved =
                 |reading: &Reading| reading.holder.is_some_and(|(holder, _)| holder != Holder::This);
             let _ = timeout(SUCCESSOR_TIMEOUT, self.reading.subscribe().wait_for(has_moved)).await;
         }
     }
 
-    /// Ends the task. An address that no other machine takes stays on the card, if it is of use without Muster.
+    /// Ends the task. An address that no other machine takes stays on the interface, if it is of use without Muster.
     pub(crate) async fn shut_down(&mut self, is_rebooting: bool) {
         let ending = match &self.own {
             Some(_) if self.engine == Engine::HaproxyKeepalived => Ending::Keep,
             Some(_) => Ending::Release,
             None => {
-                self.step_aside().await;
-                let fitness = self.mandate.borrow().conditions.fitness;
+                self.prepare_for_k3s_stop().await;
+                let fitness = self.inputs.borrow().conditions.fitness;
                 let is_of_use = fitness.is_some_and(|own| own.runs_k3s || own.is_web_open != Some(false));
                 if is_of_use && !is_rebooting { Ending::Keep } else { Ending::Release }
             }
         };
 
-        self.mandate.send_modify(|mandate| mandate.ending = mandate.ending.or(Some(ending)));
+        self.inputs.send_modify(|inputs| inputs.ending = inputs.ending.or(Some(ending)));
         if let Some(task) = self.task.take() {
             let _ = timeout(END_TIMEOUT, task).await;
         }

@@ -1,11 +1,11 @@
-//! Remembers the floating address on this machine's card, so that it can be kept or removed after Muster has ended.
+//! Remembers the floating address on this machine's interface, so that it can be kept or removed after Muster has ended.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use muster_core::types::chain;
-use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::fs;
 use muster_sys::edge::net::netif;
 
@@ -21,13 +21,13 @@ fn read(run_dir: &Path) -> Option<IpAddr> {
     fs::known_text(&path(run_dir)).assume_absent("the address then stays until a reboot")?.parse().ok()
 }
 
-pub(super) fn is_on_card(address: IpAddr) -> bool {
+pub(super) fn is_assigned(address: IpAddr) -> bool {
     netif::addresses().is_ok_and(|all| all.iter().any(|one| one.ip == address))
 }
 
-/// Whether an earlier run has left this address on the card.
+/// Whether an earlier run has left this address on the interface.
 pub(super) fn exists(run_dir: &Path, address: IpAddr) -> bool {
-    read(run_dir) == Some(address) && is_on_card(address)
+    read(run_dir) == Some(address) && is_assigned(address)
 }
 
 pub(super) fn record(run_dir: &Path, address: IpAddr) {
@@ -39,7 +39,7 @@ pub(super) fn record(run_dir: &Path, address: IpAddr) {
 }
 
 pub(super) fn forget(run_dir: &Path) {
-    // A record of an address that is on no card does no harm.
+    // A record of an address that is on no interface does no harm.
     let _ = fs::remove(&path(run_dir));
 }
 
@@ -47,8 +47,8 @@ pub(super) fn forget(run_dir: &Path) {
 pub(crate) fn remove_unwanted(run_dir: &Path, wanted: Option<IpAddr>) -> anyhow::Result<()> {
     let Some(address) = read(run_dir).filter(|address| Some(*address) != wanted) else { return Ok(()) };
 
-    for card in find_cards(address)? {
-        card.remove_address(address)?;
+    for interface in find_interfaces(address)? {
+        interface.remove_address(address)?;
     }
     forget(run_dir);
     Ok(())
@@ -58,13 +58,13 @@ pub(crate) fn remove_unwanted(run_dir: &Path, wanted: Option<IpAddr>) -> anyhow:
 pub(crate) fn keep(run_dir: &Path) -> anyhow::Result<()> {
     let Some(address) = read(run_dir) else { return Ok(()) };
 
-    for card in find_cards(address)? {
-        card.add_address(address, LONG_LIFETIME.as_secs() as u32)?;
+    for interface in find_interfaces(address)? {
+        interface.add_address(address, LONG_LIFETIME.as_secs() as u32)?;
     }
     Ok(())
 }
 
-fn find_cards(address: IpAddr) -> anyhow::Result<Vec<NetworkCard>> {
+fn find_interfaces(address: IpAddr) -> anyhow::Result<Vec<Interface>> {
     let holding = netif::addresses()?.into_iter().filter(|one| one.ip == address);
-    holding.map(|one| Ok(NetworkCard::named(one.interface)?)).collect()
+    holding.map(|one| Ok(Interface::named(one.interface)?)).collect()
 }

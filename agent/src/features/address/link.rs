@@ -8,7 +8,7 @@ use std::pin::Pin;
 
 use muster_features::address::election::{Advert, Answer, Check, Election, Heard, Output};
 use muster_gossip::Mailbox;
-use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::address::lan::{Frame, Lan};
 use muster_sys::edge::address::neighbour;
 use tokio::sync::broadcast::error::TryRecvError;
@@ -33,14 +33,14 @@ pub(super) struct Link {
 
 impl Link {
     pub(super) fn open(
-        card: NetworkCard,
+        interface: Interface,
         at: SocketAddr,
         mailbox: Mailbox,
         contacts: watch::Receiver<Contacts>,
     ) -> io::Result<Self> {
         Ok(Self {
             at,
-            lan: Lan::open(card, at.ip())?,
+            lan: Lan::open(interface, at.ip())?,
             inbox: mailbox.subscribe(),
             mailbox,
             contacts,
@@ -74,8 +74,8 @@ impl Link {
 
         for frame in self.lan.read()? {
             match frame {
-                Frame::InUse(card) => self.heard.push(Heard::InUse(card)),
-                Frame::Router(card) => self.heard.push(Heard::Router(card)),
+                Frame::InUse(mac) => self.heard.push(Heard::InUse(mac)),
+                Frame::Router(mac) => self.heard.push(Heard::Router(mac)),
                 Frame::Other(bytes) => {
                     self.heard.extend(neighbour::is_between_neighbours(&bytes).then_some(Heard::Noise));
                 }
@@ -100,7 +100,7 @@ impl Link {
             self.lan.probe()?;
         }
         if output.check == Some(Check::Fresh) {
-            self.lan.card.forget_neighbour(self.at.ip());
+            self.lan.interface.forget_neighbour(self.at.ip());
         }
         if output.check.is_some() {
             // A router may drop every connection, and must keep its address all the same.

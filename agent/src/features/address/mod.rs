@@ -36,7 +36,7 @@ use muster_sys::edge::address::floating::address_in_use;
 use muster_sys::edge::address::neighbour::written;
 use muster_sys::edge::clock;
 
-use self::candidate::Mandate;
+use self::candidate::CandidateInputs;
 use self::floating::Floating;
 use self::outside::NetworkCheck;
 use self::server_list::{ApiMachines, ServerListClient, ServerListEndpoint};
@@ -99,7 +99,7 @@ impl Driver for AddressDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
         self.steer_election(seen, context);
         context.listener().ready.set_web(judge_web_traffic(seen));
 
@@ -128,13 +128,13 @@ impl Driver for AddressDriver {
             AddressStep::ArrangeFallback(duty) => {
                 // Even an attempt that fails may have written the file.
                 self.given_duties.insert(duty);
-                Ok(controls.begin_job(fallback::arrange(duty, controls), move |driver: &mut Self, ()| {
+                Ok(controls.start_job(fallback::arrange(duty, controls), move |driver: &mut Self, ()| {
                     driver.open_duties.remove(&duty);
                 }))
             }
             AddressStep::RemoveFallback(duty) => {
                 self.open_duties.insert(duty);
-                Ok(controls.begin_job(fallback::withdraw(duty, controls), move |driver: &mut Self, ()| {
+                Ok(controls.start_job(fallback::withdraw(duty, controls), move |driver: &mut Self, ()| {
                     driver.given_duties.remove(&duty);
                 }))
             }
@@ -160,8 +160,8 @@ impl Driver for AddressDriver {
         Some(route(move |request| endpoint.answer(request)))
     }
 
-    async fn step_aside(&self) {
-        self.floating.step_aside().await;
+    async fn prepare_for_k3s_stop(&self) {
+        self.floating.prepare_for_k3s_stop().await;
     }
 
     async fn shut_down(&mut self, is_rebooting: bool) {
@@ -172,22 +172,21 @@ impl Driver for AddressDriver {
 impl AddressDriver {
     /// Tells the address's background task what this machine offers, and balancers who the servers are.
     fn steer_election(&mut self, seen: View<'_, Address>, context: &Context<'_>) {
-        let mut servers =
-            BTreeSet::from_iter(seen.kernel.members().iter().filter_map(|member| member.address));
+        let mut servers = BTreeSet::from_iter(seen.core.members().iter().filter_map(|member| member.address));
         // A balancer has no list of members, and neither has a cluster on a database.
         if servers.is_empty() {
             servers.extend(
-                seen.live_in_own().filter(|claim| claim.role == Role::Server).map(|claim| claim.address),
+                seen.live_members().filter(|claim| claim.role == Role::Server).map(|claim| claim.address),
             );
         }
         self.floating.learn(servers);
-        self.floating.endpoint.set(seen.kernel.serves().then(|| {
+        self.floating.endpoint.set(seen.core.serves().then(|| {
             let balancers = seen.heard().filter(|claim| claim.balances).map(|claim| claim.address).collect();
             let servers = self.floating.servers().into_iter().chain([seen.node.address]).collect();
             ApiMachines { servers, balancers }
         }));
 
-        self.floating.steer(Mandate {
+        self.floating.update_sensors(CandidateInputs {
             conditions: judge_conditions(seen, context.settings),
             knows_cluster: seen.record.certificate.is_some(),
             is_alone: is_alone(seen),
@@ -223,7 +222,7 @@ impl AddressDriver {
 
     /// Reports a holder that does not belong to this cluster.
     fn find_stranger(&self, now: Instant, seen: View<'_, Address>, settings: &Settings) -> Option<Why> {
-        let (holder @ Holder::Mute(hardware), since) = self.floating.holder()? else { return None };
+        let (holder @ Holder::Unadvertised(hardware), since) = self.floating.holder()? else { return None };
         if now < since + STRANGER_DELAY || name_holder(holder, seen, settings).is_some() {
             return None;
         }
@@ -236,18 +235,18 @@ impl AddressDriver {
 fn name_holder(holder: Holder, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
     match holder {
         Holder::This => Some(seen.node.name.clone()),
-        Holder::Peer(card) => Some(name_card(card, seen, settings).unwrap_or_else(|| written(card))),
-        Holder::Mute(card) => name_card(card?, seen, settings),
+        Holder::Peer(mac) => Some(name_owner_of_mac(mac, seen, settings).unwrap_or_else(|| written(mac))),
+        Holder::Unadvertised(mac) => name_owner_of_mac(mac?, seen, settings),
     }
 }
 
-fn name_card(card: MacAddress, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
+fn name_owner_of_mac(mac: MacAddress, seen: View<'_, Address>, settings: &Settings) -> Option<String> {
     let hash = settings.token.cluster().and_then(|token| {
         let key = IdentityHashKey::derive(&settings.cluster, token);
-        IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(card))).mac
+        IdentityHashes::of(&key, &Fingerprint::default(), Some(&written(mac))).mac
     });
-    let has_card = |claim: &&Claim| match claim.traffic.card {
-        Some(own) => own == card,
+    let has_mac = |claim: &&Claim| match claim.traffic.mac {
+        Some(own) => own == mac,
         None => {
             hash.is_some()
                 && claim.identity_hashes.mac == hash
@@ -255,7 +254,7 @@ fn name_card(card: MacAddress, seen: View<'_, Address>, settings: &Settings) -> 
         }
     };
 
-    seen.peers.live().chain(seen.heard()).find(has_card).map(|claim| claim.name.clone())
+    seen.peers.live().chain(seen.heard()).find(has_mac).map(|claim| claim.name.clone())
 }
 
 #[cfg(test)]

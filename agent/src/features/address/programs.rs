@@ -256,6 +256,8 @@ fn keepalived(
     muster: &Path,
 ) -> Option<String> {
     let others: Vec<IpAddr> = server_list.balancers().into_iter().filter(|ip| *ip != own).collect();
-    let card = netif::interface_of(own)?;
-    Some(Keepalived { floating, own, card: &card, others: &others, muster: muster.to_str()? }.text())
+    let interface = netif::interface_of(own)?;
+    Some(
+        Keepalived { floating, own, interface: &interface, others: &others, muster: muster.to_str()? }.text(),
+    )
 }

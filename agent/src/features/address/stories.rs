@@ -1,5 +1,5 @@
 //! A server enters the election and arranges for its absence. One that has become an agent leaves it.
-//! The election itself needs a network card, so only the lab runs it.
+//! The election itself needs a network interface, so only the lab runs it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use muster_core::config::Settings;
 use muster_core::types::{CaHash, server_url};
 use muster_features::address::election::{Answer, MacAddress};
 use muster_k3s::supervisor::SupervisorApi;
-use muster_sys::edge::address::floating::NetworkCard;
+use muster_sys::edge::address::floating::Interface;
 use muster_sys::edge::address::lan::Lan;
 use muster_sys::edge::http::Http;
 
@@ -16,7 +16,7 @@ use super::leftover;
 
 /// Another machine that has the floating address.
 pub(crate) struct Occupant {
-    pub(crate) card: Option<MacAddress>,
+    pub(crate) mac: Option<MacAddress>,
     /// The hash of its cluster's CA, if k3s answers there.
     pub(crate) ca_hash: Option<CaHash>,
 }
@@ -34,17 +34,17 @@ pub(crate) fn find_occupant(settings: &Settings, node: IpAddr) -> Option<Occupan
 
 async fn ask(at: SocketAddr, node: IpAddr) -> Option<Occupant> {
     let address = at.ip();
-    let mut lan = Lan::open(NetworkCard::of(address, node).ok()?, address).ok()?;
-    let (card, answer) = tokio::join!(lan.find_card(), check(at, API_PORT));
-    let found = card.ok()?;
+    let mut lan = Lan::open(Interface::of(address, node).ok()?, address).ok()?;
+    let (probed, answer) = tokio::join!(lan.find_mac(), check(at, API_PORT));
+    let found = probed.ok()?;
 
-    let answers = answer != Answer::Missing && !leftover::is_on_card(address);
+    let answers = answer != Answer::Missing && !leftover::is_assigned(address);
     // A firewall may drop every connection, and a router with proxy ARP answers for free addresses.
     if !answers && found.as_ref().is_none_or(|found| found.may_be_proxy) {
         return None;
     }
 
-    let mut occupant = Occupant { card: found.map(|found| found.card), ca_hash: None };
+    let mut occupant = Occupant { mac: found.map(|found| found.mac), ca_hash: None };
     if answers {
         let served = SupervisorApi::new(&Http::new()).cacerts_hash(&server_url(address)).await;
         occupant.ca_hash = served.yes().cloned();

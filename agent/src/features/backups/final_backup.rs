@@ -78,7 +78,7 @@ impl FinalBackup {
         };
         let attempt = work.attempt(self.unstored.take());
         let keep = |driver: &mut BackupDriver, result| driver.final_backup.keep_result(result);
-        Ok(controls.begin_job(async { Ok(attempt.await) }, keep))
+        Ok(controls.start_job(async { Ok(attempt.await) }, keep))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_core::backup::{HEARTBEAT_SILENCE, Roster, Standing};
+use muster_core::backup::{FolderRole, HEARTBEAT_SILENCE, Roster};
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Instant, Rule, Why};
 use muster_k3s::backup::store::{DescriptionCache, Store};
@@ -62,16 +62,16 @@ impl HeartbeatWriter {
         let Some(store) = &self.store else { return Ok(Attempt::Ended(None)) };
         let folder = store.read_folder(&own.cluster_id, &mut self.cache).await?;
 
-        let (owner, is_copy) = match folder.find_standing(own, roster.recovery) {
-            Standing::Owner => {
+        let (owner, is_copy) = match folder.find_role(own, roster.recovery) {
+            FolderRole::Owner => {
                 store.write_heartbeat(&folder.complete_roster(roster, own)).await?;
                 if let Some(restorer) = folder.find_presumed_copy(own) {
                     self.copied_by = Some(restorer.name.clone());
                 }
                 return Ok(Attempt::Ended(self.copied_by.as_deref().map(describe_copy)));
             }
-            Standing::Guest { owner } => (owner, false),
-            Standing::Copy { owner } => (owner, true),
+            FolderRole::Guest { owner } => (owner, false),
+            FolderRole::Copy { owner } => (owner, true),
         };
 
         let watched = clock::now() - self.started;
@@ -89,10 +89,9 @@ impl HeartbeatWriter {
 
         for FormerStore { store, is_in_files } in &self.former {
             let write = async {
-                match store.read_folder(&own.cluster_id, &mut self.cache).await?.find_standing(own, recovery)
-                {
-                    Standing::Owner => store.write_heartbeat(&Roster::moved(own, &to)).await,
-                    Standing::Guest { .. } | Standing::Copy { .. } => Ok(()),
+                match store.read_folder(&own.cluster_id, &mut self.cache).await?.find_role(own, recovery) {
+                    FolderRole::Owner => store.write_heartbeat(&Roster::moved(own, &to)).await,
+                    FolderRole::Guest { .. } | FolderRole::Copy { .. } => Ok(()),
                 }
             };
             let result = tokio::time::timeout(FORMER_STORE_TIMEOUT, write).await;

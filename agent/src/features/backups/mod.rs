@@ -82,7 +82,7 @@ impl Driver for BackupDriver {
         Backups { here: self.read_directory(tick.record), ..Backups::default() }
     }
 
-    fn steer(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Backups>, _: &Context<'_>) {
         self.final_backup.discard_outdated_work(seen);
         self.note_last_change(seen);
         self.run_heartbeat(seen);
@@ -99,7 +99,7 @@ impl Driver for BackupDriver {
         let release = &seen.restart.release;
         // A change of the release stops the check, so that it begins again with the new one.
         let is_steady = release.runs.is_some() && release.next.is_none();
-        self.sources.run_if(restores && seen.kernel.serves() && is_steady, || sources::SourceCheck {
+        self.sources.run_if(restores && seen.core.serves() && is_steady, || sources::SourceCheck {
             worker: Arc::clone(worker),
             release: release.runs.clone().unwrap_or_default(),
             has_failed: false,
@@ -213,7 +213,7 @@ impl BackupDriver {
         let recovery = recovery::number(controls.record().recovery.as_ref());
         let k3s = controls.k3s().version();
         self.seen.began = clock::now();
-        controls.begin_job(
+        controls.start_job(
             async move { Ok(worker.run(step, &certificate, recovery, &k3s).await) },
             Self::keep_result,
         )

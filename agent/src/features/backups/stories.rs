@@ -188,7 +188,7 @@ impl Story for World {
         Some(String::new())
     }
 
-    fn follow_kernel(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
+    fn follow_core(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
         self.is_stopped &= !matches!(act, Act::Start { .. });
     }
 

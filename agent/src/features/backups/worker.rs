@@ -4,7 +4,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow, bail};
-use muster_core::backup::Standing;
+use muster_core::backup::FolderRole;
 use muster_core::config::Settings;
 use muster_core::founding::Certificate;
 use muster_core::types::{ClusterId, Rule};
@@ -166,7 +166,7 @@ impl Worker {
     ) -> anyhow::Result<()> {
         let store = self.finder.store.as_ref().context("there is no store")?;
         let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
-        if let Standing::Copy { owner } = folder.find_standing(own, recovery) {
+        if let FolderRole::Copy { owner } = folder.find_role(own, recovery) {
             bail!("the folder belongs to cluster {}", owner.short());
         }
 

@@ -77,7 +77,7 @@ impl Story for World {
         Some(reply(200, "{}"))
     }
 
-    fn follow_kernel(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
+    fn follow_core(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
         if matches!(act, Act::Restart { .. }) {
             self.file = self.in_use;
         }

@@ -84,7 +84,7 @@ impl Driver for FailoverDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, Failover>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Failover>, context: &Context<'_>) {
         self.origin.run_if(seen.record.is_member_server(), || OriginSensor(context.reader()));
 
         let is_on = is_on(seen) == Some(true);
@@ -135,10 +135,10 @@ impl Driver for FailoverDriver {
                     writer.kube().required(NO_ADMIN)?.mark_not_ready(&found, &marks, &cause).await?;
                     Ok(clock::now())
                 };
-                Ok(controls.begin_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))
+                Ok(controls.start_job(mark, |driver: &mut Self, ended| driver.valid_from = ended))
             }
             FailoverStep::Disconnect { server } => {
-                Ok(controls.begin_job(disconnect(server), |_: &mut Self, ()| {}))
+                Ok(controls.start_job(disconnect(server), |_: &mut Self, ()| {}))
             }
         }
     }

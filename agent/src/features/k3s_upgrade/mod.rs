@@ -1,4 +1,4 @@
-//! Reads the request for another k3s, and fetches its images. The kernel fetches the binary, and restarts k3s.
+//! Reads the request for another k3s, and fetches its images. The core fetches the binary, and restarts k3s.
 
 mod gateway_api;
 mod images;
@@ -84,7 +84,7 @@ impl Driver for UpgradeDriver {
             find_release_with_chart(record, context).and_then(|next| self.crd_check.get(now).object_to(next));
         K3sUpgrade {
             etcd: context.health.etcd_version(now),
-            unfit: release.next.as_deref().and_then(|next| context.unfit_for(next)).or(takeover),
+            unfit: release.next.as_deref().and_then(|next| context.find_host_blocker(next)).or(takeover),
             images,
             fetches_images: self.images.is_in_first_attempt(),
             lacks_images,
@@ -93,7 +93,7 @@ impl Driver for UpgradeDriver {
         }
     }
 
-    fn steer(&mut self, seen: View<'_, K3sUpgrade>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, K3sUpgrade>, context: &Context<'_>) {
         let has_chart = find_release_with_chart(seen.record, context).is_some();
         self.crd_check.run_if(has_chart, || CrdCheck(context.reader()));
         self.suppliers = context.k3s().suppliers().borrow().clone();
@@ -122,7 +122,7 @@ impl Driver for UpgradeDriver {
 
         let settings = k3s.fetch.settings_for(&controls.settings.k3s, release);
         let work = stage_archive(settings, k3s.paths.clone(), k3s.suppliers(), binary, runs.to_owned());
-        Ok(controls.begin_job(work, |_: &mut Self, ()| {}))
+        Ok(controls.start_job(work, |_: &mut Self, ()| {}))
     }
 
     fn supply(&self, _: View<'_, K3sUpgrade>, supplies: &mut Supplies) {

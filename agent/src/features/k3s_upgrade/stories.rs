@@ -77,7 +77,7 @@ impl Story for World {
         }
     }
 
-    fn follow_kernel(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
+    fn follow_core(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
         self.runs_new |= matches!(act, Act::Restart { next: true, .. });
     }
 

@@ -133,7 +133,7 @@ impl Story for World {
         }
     }
 
-    fn follow_kernel(&mut self, outside: &mut Outside, act: &Act, seen: &Observed) {
+    fn follow_core(&mut self, outside: &mut Outside, act: &Act, seen: &Observed) {
         match act {
             Act::Configure { .. } => self.configured = to_configure(seen.view_of().unwrap()).unwrap().into(),
             Act::Restart { .. } => self.running.clone_from(&self.configured),

@@ -87,7 +87,7 @@ impl Driver for PodTestDriver {
         )
     }
 
-    fn steer(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
         let fails = seen.own.test.failed_part.is_some();
         self.log.run_if(fails, || LogReader { init: Arc::clone(&context.k3s().init), role });
@@ -116,7 +116,7 @@ impl Driver for PodTestDriver {
         };
 
         self.running.insert(step.into_inner(), receiver);
-        Ok(controls.begin_job(tester.run(), |_: &mut Self, ()| {}))
+        Ok(controls.start_job(tester.run(), |_: &mut Self, ()| {}))
     }
 
     fn supply(&self, seen: View<'_, PodTests>, supplies: &mut Supplies) {

@@ -12,7 +12,7 @@ use muster_core::engine::Outcome;
 use muster_core::feature::View;
 use muster_core::ledger::Branch;
 use muster_core::types::Known;
-use muster_features::pruning::{Prune, PruneStep, Pruning, find_deletable, tends_programs};
+use muster_features::pruning::{Prune, PruneStep, Pruning, find_deletable, manages_binaries};
 use muster_k3s::Paths;
 use muster_k3s::data::discard::resolved;
 use muster_k3s::data::reset::kept_snapshots;
@@ -196,9 +196,9 @@ impl Driver for PruningDriver {
         Pruning { due: self.probe.get(tick.now), has_unused_programs: self.programs.get(tick.now) }
     }
 
-    fn steer(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Pruning>, context: &Context<'_>) {
         let search = || ProgramSearch { data_dir: context.k3s().paths.data_dir.clone() };
-        self.programs.run_if(tends_programs(seen), search);
+        self.programs.run_if(manages_binaries(seen), search);
 
         let branch = find_deletable(seen);
         if branch != self.branch {
@@ -220,13 +220,13 @@ impl Driver for PruningDriver {
             let deletion = programs::delete_unused(controls.k3s().paths.data_dir.clone());
             let forget =
                 |driver: &mut Self, ()| driver.programs.output.amend(|has_unused| *has_unused = false);
-            return Ok(controls.begin_job(deletion, forget));
+            return Ok(controls.start_job(deletion, forget));
         };
 
         let pruner = Pruner { paths: controls.k3s().paths.clone(), branch: data.branch };
         let delete = move || pruner.delete(&data.paths, &read_mounts()?, clock::wall_seconds());
         let deletion = async { spawn_blocking(delete).await?.context("old data could not be deleted") };
-        Ok(controls.begin_job(deletion, |driver: &mut Self, ()| driver.probe.output.amend(|due| *due = None)))
+        Ok(controls.start_job(deletion, |driver: &mut Self, ()| driver.probe.output.amend(|due| *due = None)))
     }
 }
 

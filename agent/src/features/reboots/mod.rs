@@ -83,7 +83,7 @@ impl Driver for RebootDriver {
             recent_reboots::record(&controls.settings.state_dir, clock::wall_seconds())?;
             self.has_recorded = true;
         }
-        controls.step_aside().await;
+        controls.prepare_for_k3s_stop().await;
         let (program, args): (_, &[_]) = match controls.k3s().init.kind() {
             InitKind::Systemd => ("systemctl", &["reboot"]),
             InitKind::OpenRc => ("reboot", &[]),

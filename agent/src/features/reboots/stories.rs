@@ -84,7 +84,7 @@ impl Story for World {
         }
     }
 
-    fn follow_kernel(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
+    fn follow_core(&mut self, _: &mut Outside, act: &Act, _: &Observed) {
         match act {
             Act::Heal { remedy: Remedy::Reboot { .. }, .. } => self.order = Some(Order::Reboot),
             Act::Heal { remedy: Remedy::Settle { .. }, .. } => self.order = None,

@@ -98,7 +98,7 @@ impl Story for World {
         Some(reply(200, "{}"))
     }
 
-    fn follow_kernel(&mut self, outside: &mut Outside, act: &Act, _: &Observed) {
+    fn follow_core(&mut self, outside: &mut Outside, act: &Act, _: &Observed) {
         if matches!(act, Act::Restart { .. }) {
             self.loaded = self.on_disk;
             Started::note(&outside.paths);

@@ -171,7 +171,7 @@ mod tests {
     use muster_core::gossip::testing::signer;
     use muster_core::identity::successor;
     use muster_core::types::Secret;
-    use muster_sys::edge::http::serve::{AT_MOST, HttpServer, now};
+    use muster_sys::edge::http::serve::{CONNECTION_TIMEOUT, HttpServer, respond_now};
 
     use super::*;
 
@@ -188,9 +188,11 @@ mod tests {
     fn serve(handover: &Arc<Handover>) -> HttpServer {
         let answering = Arc::clone(handover);
         let answers = Arc::new(move |request: &Request<_>| {
-            now(answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))))
+            respond_now(
+                answering.answer(request).unwrap_or_else(|| Response::new(Body::from("another path"))),
+            )
         });
-        HttpServer::start(([127, 0, 0, 1], 0).into(), answers, AT_MOST)
+        HttpServer::start(([127, 0, 0, 1], 0).into(), answers, CONNECTION_TIMEOUT)
     }
 
     #[tokio::test]

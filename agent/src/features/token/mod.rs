@@ -85,7 +85,7 @@ impl Driver for TokenDriver {
         Token { tokens, claim: self.claim() }
     }
 
-    fn steer(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
+    fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
         if let Some(next) = self.next.as_ref().filter(|_| seen.own.tokens.is_some()) {
             let age = clock::wall_seconds().saturating_sub(next.made_unix);
             // The saved lists follow only in a step, which may fail.
@@ -205,7 +205,7 @@ impl TokenDriver {
                 ensure!(given.replaces(&began), "{at} offers a token that does not follow this machine's");
                 Ok(Worker { began, received: Some(given) })
             };
-            return Ok(controls.begin_job(request, |driver: &mut Self, worker| driver.worker = Some(worker)));
+            return Ok(controls.start_job(request, |driver: &mut Self, worker| driver.worker = Some(worker)));
         }
 
         let began = self.began.clone().context("this machine has no token")?;
@@ -214,7 +214,7 @@ impl TokenDriver {
             ensure!(given.follows(&began), "{at} offers a token that does not follow this machine's");
             Ok(given)
         };
-        Ok(controls.begin_job(request, |driver: &mut Self, given| driver.received = Some(given)))
+        Ok(controls.start_job(request, |driver: &mut Self, given| driver.received = Some(given)))
     }
 
     /// A step counts once it is on the disk.

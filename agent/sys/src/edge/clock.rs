@@ -82,7 +82,7 @@ pub fn process_seconds(pid: u32) -> Option<i64> {
 
 /// How well the kernel's wall clock is synchronised.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Discipline {
+pub struct ClockSync {
     /// Whether a time source corrects it.
     pub synchronised: bool,
     /// The possible offset from that source in either direction, in microseconds: the correction that the
@@ -96,7 +96,7 @@ pub struct Discipline {
 /// # Errors
 /// When the system call is refused, as some sandboxes do.
 #[cfg(target_os = "linux")]
-pub fn discipline() -> std::io::Result<Discipline> {
+pub fn read_sync_state() -> std::io::Result<ClockSync> {
     // SAFETY: `timex` is plain numbers, for which all zeroes are valid; with `modes` zero the kernel only
     // writes to it.
     #[expect(unsafe_code, reason = "no safe wrapper of this call exists")]
@@ -108,7 +108,7 @@ pub fn discipline() -> std::io::Result<Discipline> {
         return Err(std::io::Error::last_os_error());
     }
     let unit = if asked.status & libc::STA_NANO == 0 { 1 } else { 1_000 };
-    Ok(Discipline {
+    Ok(ClockSync {
         synchronised: state != libc::TIME_ERROR && asked.status & libc::STA_UNSYNC == 0,
         offset_micros: (asked.offset.unsigned_abs() / unit).max(asked.esterror.unsigned_abs()),
     })

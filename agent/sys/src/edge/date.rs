@@ -11,10 +11,10 @@ const FIRST_DAY: &str = "2026-11-28";
 
 /// Today's date in UTC, by the wall clock; unknown where that shows a day before this program was made.
 pub fn today() -> Known<Date> {
-    believed(clock::wall_seconds())
+    plausible_date(clock::wall_seconds())
 }
 
-fn believed(wall_seconds: i64) -> Known<Date> {
+fn plausible_date(wall_seconds: i64) -> Known<Date> {
     let Ok(now) = OffsetDateTime::from_unix_timestamp(wall_seconds) else {
         return Known::unknown("the date", "this machine's clock shows an invalid date");
     };
@@ -34,9 +34,9 @@ mod tests {
     #[test]
     fn a_clock_before_the_programs_own_time_shows_no_date() {
         assert!(parse_day(FIRST_DAY).is_some());
-        assert_eq!(believed(1_797_465_600), Known::Yes(parse_day("2026-12-17").unwrap()));
+        assert_eq!(plausible_date(1_797_465_600), Known::Yes(parse_day("2026-12-17").unwrap()));
         for wrong in [0, -1, 1_600_000_000, i64::MAX, i64::MIN] {
-            assert!(believed(wrong).is_unknown(), "{wrong}");
+            assert!(plausible_date(wrong).is_unknown(), "{wrong}");
         }
     }
 }

@@ -15,7 +15,7 @@ pub enum ExecError {
     Start { command: String, source: std::io::Error },
     /// The command ran too long and was killed. Its effects are unknown.
     #[error("`{command}` did not end within {seconds} s and was killed")]
-    Deadline { command: String, seconds: u64 },
+    Timeout { command: String, seconds: u64 },
     #[error("`{command}` ended with {status}: {stderr}")]
     Status {
         command: String,
@@ -38,15 +38,15 @@ pub struct Output {
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Runs a program to its end and returns its output, whatever its exit code.
-pub async fn output(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
-    output_with_path(program, args, deadline, &[]).await
+pub async fn output(program: &str, args: &[&str], timeout: Duration) -> Result<Output, ExecError> {
+    output_with_path(program, args, timeout, &[]).await
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 async fn output_with_path(
     program: &str,
     args: &[&str],
-    deadline: Duration,
+    timeout: Duration,
     directories: &[PathBuf],
 ) -> Result<Output, ExecError> {
     let command = || [&[program], args].concat().join(" ");
@@ -77,8 +77,8 @@ async fn output_with_path(
         .kill_on_drop(true)
         .spawn()
         .map_err(|source| ExecError::Start { command: command(), source })?;
-    match tokio::time::timeout(deadline, child.wait_with_output()).await {
-        Err(_) => Err(ExecError::Deadline { command: command(), seconds: deadline.as_secs() }),
+    match tokio::time::timeout(timeout, child.wait_with_output()).await {
+        Err(_) => Err(ExecError::Timeout { command: command(), seconds: timeout.as_secs() }),
         Ok(Err(source)) => Err(ExecError::Start { command: command(), source }),
         Ok(Ok(out)) => Ok(Output {
             code: out.status.code(),
@@ -89,18 +89,18 @@ async fn output_with_path(
 }
 
 /// Runs a program and requires exit code zero.
-pub async fn run(program: &str, args: &[&str], deadline: Duration) -> Result<Output, ExecError> {
-    run_with_path(program, args, deadline, &[]).await
+pub async fn run(program: &str, args: &[&str], timeout: Duration) -> Result<Output, ExecError> {
+    run_with_path(program, args, timeout, &[]).await
 }
 
 /// Like [`run`], with these directories at the end of the path, for the program and for those that it starts.
 pub async fn run_with_path(
     program: &str,
     args: &[&str],
-    deadline: Duration,
+    timeout: Duration,
     directories: &[PathBuf],
 ) -> Result<Output, ExecError> {
-    let out = output_with_path(program, args, deadline, directories).await?;
+    let out = output_with_path(program, args, timeout, directories).await?;
     if out.code == Some(0) {
         return Ok(out);
     }
@@ -119,7 +119,7 @@ pub(super) fn last_lines(stderr: &str) -> String {
 /// Limits for a program that does not belong to Muster.
 #[derive(Debug, Clone, Copy)]
 pub struct Bounds {
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// Most bytes of standard output.
     pub most_bytes: usize,
 }
@@ -132,7 +132,7 @@ pub enum BoundedError {
     Run(#[from] std::io::Error),
     /// It was still running, and was killed with everything that it had started.
     #[error("it did not end within {} ms and was killed", .0.as_millis())]
-    Deadline(Duration),
+    Timeout(Duration),
     #[error("it printed more than {0} bytes and was killed")]
     TooLong(usize),
     /// The program ended with this status. The text includes the beginning of its standard error.
@@ -193,7 +193,7 @@ pub async fn bounded(
         Ok(bytes)
     }
     let (out, err) = (child.stdout.take(), child.stderr.take());
-    let ended = tokio::time::timeout(bounds.deadline, async {
+    let ended = tokio::time::timeout(bounds.timeout, async {
         // The pipe is closed after the limit: the program then gets SIGPIPE, or is killed.
         let (out, err) = tokio::join!(all(out, bounds.most_bytes), all(err, 4_096));
         let (out, err) = (out?, err?);
@@ -203,7 +203,7 @@ pub async fn bounded(
         Ok((child.wait().await?, out, err))
     })
     .await;
-    let (status, out, err) = ended.map_err(|_| BoundedError::Deadline(bounds.deadline))??;
+    let (status, out, err) = ended.map_err(|_| BoundedError::Timeout(bounds.timeout))??;
     // The process is reaped and its output is closed: another process may soon have its number.
     group.0 = None;
     if !status.success() {

@@ -33,8 +33,8 @@ impl Runtime {
     }
 
     /// Unlike a drop, waits only so long for blocking work.
-    pub fn shut_down(self, within: std::time::Duration) {
-        self.0.shutdown_timeout(within);
+    pub fn shut_down(self, timeout: std::time::Duration) {
+        self.0.shutdown_timeout(timeout);
     }
 }
 

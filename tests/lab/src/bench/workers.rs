@@ -114,7 +114,7 @@ async fn start(cluster: &str, keys: &ClusterKeys, n: u16) -> Result<Gossip> {
         listen: at,
         advertise: at,
         directory: DirectoryKeys::of_member(worker_keys, keys.directory.expose()),
-        speaks: false,
+        gossips: false,
         keys: GossipKeys::single(*keys.gossip.expose()),
         signer: Signer::new(member::key()?),
         interval: Duration::from_secs(1),

@@ -37,7 +37,7 @@ pub(super) fn parse_server(text: &str) -> anyhow::Result<String> {
 /// which the token could create a cluster.
 pub(super) async fn wait_for_authority(
     server: &str,
-    patience: Duration,
+    timeout: Duration,
     expired_on: Option<time::Date>,
     mut fetch: impl AsyncFnMut() -> Result<Authority, FetchError>,
 ) -> anyhow::Result<Option<Authority>> {
@@ -53,7 +53,7 @@ pub(super) async fn wait_for_authority(
         };
         let advice = advise(&error, expired_on);
         let waited = span(began.elapsed().as_secs());
-        let is_late = began.elapsed() >= patience;
+        let is_late = began.elapsed() >= timeout;
 
         if matches!(error, FetchError::OtherToken | FetchError::Unverified(_)) {
             refusals += 1;

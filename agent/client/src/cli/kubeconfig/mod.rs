@@ -99,7 +99,7 @@ fn sign_by_token(
     let token = workstation::read_cluster_token(token_file)?;
     let key = AccessKey::derive(&token);
 
-    let patience = Duration::from_secs(args.wait.into());
+    let timeout = Duration::from_secs(args.wait.into());
     let mut reasons = ReasonPrinter::new(args.ask.iter().chain([&server]), token.clone(), &ctx.flags)?;
     let fetch = async || {
         let fetched = fetch_authority(&server, &key).await;
@@ -111,7 +111,7 @@ fn sign_by_token(
             args.user.is_none() && authority.admins.as_ref().is_some_and(|admins| !admins.is_bound);
         if lacks_rights { Err(FetchError::NotBound) } else { Ok(authority) }
     };
-    let waiting = by_token::wait_for_authority(&server, patience, workstation::expired_on(&token), fetch);
+    let waiting = by_token::wait_for_authority(&server, timeout, workstation::expired_on(&token), fetch);
     let Some(authority) = runtime()?.block_on(waiting)? else { return Ok(WAITING) };
 
     if let Some(wanted) = &ctx.flags.cluster {

@@ -20,7 +20,7 @@ use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runti
 /// How long Muster may be without a fresh status. It restarts during some kinds of work.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 /// How long a blocker that needs a person must last. Many pass when another machine finishes its step.
-const PATIENCE: Duration = Duration::from_secs(15);
+const BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
 /// An order usually arrives within this time, so the wait for that is not shown earlier.
 const DELIVERY_PERIOD: Duration = Duration::from_secs(10);
 
@@ -225,7 +225,7 @@ impl ExitTimer {
             *self = Self { code, since: now };
         }
 
-        let needed = if code == Some(DONE) { follow.settle } else { PATIENCE };
+        let needed = if code == Some(DONE) { follow.settle } else { BLOCKER_TIMEOUT };
         if now >= self.since + needed { code } else { None }
     }
 }

@@ -118,7 +118,8 @@ fn read_status(path: &Path) -> StatusRead {
     let Some(summary) = StatusSummary::read(&text) else {
         return StatusRead::Nothing(format!("{} is not a status", path.display()));
     };
-    let why = if summary.phase == Phase::Serving { unwell(&text, &summary.name) } else { summary.why };
+    let why =
+        if summary.phase == Phase::Serving { find_own_fault(&text, &summary.name) } else { summary.why };
     let why = why.map(|(rule, detail)| format!(": {rule}: {detail}")).unwrap_or_default();
     let modified = || fs::known_metadata(path).assume_absent("the status then counts as old");
     let written = summary.written_unix.or_else(|| Some(modified()?.mtime()));
@@ -134,7 +135,7 @@ fn read_status(path: &Path) -> StatusRead {
 }
 
 /// The rule and the text that say that this machine is not well, although it serves.
-fn unwell(status: &str, name: &str) -> Option<(String, String)> {
+fn find_own_fault(status: &str, name: &str) -> Option<(String, String)> {
     let status: serde_json::Value = serde_json::from_str(status).ok()?;
     status["why"].as_array()?.iter().find_map(|why| {
         let (rule, detail) = why["rule"].as_str().zip(why["detail"].as_str())?;
@@ -229,10 +230,10 @@ mod tests {
     fn the_line_names_what_blocks_and_nothing_when_nothing_does() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("status.json");
-        let serving = |unwell: &'static str| {
+        let serving = |unhealthy: &'static str| {
             let why = vec![
                 Why::new(Rule::Serving, "server", ""),
-                Why::new(Rule::MachineUnwell, format!("{unwell} is not well"), "").about(unwell),
+                Why::new(Rule::MachineUnwell, format!("{unhealthy} is not well"), "").about(unhealthy),
             ];
             let mut status = stuck("lab", "node1", why, clock::wall_seconds());
             status.phase = Phase::Serving;

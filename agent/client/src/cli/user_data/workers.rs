@@ -5,7 +5,7 @@ use muster_config::ExplicitSetting;
 use muster_config::files::yaml::{self, YamlError};
 use muster_config::sources::revision::is_for_workers;
 use muster_core::config::K3sSettings;
-use muster_core::config::k3s_flags::{Whose, plain_key, whose};
+use muster_core::config::k3s_flags::{FlagOwner, plain_key, whose};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
@@ -49,6 +49,6 @@ pub(super) fn filter_flags(text: &str) -> Result<Zeroizing<String>, YamlError> {
 
 /// Muster on a worker also reads the flags that all machines share. An unknown flag may be a secret.
 fn is_flag_for_workers(flag: &str) -> bool {
-    matches!(whose(flag), Some(Whose::Free | Whose::AllServers | Whose::Group(_)))
+    matches!(whose(flag), Some(FlagOwner::Free | FlagOwner::AllServers | FlagOwner::Group(_)))
         || matches!(flag, "data-dir" | "d" | "node-name" | "node-ip" | "tls-san")
 }

@@ -90,7 +90,8 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
 /// itself, and nothing stops a half-removed one.
 pub fn leave_operation(seen: &Observed) -> Operation {
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
-    let is_broken = seen.heal.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts);
+    let is_broken =
+        seen.heal.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
 
     if is_unattended(seen) || is_half_removed {
         Operation::LeaveUnattended

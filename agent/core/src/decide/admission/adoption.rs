@@ -1,6 +1,6 @@
 //! The hazards of `muster adopt --take-over` and `muster adopt --undo`.
 
-use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, recovery, to};
+use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, recovery, to};
 use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::status::UpgradePlans;
@@ -21,7 +21,7 @@ impl TakeOverFacts<'_> {
         let blocked = |cause| {
             Why::new(Rule::AdoptionBlocked, brief(cause), "see docs/adopt.md#if-a-machine-is-not-taken-over")
         };
-        admit(Operation::TakeOver, Moment::Request, |hazard| match hazard {
+        admit(Operation::TakeOver, AdmissionPoint::Request, |hazard| match hazard {
             Unmanaged => found(self.unmanaged()),
             WouldNotStart => found(self.obstacle.map(blocked)),
             _ => Known::default(),

@@ -1,6 +1,6 @@
 //! Admits each write of the ledger. Some changes begin with such a write, and nothing stops their later acts.
 
-use super::{Admitted, Hazard, Moment, Operation, Refusal, admit, hazard, leave_operation};
+use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, hazard, leave_operation};
 use crate::config::Settings;
 use crate::decide::damage::is_needed;
 use crate::decide::observed::Observed;
@@ -18,7 +18,7 @@ pub fn admit_commit(
     discarded_by: Option<Rule>,
 ) -> Result<Admitted<Record>, Refusal> {
     if let Some(operation) = find_operation(seen, &next, discarded_by) {
-        admit(operation, Moment::Act, |one| match (operation, one, &seen.record.certificate) {
+        admit(operation, AdmissionPoint::Act, |one| match (operation, one, &seen.record.certificate) {
             (Operation::Rejoin, Hazard::Needed, Some(certificate)) => {
                 is_needed(&Case { seen, settings, certificate, role: Role::Server })
             }

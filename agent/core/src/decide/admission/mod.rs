@@ -92,7 +92,7 @@ impl Operation {
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  SettingsUntried
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  K3sOnTrial
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Busy
-            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Unwell
+            //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Unhealthy
             //                        |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  |  Budget
             Self::Restart         => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, W, A],
             Self::RenewSoon       => [R, W, W, W, A, A, A, W, W, W, A, A, A, A, A, A, A, A, A],
@@ -140,7 +140,7 @@ impl Operation {
 
 /// When the table is asked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Moment {
+pub enum AdmissionPoint {
     /// A command is about to leave a request for the agent.
     Request,
     /// The change is about to be made.
@@ -168,7 +168,7 @@ impl From<Refusal> for Blocker {
     }
 }
 
-/// The proof that the table has allowed a change at [`Moment::Act`]. The functions that make a change take one,
+/// The proof that the table has allowed a change at [`AdmissionPoint::Act`]. The functions that make a change take one,
 /// and only this module can create it. `T` is the change, so that the proof for one is none for another.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admitted<T>(T);
@@ -219,12 +219,12 @@ impl Hazard {
 /// Admits or refuses an operation. `find` is asked only for the hazards that matter to it.
 pub fn admit(
     operation: Operation,
-    moment: Moment,
+    moment: AdmissionPoint,
     find: impl Fn(Hazard) -> Known<Why>,
 ) -> Result<(), Refusal> {
     let matters = |hazard: &&Hazard| match operation.under(**hazard) {
         Verdict::Allow => false,
-        Verdict::Wait => moment == Moment::Act,
+        Verdict::Wait => moment == AdmissionPoint::Act,
         Verdict::Refuse => true,
     };
     let refusal = |&hazard: &Hazard| Some(Refusal { hazard, why: hazard.assumed(find(hazard))? });
@@ -237,7 +237,7 @@ fn admit_change<T>(
     operation: Operation,
     find: impl Fn(Hazard) -> Known<Why>,
 ) -> Result<Admitted<T>, Refusal> {
-    admit(operation, Moment::Act, find).map(|()| Admitted(change))
+    admit(operation, AdmissionPoint::Act, find).map(|()| Admitted(change))
 }
 
 /// A hazard whose facts are known.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::decide::heal::Off;
+use crate::decide::heal::DrillTarget;
 use crate::decide::heal::quorum::majority;
 use crate::k3s::step::{Release, step, upgrades};
 use crate::types::{CaHash, MusterStage, Why};
@@ -42,7 +42,7 @@ impl DrillHealth<'_> {
 /// A drill that stops k3s.
 #[derive(Debug, Clone, Copy)]
 pub struct DrillOutage {
-    pub off: Off,
+    pub off: DrillTarget,
     pub seconds: u64,
     pub voters: usize,
     pub wanted_servers: usize,
@@ -55,7 +55,7 @@ impl DrillOutage {
         let (longest, grace) = (off.longest(grace).as_secs(), grace.as_secs());
         Err(if wanted_servers < voters {
             format!("There are {voters} servers, and Muster is about to remove one.")
-        } else if off != Off::Quorum && voters.saturating_sub(1) < majority(voters) {
+        } else if off != DrillTarget::Quorum && voters.saturating_sub(1) < majority(voters) {
             format!(
                 "Without this server the cluster would lose its quorum. It needs 3 servers, and has {voters}."
             )
@@ -229,9 +229,9 @@ mod tests {
     #[test]
     fn a_drill_keeps_the_quorum_and_ends_before_a_server_is_replaced() {
         let grace = Duration::from_secs(60);
-        let drill = DrillOutage { off: Off::K3s, seconds: 30, voters: 3, wanted_servers: 3, grace };
+        let drill = DrillOutage { off: DrillTarget::K3s, seconds: 30, voters: 3, wanted_servers: 3, grace };
         assert_eq!(
-            (drill.check(), DrillOutage { off: Off::Quorum, voters: 2, ..drill }.check()),
+            (drill.check(), DrillOutage { off: DrillTarget::Quorum, voters: 2, ..drill }.check()),
             (Ok(()), Ok(()))
         );
         refuses(DrillOutage { voters: 2, ..drill }.check(), "quorum");

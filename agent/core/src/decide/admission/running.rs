@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use super::{
-    Admitted, Hazard, Moment, Operation, Refusal, admit, admit_change, found, queue, recovery, to, watched,
+    AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, queue, recovery, to,
+    watched,
 };
 use crate::decide::change::rollback::has_given_up;
 use crate::decide::change::settings::may_have_changed;
@@ -32,7 +33,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         ServerWatched => found(first_watched(seen.other_servers())),
         // A machine with a worker token takes no part in a change of the token.
         AgentWatched => found(first_watched(
-            seen.live_in_own().filter(|one| one.role == Role::Agent && !one.token.worker),
+            seen.live_members().filter(|one| one.role == Role::Agent && !one.token.worker),
         )),
         Paused => waits(Rule::Paused, pause::holds(seen)),
         WouldNotStart => waits(Rule::K3sSettingsChanged, is_barred(seen)),
@@ -41,9 +42,9 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
         SettingsUntried => waits(Rule::K3sSettingsChanged, settings_are_untried(seen)),
         K3sOnTrial => waits(Rule::K3sUpgrade, k3s_is_on_trial(seen)),
         Busy => queue::find_holder(seen, None),
-        Unwell => match features::find_hazard(seen, hazard) {
-            Known::Absent if is_server => found(server_is_unwell(seen)),
-            Known::Absent => waits(Rule::MachineUnwell, agent_is_unwell(seen)),
+        Unhealthy => match features::find_hazard(seen, hazard) {
+            Known::Absent if is_server => found(find_unhealthy_server(seen)),
+            Known::Absent => waits(Rule::MachineUnwell, find_unhealthy_agent(seen)),
             trial => trial,
         },
         Budget => found(budget_holds(seen).or_else(|| pods::find_hold(seen))),
@@ -61,7 +62,7 @@ fn hazard_to(seen: &Observed, operation: Operation, one: Hazard) -> Known<Why> {
 }
 
 pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
-    admit(operation, Moment::Act, |one| hazard_to(seen, operation, one))
+    admit(operation, AdmissionPoint::Act, |one| hazard_to(seen, operation, one))
 }
 
 /// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
@@ -86,8 +87,8 @@ pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<
 /// What an operation waits for before it asks for its turn. It keeps asking during another machine's turn, so
 /// that the order of the turns holds.
 pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
-    let find = |one| if one == Hazard::Unwell { Known::Absent } else { hazard_to(seen, operation, one) };
-    admit(operation, Moment::Act, find).err().map(|refusal| refusal.why.next)
+    let find = |one| if one == Hazard::Unhealthy { Known::Absent } else { hazard_to(seen, operation, one) };
+    admit(operation, AdmissionPoint::Act, find).err().map(|refusal| refusal.why.next)
 }
 
 /// The requests that commands must not make on this server now, by the name of their operation. An unknown
@@ -100,7 +101,7 @@ pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
 
     let find = |one| found(hazard(seen, one).yes().cloned());
     let refused =
-        |one: Operation| Some((one.name().to_owned(), admit(one, Moment::Request, find).err()?.why));
+        |one: Operation| Some((one.name().to_owned(), admit(one, AdmissionPoint::Request, find).err()?.why));
     let requests =
         [UpgradeK3s, UpgradeMuster, ChangeSettings, RotateKey, RotateToken, Recover, Drill].into_iter();
     requests.filter_map(refused).collect()
@@ -174,21 +175,21 @@ fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
 }
 
 /// A live server that is down for its restart, or has not passed the checks after it.
-fn server_is_unwell(seen: &Observed) -> Option<Why> {
+fn find_unhealthy_server(seen: &Observed) -> Option<Why> {
     seen.other_servers().find_map(|claim| {
         let name = &claim.name;
         let is_up = claim.is_ready();
-        let next = match &claim.restart.unwell {
+        let next = match &claim.restart.unhealthy {
             _ if !is_up && quorum::lists(seen.own_members(), name) => {
                 format!("waits until {name} votes and is ready")
             }
-            unwell => format!("waits until {name} is healthy: {}", brief(&unwell.as_ref()?.cause)),
+            unhealthy => format!("waits until {name} is healthy: {}", brief(&unhealthy.as_ref()?.cause)),
         };
         Some(Why::new(Rule::MachineUnwell, format!("{name} is unhealthy"), next))
     })
 }
 
-fn agent_is_unwell(seen: &Observed) -> Option<Cow<'static, str>> {
+fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
     let mut agents = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let agent = agents.find(|agent| !agent.halted && !agent.first && agent.name != seen.node.name)?;
     Some(format!("waits until {} is healthy after its restart", agent.name).into())

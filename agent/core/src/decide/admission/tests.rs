@@ -14,7 +14,7 @@ use crate::decide::testing::{leaving, one_of, stays};
 use crate::decide::tests::{address, decide, heal_of, hears, server, settings, view};
 use crate::decide::{Act, Observed, Report, issue_receipts};
 use crate::founding::testing::{certificate, id};
-use crate::gossip::{Claim, Role, Unwell};
+use crate::gossip::{Claim, Role, Unhealthy};
 use crate::ledger::{Data, RecoveryStep};
 use crate::order::State;
 use crate::types::{Adoption, AdoptionClaim, AdoptionStep, KeyState, Switch};
@@ -30,8 +30,8 @@ fn an_unknown_hazard_stops_what_a_present_one_stops() {
             let find = |asked| if asked == hazard { fact.clone() } else { Known::Absent };
             let stops = |moment| admit(operation, moment, find).err().map(|refusal| refusal.hazard);
             let verdict = operation.under(hazard);
-            assert_eq!(stops(Moment::Act), (verdict != Verdict::Allow).then_some(hazard));
-            assert_eq!(stops(Moment::Request), (verdict == Verdict::Refuse).then_some(hazard));
+            assert_eq!(stops(AdmissionPoint::Act), (verdict != Verdict::Allow).then_some(hazard));
+            assert_eq!(stops(AdmissionPoint::Request), (verdict == Verdict::Refuse).then_some(hazard));
         }
     }
 }
@@ -46,14 +46,14 @@ fn keys(text: &str) -> KeyState {
 
 #[test]
 fn a_server_does_not_leave_while_another_one_restarts() {
-    let unwell = |lasts| Some(Unwell { cause: "no DNS".into(), lasts });
+    let unhealthy = |is_persistent| Some(Unhealthy { cause: "no DNS".into(), is_persistent });
     let mut down = leaving(5);
     (claim_of(&mut down, 3).voter, claim_of(&mut down, 3).api) = (None, None);
     assert!(stays(&down).unwrap().contains("waits until node3 votes"));
     let mut checked = leaving(3);
-    claim_of(&mut checked, 3).restart.unwell = unwell(false);
+    claim_of(&mut checked, 3).restart.unhealthy = unhealthy(false);
     assert!(stays(&checked).unwrap().contains("waits until node3 is healthy"));
-    heal_of(&mut checked).restart.wellness.unwell = unwell(true);
+    heal_of(&mut checked).restart.health.unhealthy = unhealthy(true);
     assert_eq!(stays(&checked), None, "two broken servers must not hold each other");
     heal_of(&mut down).requests.leave = Some(LeaveRequest::unattended("powered off"));
     assert_eq!(stays(&down), None, "it goes down anyway");

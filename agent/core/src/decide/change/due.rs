@@ -13,18 +13,18 @@ pub struct Due<A> {
     /// The problem.
     pub detail: String,
     /// How the restart fixes it.
-    pub cure: &'static str,
+    pub fix: &'static str,
     /// The condition, if any, that the restart waits for before it requests its turn.
     pub hold: Option<Cow<'static, str>>,
     /// The other servers that must be up.
-    pub patience: Patience,
+    pub required_servers: RequiredServers,
     /// The action to take in the turn instead of restarting k3s.
     pub act: Option<A>,
 }
 
 /// The other servers that must be up before this one restarts in its turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Patience {
+pub enum RequiredServers {
     /// None: a few seconds of outage do less harm than not restarting.
     Nobody,
     /// A majority without this server.
@@ -35,7 +35,7 @@ pub enum Patience {
 
 impl<A> Due<A> {
     pub(crate) fn map_act<B>(self, map: impl FnOnce(A) -> B) -> Due<B> {
-        let Self { operation, rule, detail, cure, hold, patience, act } = self;
-        Due { operation, rule, detail, cure, hold, patience, act: act.map(map) }
+        let Self { operation, rule, detail, fix, hold, required_servers, act } = self;
+        Due { operation, rule, detail, fix, hold, required_servers, act: act.map(map) }
     }
 }

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use crate::decide::admission::{Hazard, Moment, Operation, admit, hazard};
+use crate::decide::admission::{AdmissionPoint, Hazard, Operation, admit, hazard};
 use crate::decide::facts::UnitSeen;
 use crate::decide::heal::HealSeen;
 use crate::decide::observed::Observed;
@@ -67,7 +67,7 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
     let shares_its_keys = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
     let find =
         |one| if one == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, one) };
-    let refusal = admit(Operation::RenewNow, Moment::Act, find).err()?;
+    let refusal = admit(Operation::RenewNow, AdmissionPoint::Act, find).err()?;
     Some(match refusal.hazard {
         Hazard::KeysDiffer => {
             "this server may have the only key to some Secrets. Copy server/cred from k3s's data \

@@ -1,7 +1,7 @@
 //! The release and the settings that k3s runs with, and how well it works with them.
 
 use crate::feature::PodResult;
-use crate::gossip::Unwell;
+use crate::gossip::Unhealthy;
 use crate::types::{Instant, Known, Planned, Unread};
 
 /// The release of k3s on this machine.
@@ -32,7 +32,7 @@ pub struct RestartSeen {
     pub ready_since: Option<Instant>,
     /// How many servers the cluster should have.
     pub servers: usize,
-    pub wellness: Wellness,
+    pub health: MachineHealth,
     pub settings: SettingsSeen,
     /// The planned operations that have lost the lock, because they make no progress.
     pub stalled: Vec<Planned>,
@@ -54,8 +54,8 @@ pub struct SettingsSeen {
 
 /// The verdict on this machine. The default is healthy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Wellness {
-    pub unwell: Option<Unwell>,
+pub struct MachineHealth {
+    pub unhealthy: Option<Unhealthy>,
     /// Whether its trial follows a turn, and not a crash or a start by hand.
     pub in_turn: bool,
     /// A workload that stopped recently, outside a trial.
@@ -64,17 +64,17 @@ pub struct Wellness {
     pub broken: Vec<String>,
     pub pods: PodResult,
     /// A Helm job that an upgrade still waits for.
-    pub helm_job: Option<Unwell>,
+    pub helm_job: Option<Unhealthy>,
 }
 
-impl Wellness {
+impl MachineHealth {
     /// Whether a pod has run here since k3s started, or the test does not apply.
     pub fn runs_pods(&self) -> bool {
         matches!(self.pods, PodResult::Passed | PodResult::Skipped)
     }
 
     /// Why other machines and commands wait for this one.
-    pub fn find_obstacle(&self) -> Option<&Unwell> {
-        self.unwell.as_ref().or(self.helm_job.as_ref())
+    pub fn find_obstacle(&self) -> Option<&Unhealthy> {
+        self.unhealthy.as_ref().or(self.helm_job.as_ref())
     }
 }

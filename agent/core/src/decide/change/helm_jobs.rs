@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::gossip::Unwell;
+use crate::gossip::Unhealthy;
 use crate::types::Instant;
 
 /// How the names of jobs begin in the list of workloads.
@@ -82,11 +82,11 @@ impl HelmJobs {
         }
     }
 
-    pub(super) fn find_obstacle(&self, now: Instant) -> Option<Unwell> {
+    pub(super) fn find_obstacle(&self, now: Instant) -> Option<Unhealthy> {
         let waited = now - self.waiting_since?;
         let cause = format!("{} has not finished since the upgrade", self.unfinished.as_ref()?);
 
-        Some(Unwell { cause, lasts: waited >= REPORT_AFTER })
+        Some(Unhealthy { cause, is_persistent: waited >= REPORT_AFTER })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Chooses between the operator's flags for k3s and the last ones that worked. `settings.rs` has their trial.
 
-use super::{SettingsSeen, Untried};
+use super::{SettingsSeen, UntestedSettings};
 
 /// A set of the operator's flags.
 pub trait Flags: PartialEq {
@@ -56,10 +56,10 @@ impl<F: Flags> WrittenFlags<F> {
     }
 
     /// `runs_written` is whether k3s was started with the files as they are.
-    pub fn untried(&self, good: Option<&F>, runs_written: impl FnOnce() -> bool) -> Option<Untried> {
+    pub fn untried(&self, good: Option<&F>, runs_written: impl FnOnce() -> bool) -> Option<UntestedSettings> {
         let written = self.flags().filter(|written| Some(*written) != good && runs_written())?;
         let has_way_back = good.is_some_and(|good| good.can_replace(written));
-        Some(if has_way_back { Untried::Changed } else { Untried::First })
+        Some(if has_way_back { UntestedSettings::Changed } else { UntestedSettings::First })
     }
 
     /// The state of the settings, without their trial.

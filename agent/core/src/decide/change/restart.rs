@@ -10,13 +10,13 @@
 //!   true. etcd's leader goes last;
 //! - it begins only while every other server votes and is healthy (see `trial.rs`). So each restart has
 //!   proved itself before the next one begins, and a failure stops the others. A reason that cannot wait that
-//!   long has a lower [`Patience`];
+//!   long has a lower [`RequiredServers`];
 //! - the guard of [`Act::Restart`] checks the quorum once more, and connections move away before k3s stops.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use super::due::{Due, Patience};
+use super::due::{Due, RequiredServers};
 use super::rollback::{goes_back, has_given_up, is_back};
 use super::settings::{may_have_changed, restores_settings, settings_are_back};
 use super::trial;
@@ -39,7 +39,7 @@ use crate::types::{Known, Rule, Why};
 
 type Reason = fn(&Observed, Role) -> Option<Due<Act>>;
 
-/// The kernel's own reasons for a restart, in display order. Those of the features follow.
+/// The core's own reasons for a restart, in display order. Those of the features follow.
 const REASONS: &[Reason] = &[certificates_end, program_damaged, settings_changed];
 
 /// The restarts that are due on this machine.
@@ -95,10 +95,11 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
     }
     let admitted = |due: Due<Act>| Due { hold: due.hold.or_else(|| waits(seen, due.operation)), ..due };
     let due: Vec<Due<Act>> = due(seen, role).map(admitted).collect();
-    let patience = due.iter().filter(|due| due.hold.is_none()).map(|due| due.patience).min();
-    let waits =
-        patience.filter(|_| role == Role::Server).and_then(|patience| waits_for(seen, certificate, patience));
-    if patience.is_some() && waits.is_none() {
+    let required_servers = due.iter().filter(|due| due.hold.is_none()).map(|due| due.required_servers).min();
+    let waits = required_servers
+        .filter(|_| role == Role::Server)
+        .and_then(|required_servers| waits_for(seen, certificate, required_servers));
+    if required_servers.is_some() && waits.is_none() {
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
         let next = ready().any(|due| due.operation == Operation::UpgradeK3s);
@@ -107,7 +108,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
         plan.acts.push(instead.unwrap_or(Act::Restart { role, next }));
     }
     for due in due {
-        let next = due.hold.or_else(|| waits.clone()).unwrap_or(Cow::Borrowed(due.cure));
+        let next = due.hold.or_else(|| waits.clone()).unwrap_or(Cow::Borrowed(due.fix));
         plan.why.push(Why::new(due.rule, due.detail, next));
     }
 }
@@ -119,18 +120,22 @@ pub(in crate::decide) fn waits_for_turn(
     certificate: &Certificate,
 ) -> Option<Cow<'static, str>> {
     match role {
-        Role::Server => waits_for(seen, certificate, Patience::All),
+        Role::Server => waits_for(seen, certificate, RequiredServers::All),
         _ => outside_its_slot(seen.view(), role),
     }
 }
 
 /// Why this server may not restart now; `None` if it may.
-fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> Option<Cow<'static, str>> {
+fn waits_for(
+    seen: &Observed,
+    certificate: &Certificate,
+    required_servers: RequiredServers,
+) -> Option<Cow<'static, str>> {
     let Known::Yes(members) = &seen.k3s.members else {
         return Some("waits until etcd lists its members".into());
     };
     let others = || members.iter().filter(|member| member.node != seen.node.name);
-    let is_well = |name: &str| {
+    let is_healthy = |name: &str| {
         let serves = |claim: &Claim| {
             // The claim may be old. The guard probes once more, also if the survey has not yet.
             let is_refuted = seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
@@ -138,18 +143,18 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
         };
         seen.live_in(certificate).any(|claim| claim.name == name && serves(claim))
     };
-    let away = others().find(|member| member.learner || !is_well(&member.node));
+    let away = others().find(|member| member.learner || !is_healthy(&member.node));
 
-    match (patience, away) {
-        (Patience::All, Some(away)) => {
+    match (required_servers, away) {
+        (RequiredServers::All, Some(away)) => {
             return Some(format!("waits until {} votes and is ready", away.node).into());
         }
-        (Patience::Majority, Some(_)) if !seen.others_keep_quorum(certificate, members) => {
+        (RequiredServers::Majority, Some(_)) if !seen.others_keep_quorum(certificate, members) => {
             return Some("waits until a majority votes without this server".into());
         }
         _ => {}
     }
-    if let Some(hold) = third_server_is_coming(seen).filter(|_| patience == Patience::All) {
+    if let Some(hold) = third_server_is_coming(seen).filter(|_| required_servers == RequiredServers::All) {
         return Some(hold);
     }
     if goes_last(seen) {
@@ -162,19 +167,19 @@ fn waits_for(seen: &Observed, certificate: &Certificate, patience: Patience) -> 
 /// k3s is Ready with a damaged program, such as `runc`, so pods may not start.
 fn program_damaged(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let detail = damage::describe(seen.k3s.damage.files.first().filter(|_| seen.is_ready(role))?);
-    let cure = "Muster moves it aside, and restarts k3s";
+    let fix = "Muster moves it aside, and restarts k3s";
     Some(Due {
         operation: Operation::Restart,
         rule: Rule::FilesDamaged,
         act: Some(Act::Repair {
             role,
             cause: RepairCause::DamagedFiles,
-            why: Why::new(Rule::FilesDamaged, detail.clone(), cure),
+            why: Why::new(Rule::FilesDamaged, detail.clone(), fix),
         }),
         detail,
-        cure,
+        fix,
         hold: damage::holds_back(seen),
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
     })
 }
 
@@ -192,20 +197,20 @@ const RENEWAL_SPREAD: i64 = 5 * 86_400;
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
-    let (operation, patience) = match (left <= RENEW_NOW, left <= RENEW_SOON) {
-        (true, _) => (Operation::RenewNow, Patience::Nobody),
-        (_, true) => (Operation::RenewSoon, Patience::Majority),
-        _ => (Operation::Restart, Patience::All),
+    let (operation, required_servers) = match (left <= RENEW_NOW, left <= RENEW_SOON) {
+        (true, _) => (Operation::RenewNow, RequiredServers::Nobody),
+        (_, true) => (Operation::RenewSoon, RequiredServers::Majority),
+        _ => (Operation::Restart, RequiredServers::All),
     };
     (left <= RENEW_BEFORE - spread).then(|| Due {
         operation,
         rule: Rule::CertificateRenewal,
         detail: format!("the first of k3s's certificates on this machine expires in {} days", left / 86_400),
-        cure: "k3s is restarted, which renews them; pods keep running",
+        fix: "k3s is restarted, which renews them; pods keep running",
         hold: restarted_within(seen.view(), Duration::from_secs(86_400)).then_some(
             "k3s was restarted for it less than a day ago: another restart follows if that does not renew it; muster doctor".into(),
         ),
-        patience,
+        required_servers,
         act: None,
     })
 }
@@ -225,7 +230,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
         } else {
             format!("k3s was started before these settings were changed: {}", restart.changed.join(", "))
         },
-        cure: "k3s is restarted, which applies them; pods keep running",
+        fix: "k3s is restarted, which applies them; pods keep running",
         hold: if is_unknown && restarted_within(seen.view(), Duration::from_secs(3_600)) {
             Some("Muster has restarted k3s, and does so again within an hour. Check that the disk can be written".into())
         } else if seen.condition.revision.ordered && !(is_unknown && stops_api) {
@@ -238,7 +243,7 @@ fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
             let leaves = leaves_it_to_a_person(seen.view()).filter(|_| role == Role::Server && order.is_none());
             leaves.or_else(|| just_restarted(seen.view())).or_else(|| outside_its_slot(seen.view(), role))
         },
-        patience: Patience::All,
+        required_servers: RequiredServers::All,
         act: None,
     })
 }

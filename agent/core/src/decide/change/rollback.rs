@@ -23,7 +23,7 @@ pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> boo
     record.served
         && !has_new_settings
         && other
-        && (!seen.is_ready(role) || restart.wellness.unwell.is_some())
+        && (!seen.is_ready(role) || restart.health.unhealthy.is_some())
         && can_pass(seen.view(), role)
 }
 
@@ -51,9 +51,9 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult>
     if has_given_up(seen) {
         return None;
     }
-    let unwell =
-        seen.heal.restart.wellness.unwell.as_ref().map_or("k3s is not ready", |unwell| &unwell.cause);
-    let (limit, cause) = limit_and_cause(seen.view(), unwell);
+    let unhealthy =
+        seen.heal.restart.health.unhealthy.as_ref().map_or("k3s is not ready", |unhealthy| &unhealthy.cause);
+    let (limit, cause) = limit_and_cause(seen.view(), unhealthy);
     let (is_early, limit) = (lasts < limit, limit.as_secs());
     if is_early {
         let detail =

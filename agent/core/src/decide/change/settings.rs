@@ -1,4 +1,4 @@
-//! Changed settings of k3s are on trial like a new release. If they leave the machine unwell, it goes back to the
+//! Changed settings of k3s are on trial like a new release. If they leave the machine unhealthy, it goes back to the
 //! last ones that worked, and the others wait.
 
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::decide::plan::Act;
 use crate::decide::release::halted;
 use crate::decide::rules::{Case, RuleResult};
 use crate::feature::View;
-use crate::gossip::{Role, Unwell};
+use crate::gossip::{Role, Unhealthy};
 use crate::ledger::Data;
 use crate::types::{Instant, Rule, Why, brief};
 
@@ -23,7 +23,7 @@ pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The settings with which k3s was started, unless they are known to work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Untried {
+pub enum UntestedSettings {
     /// There are no earlier ones to go back to.
     First,
     Changed,
@@ -42,7 +42,7 @@ pub enum SettingsVerdict {
 #[derive(Debug, Default)]
 pub struct SettingsTrial {
     began: Option<Instant>,
-    well_since: Option<Instant>,
+    healthy_since: Option<Instant>,
     /// Whether a release has failed here since the settings did.
     release_failed: bool,
 }
@@ -57,38 +57,38 @@ impl SettingsTrial {
         &mut self,
         seen: &Observed,
         restart: &RestartSeen,
-        untried: Option<Untried>,
+        untried: Option<UntestedSettings>,
     ) -> Option<SettingsVerdict> {
         let halted = halted(&seen.record, &seen.peers).map(|halted| &halted.release);
         let runs_halted = halted.is_some() && halted == restart.release.runs.as_ref();
         self.release_failed = restart.settings.failed.is_some() && (self.release_failed || runs_halted);
-        if self.release_failed && !runs_halted && restart.wellness.unwell.is_none() {
+        if self.release_failed && !runs_halted && restart.health.unhealthy.is_none() {
             return Some(SettingsVerdict::Retry);
         }
         let is_left_alone = seen.k3s.stopped_by_hand || seen.k3s.missing_mount.is_some();
         let is_member = matches!(seen.record.data, Data::Member { role, .. } if can_pass(seen.view(), role));
         let Some(untried) = untried.filter(|_| is_member && seen.record.served && !is_left_alone) else {
-            (self.began, self.well_since) = (None, None);
+            (self.began, self.healthy_since) = (None, None);
             return None;
         };
-        let unwell = restart.wellness.unwell.as_ref();
-        if untried == Untried::First {
-            return unwell.is_none().then_some(SettingsVerdict::Good);
+        let unhealthy = restart.health.unhealthy.as_ref();
+        if untried == UntestedSettings::First {
+            return unhealthy.is_none().then_some(SettingsVerdict::Good);
         }
         let lasts = seen.age(*self.began.get_or_insert(seen.now));
-        let Some(unwell) = unwell else {
-            let well_for = seen.age(*self.well_since.get_or_insert(seen.now));
-            return (well_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
+        let Some(unhealthy) = unhealthy else {
+            let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
+            return (healthy_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
         };
-        self.well_since = None;
-        let (limit, cause) = limit_and_cause(seen.view(), &unwell.cause);
+        self.healthy_since = None;
+        let (limit, cause) = limit_and_cause(seen.view(), &unhealthy.cause);
         (lasts >= limit).then_some(SettingsVerdict::Failed(cause))
     }
 }
 
 /// Reports a trial that has not gone well so far, or that has failed.
 pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
-    let RestartSeen { settings, wellness, .. } = &case.seen.heal.restart;
+    let RestartSeen { settings, health, .. } = &case.seen.heal.restart;
     if let Some(cause) = &settings.failed {
         let detail =
             format!("k3s did not work with its changed settings, and has the earlier ones again: {cause}");
@@ -96,7 +96,7 @@ pub(in crate::decide) fn tries_settings(case: &Case<'_>) -> Option<RuleResult> {
                     machines wait until then. See docs/maintenance.md#after-a-restart";
         return RuleResult::note(Why::new(Rule::K3sSettingsFailed, detail, next));
     }
-    let lasts = case.seen.age(settings.tried.filter(|_| wellness.unwell.is_some())?).as_secs();
+    let lasts = case.seen.age(settings.tried.filter(|_| health.unhealthy.is_some())?).as_secs();
     let limit = READY_WITHIN.as_secs();
     let detail =
         format!("k3s has at most {limit} s to work with its changed settings, of which {lasts} have passed");
@@ -128,7 +128,7 @@ pub fn may_have_changed(seen: View<'_>) -> bool {
 
 /// The next server may get the same settings, so it waits for the verdict on them. A revision decides by itself when
 /// the next server may follow.
-pub(super) fn trial_claim(seen: &Observed) -> Option<Unwell> {
+pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
     let revision = &seen.condition.revision;
     if revision.ordered && revision.claim.as_ref().is_some_and(|claim| claim.progress == Progress::Applied) {
         return None;
@@ -136,25 +136,25 @@ pub(super) fn trial_claim(seen: &Observed) -> Option<Unwell> {
 
     let lasts = seen.age(seen.heal.restart.settings.tried?);
     let cause = "k3s must work for a minute with its changed settings";
-    (lasts < READY_WITHIN + PROVEN_AFTER).then(|| Unwell { cause: cause.to_owned(), lasts: false })
+    (lasts < READY_WITHIN + PROVEN_AFTER).then(|| Unhealthy { cause: cause.to_owned(), is_persistent: false })
 }
 
 /// A machine that went back is well again, but the next one would fail in the same way.
-pub(super) fn failure_claim(seen: &Observed) -> Option<Unwell> {
+pub(super) fn failure_claim(seen: &Observed) -> Option<Unhealthy> {
     let cause = seen.heal.restart.settings.failed.as_ref()?;
-    Some(Unwell {
+    Some(Unhealthy {
         cause: brief(&format!("it went back to its earlier settings of k3s: {cause}")),
-        lasts: true,
+        is_persistent: true,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::decide::change::unwell_claim;
+    use crate::decide::change::unhealthy_claim;
     use crate::decide::heal::tests::healer;
     use crate::decide::tests::{decide, heal_of, hears, server, settings, view};
-    use crate::k3s::Trouble;
+    use crate::k3s::K3sFault;
     use crate::types::Known;
 
     /// One of three servers, none of which has the turn.
@@ -169,13 +169,18 @@ mod tests {
     }
 
     /// The verdict after these observations: the seconds since the first one, and whether the machine is well.
-    fn verdict(mut seen: Observed, untried: Untried, steps: &[(u64, bool)]) -> Option<SettingsVerdict> {
+    fn verdict(
+        mut seen: Observed,
+        untried: UntestedSettings,
+        steps: &[(u64, bool)],
+    ) -> Option<SettingsVerdict> {
         let (mut trial, began, mut last) = (SettingsTrial::default(), seen.now, None);
-        for (seconds, is_well) in steps {
+        for (seconds, is_healthy) in steps {
             assert_eq!(last, None, "a verdict before {seconds} s");
             seen.now = began + Duration::from_secs(*seconds);
             let mut restart = RestartSeen::default();
-            restart.wellness.unwell = (!is_well).then(|| Unwell { cause: "no DNS".into(), lasts: false });
+            restart.health.unhealthy =
+                (!is_healthy).then(|| Unhealthy { cause: "no DNS".into(), is_persistent: false });
             last = trial.observe(&seen, &restart, Some(untried));
         }
         last
@@ -184,14 +189,14 @@ mod tests {
     #[test]
     fn settings_are_good_after_a_minute_without_a_fault() {
         let steps = [(0, true), (40, false), (50, true), (109, true), (110, true)];
-        assert_eq!(verdict(member(), Untried::Changed, &steps), Some(SettingsVerdict::Good));
+        assert_eq!(verdict(member(), UntestedSettings::Changed, &steps), Some(SettingsVerdict::Good));
     }
 
     #[test]
     fn settings_fail_after_five_minutes_in_spite_of_good_moments() {
         let steps = [(0, false), (200, true), (210, false), (299, false), (300, false)];
         assert_eq!(
-            verdict(member(), Untried::Changed, &steps),
+            verdict(member(), UntestedSettings::Changed, &steps),
             Some(SettingsVerdict::Failed("no DNS".into()))
         );
     }
@@ -199,8 +204,8 @@ mod tests {
     #[test]
     fn an_argument_that_k3s_refuses_fails_sooner() {
         let mut seen = member();
-        seen.k3s.trouble.push(Trouble::Logged(Rule::K3sComponentArgument, "unknown flag".into()));
-        let failed = verdict(seen, Untried::Changed, &[(0, false), (29, false), (30, false)]);
+        seen.k3s.faults.push(K3sFault::Logged(Rule::K3sComponentArgument, "unknown flag".into()));
+        let failed = verdict(seen, UntestedSettings::Changed, &[(0, false), (29, false), (30, false)]);
         assert!(matches!(failed, Some(SettingsVerdict::Failed(cause)) if cause.contains("unknown flag")));
     }
 
@@ -210,7 +215,7 @@ mod tests {
         stopped.k3s.stopped_by_hand = true;
         view(&mut alone).peers.clear();
         for seen in [stopped, alone] {
-            assert_eq!(verdict(seen, Untried::Changed, &[(0, false), (900, false)]), None);
+            assert_eq!(verdict(seen, UntestedSettings::Changed, &[(0, false), (900, false)]), None);
         }
     }
 
@@ -221,11 +226,12 @@ mod tests {
         let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
         crate::decide::tests::record(&mut seen).halted = Some(crate::types::Upgrade::new(1, bad, cluster));
         let mut trial = SettingsTrial::default();
-        let mut observe = |runs: &str, has_failed: bool, is_well: bool| {
+        let mut observe = |runs: &str, has_failed: bool, is_healthy: bool| {
             let mut restart = RestartSeen::default();
             restart.release.runs = Some(runs.to_owned());
             restart.settings.failed = has_failed.then(|| "no DNS".to_owned());
-            restart.wellness.unwell = (!is_well).then(|| Unwell { cause: "no DNS".into(), lasts: false });
+            restart.health.unhealthy =
+                (!is_healthy).then(|| Unhealthy { cause: "no DNS".into(), is_persistent: false });
             trial.observe(&seen, &restart, None)
         };
         assert_eq!(observe(bad, true, false), None);
@@ -238,17 +244,17 @@ mod tests {
     #[test]
     fn the_other_servers_wait_for_the_whole_trial() {
         let mut seen = member();
-        assert_eq!(unwell_claim(&seen, Role::Server), None);
+        assert_eq!(unhealthy_claim(&seen, Role::Server), None);
         heal_of(&mut seen).restart.settings.tried = Some(seen.now);
-        assert!(unwell_claim(&seen, Role::Server).is_some_and(|unwell| !unwell.lasts));
+        assert!(unhealthy_claim(&seen, Role::Server).is_some_and(|unhealthy| !unhealthy.is_persistent));
         seen.now += READY_WITHIN + PROVEN_AFTER;
-        assert_eq!(unwell_claim(&seen, Role::Server), None, "a verdict that cannot be saved holds nobody");
+        assert_eq!(unhealthy_claim(&seen, Role::Server), None, "a verdict that cannot be saved holds nobody");
     }
 
     #[test]
     fn the_first_settings_never_fail() {
         let steps = [(0, false), (900, false), (901, true)];
-        assert_eq!(verdict(member(), Untried::First, &steps), Some(SettingsVerdict::Good));
+        assert_eq!(verdict(member(), UntestedSettings::First, &steps), Some(SettingsVerdict::Good));
     }
 
     #[test]
@@ -270,7 +276,7 @@ mod tests {
         assert!(!restarts(&seen), "a later change waits for its turn");
         assert!(decide(&seen, &settings(&[])).why.iter().any(|why| why.rule == Rule::K3sSettingsFailed));
         for role in [Role::Server, Role::Agent] {
-            assert!(unwell_claim(&seen, role).is_some_and(|unwell| unwell.cause.contains("no DNS")));
+            assert!(unhealthy_claim(&seen, role).is_some_and(|unhealthy| unhealthy.cause.contains("no DNS")));
         }
     }
 }

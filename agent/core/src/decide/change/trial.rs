@@ -3,8 +3,8 @@
 //! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test has
 //! ended, and the system's workloads that ran before run again.
 //!
-//! Until then it is unwell: other machines do not begin their turns, and
-//! a new release does not yet become the rollback target. After the trial, only failed reads make it unwell.
+//! Until then it is unhealthy: other machines do not begin their turns, and
+//! a new release does not yet become the rollback target. After the trial, only failed reads make it unhealthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,12 +13,12 @@ use super::helm_jobs::{self, HelmJobs, Releases};
 use crate::decide::heal::{HealSeen, Order};
 use crate::decide::observed::Observed;
 use crate::feature::PodResult;
-use crate::gossip::{AgentsWait, Claim, Role, Unwell};
+use crate::gossip::{AgentsWait, Claim, Role, Unhealthy};
 use crate::k3s::step::Release;
 use crate::ledger::Data;
 use crate::types::{Instant, Known, Rule, Unread, Why, brief};
 
-pub use crate::decide::change::facts::Wellness;
+pub use crate::decide::change::facts::MachineHealth;
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
@@ -182,17 +182,17 @@ impl Trial {
         self.fault = Some((cause, self.fault.as_ref().map_or(now, |(_, since)| *since)));
     }
 
-    pub fn wellness(&self, now: Instant) -> Wellness {
-        let lasts = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
-        let unwell = (!self.passed || lasts(READ_GRACE)).then(|| {
+    pub fn health(&self, now: Instant) -> MachineHealth {
+        let has_failed_for = |time| self.fault.as_ref().is_some_and(|(_, since)| now - *since >= time);
+        let unhealthy = (!self.passed || has_failed_for(READ_GRACE)).then(|| {
             let open = if self.ready.is_some() { "k3s has just started" } else { "k3s is not ready" };
             let cause = self.fault.as_ref().map_or(open, |(cause, _)| cause).to_owned();
-            Unwell { cause, lasts: lasts(REPORT_AFTER) }
+            Unhealthy { cause, is_persistent: has_failed_for(REPORT_AFTER) }
         });
         let stopped = self.down.keys().next().filter(|_| self.passed).cloned();
         let broken = self.idle.iter().filter(|(_, since)| now - **since >= BROKEN_AFTER);
-        Wellness {
-            unwell,
+        MachineHealth {
+            unhealthy,
             in_turn: self.in_turn,
             stopped,
             pods: self.pods.clone(),
@@ -203,16 +203,16 @@ impl Trial {
 }
 
 /// The health that this machine publishes. An agent that fails outside a turn blocks no other machine.
-pub fn unwell_claim(seen: &Observed, role: Role) -> Option<Unwell> {
-    let wellness = &seen.heal.restart.wellness;
-    let shows_health = if role == Role::Server { seen.is_ready(role) } else { wellness.in_turn };
+pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
+    let health = &seen.heal.restart.health;
+    let shows_health = if role == Role::Server { seen.is_ready(role) } else { health.in_turn };
     let failure = super::settings::failure_claim(seen);
     if !shows_health {
         return failure;
     }
 
     let tries = || if role == Role::Server { super::settings::trial_claim(seen) } else { None };
-    failure.or_else(|| wellness.find_obstacle().cloned()).or_else(tries)
+    failure.or_else(|| health.find_obstacle().cloned()).or_else(tries)
 }
 
 /// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only
@@ -229,27 +229,27 @@ pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     let waits = |claim: &Claim, first| AgentsWait { name: claim.name.clone(), halted: gave_up(claim), first };
     let failed = agents()
         .find(|claim| gave_up(claim))
-        .or_else(|| agents().find(|claim| claim.restart.unwell.is_some()));
+        .or_else(|| agents().find(|claim| claim.restart.unhealthy.is_some()));
     let is_untried = || runs.is_some() && agents().all(|claim| claim.k3s_version.as_ref() != runs);
     let first = || agents().find(|claim| claim.ready == Some(true)).filter(|_| is_untried());
     failed.map(|claim| waits(claim, false)).or_else(|| first().map(|claim| waits(claim, true)))
 }
 
-/// The machines that are unwell, this one first, each with its name.
-pub(in crate::decide) fn unwell(seen: &Observed) -> impl Iterator<Item = (&str, &Unwell)> {
-    let wellness = &seen.heal.restart.wellness;
-    let own = wellness.find_obstacle().map(|unwell| (&*seen.node.name, unwell));
-    let others = seen.live_in_own();
-    own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unwell.as_ref()?))))
+/// The machines that are unhealthy, this one first, each with its name.
+pub(in crate::decide) fn list_unhealthy(seen: &Observed) -> impl Iterator<Item = (&str, &Unhealthy)> {
+    let health = &seen.heal.restart.health;
+    let own = health.find_obstacle().map(|unhealthy| (&*seen.node.name, unhealthy));
+    let others = seen.live_members();
+    own.into_iter().chain(others.filter_map(|claim| Some((&*claim.name, claim.restart.unhealthy.as_ref()?))))
 }
 
 /// The faults that have lasted, and an upgrade that an agent has stopped.
 pub(super) fn reports(seen: &Observed) -> impl Iterator<Item = Why> {
     const MOST_REPORTED: usize = 7;
-    let lasting = unwell(seen).filter(|(_, unwell)| unwell.lasts).take(MOST_REPORTED);
-    let faults = lasting.map(|(name, unwell)| {
+    let lasting = list_unhealthy(seen).filter(|(_, unhealthy)| unhealthy.is_persistent).take(MOST_REPORTED);
+    let faults = lasting.map(|(name, unhealthy)| {
         let next = "planned restarts of other machines wait. Do not restart them yourself. See docs/maintenance.md#after-a-restart";
-        Why::new(Rule::MachineUnwell, format!("{name} is unhealthy: {}", brief(&unwell.cause)), next).about(name)
+        Why::new(Rule::MachineUnwell, format!("{name} is unhealthy: {}", brief(&unhealthy.cause)), next).about(name)
     });
     let halted =
         agents_wait_claim(seen).filter(|agent| agent.halted).zip(seen.heal.restart.release.runs.as_ref());
@@ -274,23 +274,23 @@ mod tests {
             Self(trial, working.iter().map(|name| (*name).to_owned()).collect())
         }
 
-        fn finds(&mut self, second: u64, found: Result<&[(&str, bool)], &str>) -> Wellness {
+        fn finds(&mut self, second: u64, found: Result<&[(&str, bool)], &str>) -> MachineHealth {
             let owned =
                 |all: &[(&str, bool)]| all.iter().map(|(name, runs)| ((*name).to_owned(), *runs)).collect();
             let began = Instant::from_secs(second);
             let unread =
                 |cause: &str| Unread { what: "the workloads".into(), cause: cause.to_owned().into() };
             self.0.record(Check { began, found: found.map(owned).map_err(unread) }, &mut self.1);
-            self.0.wellness(began)
+            self.0.health(began)
         }
 
-        fn is_well(&mut self, second: u64, found: &[(&str, bool)]) -> bool {
-            self.finds(second, Ok(found)).unwell.is_none()
+        fn is_healthy(&mut self, second: u64, found: &[(&str, bool)]) -> bool {
+            self.finds(second, Ok(found)).unhealthy.is_none()
         }
 
         fn passes(&mut self, found: &[(&str, bool)]) {
-            self.is_well(1, found);
-            assert!(self.is_well(5, found));
+            self.is_healthy(1, found);
+            assert!(self.is_healthy(5, found));
         }
     }
 
@@ -311,31 +311,31 @@ mod tests {
     #[test]
     fn a_workload_that_never_ran_is_reported_and_holds_nothing_back() {
         let mut machine = Machine::started(&[]);
-        machine.is_well(1, &[(DNS, false)]);
-        assert_eq!(machine.finds(5, Ok(&[(DNS, false)])), Wellness::default());
+        machine.is_healthy(1, &[(DNS, false)]);
+        assert_eq!(machine.finds(5, Ok(&[(DNS, false)])), MachineHealth::default());
         assert_eq!(
             machine.finds(601, Ok(&[(DNS, false)])),
-            Wellness { broken: vec![DNS.into()], ..Wellness::default() }
+            MachineHealth { broken: vec![DNS.into()], ..MachineHealth::default() }
         );
-        assert_eq!(machine.finds(631, Ok(&[(DNS, true)])), Wellness::default());
+        assert_eq!(machine.finds(631, Ok(&[(DNS, true)])), MachineHealth::default());
     }
 
     #[test]
     fn a_trial_ends_when_what_ran_before_has_run_again_for_a_while() {
         let mut machine = Machine::started(&[DNS]);
-        assert!(!machine.is_well(1, &[(DNS, true)]), "the new manifests may not be applied yet");
-        assert!(!machine.is_well(10, &[(DNS, false)]));
-        let unwell = machine.finds(5_000, Ok(&[(DNS, false)])).unwell.unwrap();
-        assert!(unwell.lasts && unwell.cause.starts_with(DNS), "{unwell:?}");
-        assert!(!machine.is_well(5_001, &[(DNS, true)]));
-        assert!(machine.is_well(5_016, &[(DNS, true)]));
+        assert!(!machine.is_healthy(1, &[(DNS, true)]), "the new manifests may not be applied yet");
+        assert!(!machine.is_healthy(10, &[(DNS, false)]));
+        let unhealthy = machine.finds(5_000, Ok(&[(DNS, false)])).unhealthy.unwrap();
+        assert!(unhealthy.is_persistent && unhealthy.cause.starts_with(DNS), "{unhealthy:?}");
+        assert!(!machine.is_healthy(5_001, &[(DNS, true)]));
+        assert!(machine.is_healthy(5_016, &[(DNS, true)]));
     }
 
     #[test]
     fn what_was_broken_before_or_is_removed_does_not_hold_a_trial() {
         let mut machine = Machine::started(&["deployment/traefik"]);
-        machine.is_well(1, &[(DNS, false)]);
-        assert!(machine.is_well(16, &[(DNS, false)]));
+        machine.is_healthy(1, &[(DNS, false)]);
+        assert!(machine.is_healthy(16, &[(DNS, false)]));
         assert!(machine.1.is_empty());
     }
 
@@ -343,12 +343,12 @@ mod tests {
     fn a_workload_that_stops_after_the_trial_is_named_and_later_forgotten() {
         let mut machine = Machine::started(&[]);
         machine.passes(&[(DNS, true)]);
-        let stopped = Wellness { stopped: Some(DNS.into()), ..Wellness::default() };
+        let stopped = MachineHealth { stopped: Some(DNS.into()), ..MachineHealth::default() };
         assert_eq!(machine.finds(31, Ok(&[(DNS, false)])), stopped);
         assert!(machine.1.contains(DNS));
         assert_eq!(
             machine.finds(631, Ok(&[(DNS, false)])),
-            Wellness { broken: vec![DNS.into()], ..Wellness::default() }
+            MachineHealth { broken: vec![DNS.into()], ..MachineHealth::default() }
         );
         assert!(machine.1.is_empty());
     }
@@ -357,13 +357,13 @@ mod tests {
     fn reads_that_keep_failing_make_a_machine_unwell_at_any_time() {
         let mut machine = Machine::started(&[]);
         machine.passes(&[]);
-        assert_eq!(machine.finds(100, Err("no key")).unwell, None);
+        assert_eq!(machine.finds(100, Err("no key")).unhealthy, None);
         assert_eq!(
-            machine.finds(110, Err("no key")).unwell,
-            Some(Unwell { cause: "no key".into(), lasts: false })
+            machine.finds(110, Err("no key")).unhealthy,
+            Some(Unhealthy { cause: "no key".into(), is_persistent: false })
         );
-        assert!(machine.finds(160, Err("no key")).unwell.unwrap().lasts);
-        assert!(machine.is_well(162, &[]));
+        assert!(machine.finds(160, Err("no key")).unhealthy.unwrap().is_persistent);
+        assert!(machine.is_healthy(162, &[]));
     }
 
     #[test]
@@ -372,10 +372,10 @@ mod tests {
         machine.passes(&[]);
         let at = Instant::from_secs(50);
         machine.0.follow(at, (None, Some(at)), true);
-        let wellness = machine.finds(49, Ok(&[]));
-        assert!(wellness.unwell.is_some() && wellness.in_turn);
-        machine.is_well(51, &[]);
-        assert_eq!(machine.finds(55, Ok(&[])), Wellness::default());
+        let health = machine.finds(49, Ok(&[]));
+        assert!(health.unhealthy.is_some() && health.in_turn);
+        machine.is_healthy(51, &[]);
+        assert_eq!(machine.finds(55, Ok(&[])), MachineHealth::default());
     }
 
     #[test]
@@ -383,7 +383,7 @@ mod tests {
         let mut machine = Machine::started(&[]);
         for start in [10, 20, 30] {
             machine.0.follow(Instant::from_secs(start), (None, None), true);
-            assert!(!machine.is_well(start, &[]) && !machine.is_well(start + 2, &[]));
+            assert!(!machine.is_healthy(start, &[]) && !machine.is_healthy(start + 2, &[]));
             machine.0.follow(Instant::from_secs(start + 3), (None, None), false);
         }
     }
@@ -398,7 +398,7 @@ mod tests {
         machine.0.observe(&seen, &heal, None);
         (heal.restart.changed, heal.restart.restarted) = (Vec::new(), Some(seen.now));
         machine.0.observe(&seen, &heal, None);
-        assert_eq!([100, 114, 115].map(|second| machine.is_well(second, &[])), [false, false, true]);
+        assert_eq!([100, 114, 115].map(|second| machine.is_healthy(second, &[])), [false, false, true]);
     }
 
     #[test]
@@ -412,8 +412,8 @@ mod tests {
                 machine.0.observe(&seen, &HealSeen::default(), None);
             }
 
-            machine.is_well(1, &[(DNS, true)]);
-            assert_eq!(machine.is_well(5, &[(DNS, true)]), passes);
+            machine.is_healthy(1, &[(DNS, true)]);
+            assert_eq!(machine.is_healthy(5, &[(DNS, true)]), passes);
         }
     }
 
@@ -425,14 +425,14 @@ mod tests {
             let mut machine = Machine::started(before);
             machine.0.is_changed = is_changed;
             machine.0.pods = PodResult::Pending;
-            assert!(!machine.is_well(1, &[]) && !machine.is_well(40, &[]));
+            assert!(!machine.is_healthy(1, &[]) && !machine.is_healthy(40, &[]));
 
             machine.0.pods = PodResult::Failed("no address".into());
-            assert_eq!(machine.is_well(50, &[]), passes, "{before:?} {is_changed}");
+            assert_eq!(machine.is_healthy(50, &[]), passes, "{before:?} {is_changed}");
 
             machine.0.pods = PodResult::Passed;
-            machine.is_well(60, &[]);
-            assert!(machine.is_well(75, &[]) && machine.1.contains(TEST_POD));
+            machine.is_healthy(60, &[]);
+            assert!(machine.is_healthy(75, &[]) && machine.1.contains(TEST_POD));
         }
     }
 }

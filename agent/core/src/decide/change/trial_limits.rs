@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::decide::heal::quorum::majority;
 use crate::feature::View;
 use crate::gossip::{Claim, Role};
-use crate::k3s::Trouble;
+use crate::k3s::K3sFault;
 use crate::types::brief;
 
 /// How long a machine may take to be ready and well with another release or other settings.
@@ -21,8 +21,8 @@ pub fn can_pass(seen: View<'_>, role: Role) -> bool {
     }
 }
 
-/// How long a trial may last on a machine that is unwell, and the cause to report.
-pub fn limit_and_cause(seen: View<'_>, unwell: &str) -> (Duration, String) {
-    let refusal = seen.k3s.trouble.iter().find(|trouble| trouble.is_refused_flag()).map(Trouble::why);
-    refusal.map_or_else(|| (READY_WITHIN, brief(unwell)), |why| (REFUSED_WITHIN, brief(&why.detail)))
+/// How long a trial may last on a machine that is unhealthy, and the cause to report.
+pub fn limit_and_cause(seen: View<'_>, unhealthy: &str) -> (Duration, String) {
+    let refusal = seen.k3s.faults.iter().find(|fault| fault.is_refused_flag()).map(K3sFault::why);
+    refusal.map_or_else(|| (READY_WITHIN, brief(unhealthy)), |why| (REFUSED_WITHIN, brief(&why.detail)))
 }

@@ -58,10 +58,10 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
     let members = seen.own_members();
     let lacks_one = members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
-    if !lacks_one || seen.age(seen.heal.since.uneven) >= PROMOTION_TIMEOUT {
+    if !lacks_one || seen.age(seen.heal.since.wrong_count) >= PROMOTION_TIMEOUT {
         return None;
     }
-    seen.live_in_own()
+    seen.live_members()
         .any(|claim| claim.eligible && !lists(members, &claim.name))
         .then(|| "waits up to 10 minutes for a third server, because the API would be down meanwhile".into())
 }

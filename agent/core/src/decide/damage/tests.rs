@@ -13,7 +13,7 @@ use crate::ledger::Data;
 use crate::types::Instant;
 
 /// Node 1 of this many servers. The others serve, and its own k3s does not come up.
-fn unwell(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
+fn unhealthy(servers: u8, ours: &Settings) -> (Observed, Arc<Certificate>) {
     let (mut seen, born) = certified(ours);
     view(&mut seen).peers.clear();
     (2..=servers).for_each(|n| hears(&mut seen, server(n, &born, ours), ours));
@@ -48,7 +48,7 @@ fn moves_data(plan: &Plan) -> bool {
 #[test]
 fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
     let ours = settings(&[]);
-    let seen = with_damage(unwell(3, &ours).0, false);
+    let seen = with_damage(unhealthy(3, &ours).0, false);
     let plan = decide(&seen, &ours);
     assert!(rule(&plan) == "files-damaged" && repairs(&plan) && !moves_data(&plan), "{plan:?}");
     let (mut paused, mut spent, mut stopped) = (seen.clone(), seen.clone(), seen.clone());
@@ -64,7 +64,7 @@ fn files_are_replaced_unless_a_person_or_the_limit_forbids_it() {
 #[test]
 fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log() {
     let ours = settings(&[]);
-    let mut seen = with_damage(unwell(3, &ours).0, false);
+    let mut seen = with_damage(unhealthy(3, &ours).0, false);
     heal_of(&mut seen).own.log = Some(LogEnd { term: 2, index: 9 });
     seen.k3s.damage.unread = Known::<()>::unknown("db", "I/O error").into_result().err();
     assert!(repairs(&decide(&seen, &ours)) && whole_log(&seen).is_some());
@@ -77,7 +77,7 @@ fn an_unreadable_etcd_is_reported_keeps_the_other_files_and_vouches_for_no_log()
 #[test]
 fn a_server_that_is_ready_repairs_a_program_only_in_its_turn() {
     let ours = settings(&[]);
-    let mut seen = with_damage(unwell(3, &ours).0, false);
+    let mut seen = with_damage(unhealthy(3, &ours).0, false);
     (seen.k3s.voter, seen.k3s.api, seen.k3s.ready) = (Known::Yes(true), Known::Yes(true), Known::Yes(true));
     (seen.k3s.server_unit, seen.k3s.members) = (Known::Yes(UnitSeen::Active), seen.members.clone());
     let plan = decide(&seen, &ours);
@@ -91,7 +91,7 @@ fn etcds_data_moves_only_while_a_majority_serves_and_no_other_server_is_in_troub
     // Each other server serves, is silent, is damaged too, or is degraded.
     for servers in 1..=5_u8 {
         for states in 0..4_u32.pow(u32::from(servers) - 1) {
-            let (mut seen, born) = unwell(servers, &ours);
+            let (mut seen, born) = unhealthy(servers, &ours);
             let state = |n: u8| states / 4_u32.pow(u32::from(n) - 2) % 4;
             for n in 2..=servers {
                 let degraded = Claim { phase: Phase::Degraded, ..server(n, &born, &ours) };
@@ -125,7 +125,7 @@ fn etcds_data_moves_only_while_a_majority_serves_and_no_other_server_is_in_troub
 #[test]
 fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_members() {
     let ours = settings(&[]);
-    let seen = with_damage(unwell(3, &ours).0, true);
+    let seen = with_damage(unhealthy(3, &ours).0, true);
     assert!(moves_data(&decide(&seen, &ours)) && !moves_data(&decide(&without_healing(&seen), &ours)));
     let changes: [fn(&mut Observed); 5] = [
         |seen| heal_of(seen).pause = pause(),
@@ -144,16 +144,16 @@ fn etcds_data_stays_in_a_pause_in_a_trial_without_healing_and_without_a_list_of_
 #[test]
 fn a_log_that_is_behind_counts_as_damage() {
     let ours = settings(&[]);
-    let (mut seen, _) = unwell(3, &ours);
+    let (mut seen, _) = unhealthy(3, &ours);
     assert!(!moves_data(&decide(&seen, &ours)));
-    seen.k3s.trouble.push(crate::k3s::Trouble::Logged(Rule::K3sEtcdLogBehind, String::new()));
+    seen.k3s.faults.push(crate::k3s::K3sFault::Logged(Rule::K3sEtcdLogBehind, String::new()));
     assert!(moves_data(&decide(&seen, &ours)));
 }
 
 #[test]
 fn the_only_server_names_its_newest_backup_and_keeps_its_other_files() {
     let ours = settings(&[]);
-    let mut seen = with_damage(with_damage(unwell(1, &ours).0, false), true);
+    let mut seen = with_damage(with_damage(unhealthy(1, &ours).0, false), true);
     let newest = "20261219T210000Z-1a2b3c";
     let own = BackupClaim { newest: newest.to_owned(), ..BackupClaim::default() };
     seen.condition.backups = Some(own);
@@ -167,7 +167,7 @@ fn the_only_server_names_its_newest_backup_and_keeps_its_other_files() {
 #[test]
 fn a_hung_k3s_is_restarted_later_each_time_and_not_while_it_waits_for_a_quorum() {
     let ours = settings(&[]);
-    let (mut seen, _) = unwell(3, &ours);
+    let (mut seen, _) = unhealthy(3, &ours);
     seen.watch.hung_since = Some(seen.now - HANG_TIMEOUT);
     let plan = decide(&seen, &ours);
     assert!(rule(&plan) == "k3s-hangs" && repairs(&plan), "{plan:?}");
@@ -180,9 +180,9 @@ fn a_hung_k3s_is_restarted_later_each_time_and_not_while_it_waits_for_a_quorum()
 #[test]
 fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place_to_a_spare() {
     let ours = settings(&[]);
-    let (mut seen, born) = unwell(3, &ours);
-    seen.watch.useless_since = Some(seen.now - time_to_serve(&seen, &ours));
-    seen.watch.voteless_since = seen.watch.useless_since;
+    let (mut seen, born) = unhealthy(3, &ours);
+    seen.watch.not_serving_since = Some(seen.now - time_to_serve(&seen, &ours));
+    seen.watch.voteless_since = seen.watch.not_serving_since;
     hears(&mut seen, Claim { role: Role::Agent, eligible: true, ..server(4, &born, &ours) }, &ours);
     assert!(!moves_data(&decide(&seen, &ours)));
 
@@ -192,7 +192,7 @@ fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place
     assert!(repairs(&plan), "its replacement counts as a repair");
     assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_some());
 
-    seen.watch.useless_since = Some(seen.now);
+    seen.watch.not_serving_since = Some(seen.now);
     let plan = decide(&seen, &ours);
     assert!(!repairs(&plan));
     assert!(moves_data(&plan) && plan.commit.unwrap().gave_up.is_none(), "it was only away");
@@ -200,7 +200,7 @@ fn a_useless_server_keeps_its_data_until_it_is_removed_and_then_leaves_its_place
 
 #[test]
 fn a_stop_by_hand_and_a_loading_etcd_excuse_a_server() {
-    let (mut seen, _) = unwell(3, &settings(&[]));
+    let (mut seen, _) = unhealthy(3, &settings(&[]));
     seen.watch.loaded_at = Some(seen.now);
     assert!(is_excused(&seen));
 
@@ -214,9 +214,9 @@ fn a_stop_by_hand_and_a_loading_etcd_excuse_a_server() {
 #[test]
 fn a_server_whose_etcd_runs_without_a_vote_keeps_its_data_and_says_what_to_check() {
     let ours = settings(&[]);
-    let (mut seen, _) = unwell(3, &ours);
+    let (mut seen, _) = unhealthy(3, &ours);
     seen.k3s.voter = Known::Yes(false);
-    seen.watch.useless_since = Some(seen.now);
+    seen.watch.not_serving_since = Some(seen.now);
 
     for minutes in [6, 24 * 60] {
         seen.now += Duration::from_secs(minutes * 60);
@@ -231,7 +231,7 @@ fn a_server_whose_etcd_runs_without_a_vote_keeps_its_data_and_says_what_to_check
 fn a_machine_that_is_damaged_again_or_read_only_is_no_candidate() {
     let ours = settings(&[]);
     for (times, is_read_only, is_fit) in [(1, false, true), (2, false, false), (0, true, false)] {
-        let (mut seen, _) = unwell(3, &ours);
+        let (mut seen, _) = unhealthy(3, &ours);
         (seen.k3s.damage.times_damaged, seen.k3s.damage.is_read_only) = (times, is_read_only);
         let warns = crate::decide::warnings::of_machine(&seen).any(|why| why.rule == Rule::DiskFailing);
         assert_eq!((decide(&seen, &ours).eligible, !warns), (is_fit, is_fit));
@@ -255,7 +255,7 @@ fn a_founder_without_votes_whose_cluster_cannot_start_begins_again() {
         (Rule::K3sFatal, "bad flag", false),
     ];
     for (rule, line, is_of_data) in causes {
-        seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(rule, line.to_owned())];
+        seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(rule, line.to_owned())];
         for certificate in [None, Some(certificate(1))] {
             let is_unproposed = certificate.is_none();
             record(&mut seen).proposal = Some(Proposal { ballot: ballot(1, 1), certificate });
@@ -267,7 +267,7 @@ fn a_founder_without_votes_whose_cluster_cannot_start_begins_again() {
 #[test]
 fn k3s_stays_stopped_while_pods_end_and_a_survivor_is_named() {
     let ours = settings(&[]);
-    let mut seen = unwell(3, &ours).0;
+    let mut seen = unhealthy(3, &ours).0;
     seen.k3s.server_unit = Known::Yes(UnitSeen::Inactive);
     let starts =
         |seen: &Observed| decide(seen, &ours).acts.iter().any(|act| matches!(act, Act::Start { .. }));
@@ -286,13 +286,13 @@ fn k3s_stays_stopped_while_pods_end_and_a_survivor_is_named() {
 #[test]
 fn a_large_etcd_gets_time_to_load_before_it_is_restarted_or_given_up() {
     let ours = settings(&[]);
-    let (mut seen, born) = unwell(3, &ours);
+    let (mut seen, born) = unhealthy(3, &ours);
     hears(&mut seen, Claim { role: Role::Agent, eligible: true, ..server(4, &born, &ours) }, &ours);
     seen.k3s.damage.etcd_bytes = 8 << 30;
 
     for (minutes, is_repaired) in [(30, false), (45, true)] {
         let since = Some(seen.now - Duration::from_secs(minutes * 60));
-        seen.watch.useless_since = since;
+        seen.watch.not_serving_since = since;
         seen.watch.hung_since = since;
         assert_eq!(repairs(&decide(&seen, &ours)), is_repaired, "after {minutes} min");
     }

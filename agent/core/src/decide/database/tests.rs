@@ -240,7 +240,7 @@ fn a_new_server_takes_its_name_from_a_silent_kubelet_where_nobody_votes() {
     let mut seen = member(&ours, true);
     seen.database = database(Keys::Saved, None);
     seen.k3s.ready = Known::Absent;
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::NameHeld, "Node password rejected".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::NameHeld, "Node password rejected".into())];
     let takes = |plan: &Plan| plan.acts.iter().find(|act| matches!(act, Act::RemoveNode { .. })).cloned();
     let step = takes(&decide(&seen, &ours)).unwrap();
     let server_on = |datastore| Quorum {

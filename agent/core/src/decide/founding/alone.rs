@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::decide::observed::Observed;
-use crate::decide::view::claims_data;
+use crate::decide::view::has_data_in_use;
 use crate::founding::{PermissionClaim, Register};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -25,7 +25,7 @@ pub(super) fn may_begin(seen: &Observed) -> bool {
         Data::None | Data::Provisional { .. } | Data::Discarding { .. } => false,
     };
     let is_survivor =
-        |claim: &Claim| claim.is_recovering() || claim.role == Role::Server && claims_data(claim);
+        |claim: &Claim| claim.is_recovering() || claim.role == Role::Server && has_data_in_use(claim);
     !has_data && !seen.live().any(is_survivor)
 }
 
@@ -33,8 +33,9 @@ pub(super) fn may_begin(seen: &Observed) -> bool {
 /// wins.
 pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
     let is_ahead = |claim: &Claim| (claim.era, &claim.owner) > (seen.record.era, &seen.node.id);
-    let other =
-        seen.live().find(|claim| claim.door.alone && (!seen.record.restores_alone() || is_ahead(claim)))?;
+    let other = seen
+        .live()
+        .find(|claim| claim.permission.alone && (!seen.record.restores_alone() || is_ahead(claim)))?;
 
     let name = &other.name;
     let detail = format!("{name} restores the cluster from a backup");
@@ -67,7 +68,7 @@ pub(crate) fn hide_founding(claim: &mut Claim) {
     claim.proposal = None;
     claim.annulment = None;
     claim.restores = None;
-    claim.door = PermissionClaim { closed: true, alone: true, ..PermissionClaim::default() };
+    claim.permission = PermissionClaim { closed: true, alone: true, ..PermissionClaim::default() };
 }
 
 #[cfg(test)]

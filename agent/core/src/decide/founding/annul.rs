@@ -16,7 +16,7 @@ use crate::decide::facts::NodeFacts;
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use crate::decide::precedence::find_server;
-use crate::decide::view::{claims_data, claims_it_began};
+use crate::decide::view::{has_begun_joining, has_data_in_use};
 use crate::founding::{Annulment, Certificate, Precedence, Register, RestoreKind};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -182,7 +182,7 @@ fn remembered(record: &Record, known: &BTreeSet<&NodeId>) -> Vec<AnnulPeer> {
 fn holds(claim: &Claim, era: u64) -> bool {
     // The founder counts as holding data even before its k3s starts.
     let founder = || claim.certificate.as_ref().is_some_and(|certificate| certificate.founder == claim.owner);
-    of_era(claim, era) && (claims_data(claim) || claim.role == Role::Server && founder())
+    of_era(claim, era) && (has_data_in_use(claim) || claim.role == Role::Server && founder())
 }
 
 /// Whether this is a claim of the chosen founder from before its choice. A machine that was paused passes on
@@ -204,7 +204,7 @@ fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
         address: Some(claim.address),
         live,
         holds: holds(claim, era) || predates_its_choice(claim, &seen.record),
-        begun: of_era(claim, era) && claims_it_began(claim),
+        begun: of_era(claim, era) && has_begun_joining(claim),
         may_join: claim.era <= era && claim.role != Role::Agent,
         agent: claim.role == Role::Agent,
     });
@@ -212,7 +212,7 @@ fn others(seen: &Observed, era: u64) -> Vec<AnnulPeer> {
 }
 
 /// The objectors to an annulment requested here now, with no machine declared destroyed.
-pub fn stands(seen: &Observed) -> Objectors {
+pub fn list_objectors(seen: &Observed) -> Objectors {
     against(seen, &others(seen, seen.record.era), &BTreeSet::new())
 }
 
@@ -443,7 +443,7 @@ pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
     if leads.peek().is_none() {
         return;
     }
-    let against = stands(seen);
+    let against = list_objectors(seen);
     if against.is_nobody() {
         return;
     }

@@ -17,7 +17,7 @@ use crate::types::{CaHash, Known, Rule, Why};
 /// and none of them knows a cluster, there is none, unless more of them were replaced than founding is safe
 /// for at all (docs/development/founding.md, "The bound"). So founding does not wait for the address in that
 /// case. If `founders` is only a number, the full set of voters is unknown, so the address must answer.
-pub(in crate::decide) fn hinders(seen: &Observed, settings: &Settings) -> Option<Why> {
+pub(in crate::decide) fn find_blocker(seen: &Observed, settings: &Settings) -> Option<Why> {
     if let Some((address, _)) = seen.api.iter().find(|(_, answer)| is_other_cluster(seen, answer)) {
         let detail = format!("a cluster already answers at {address}");
         let next = "this machine joins when a machine of that cluster answers. It creates no cluster while \
@@ -116,7 +116,7 @@ mod tests {
             // More machines than these may vote, and may have voted.
             (&number, &[2, 3], Some(r#"founders = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]"#)),
         ] {
-            let why = hinders(&behind(silent(), others, ours), ours);
+            let why = find_blocker(&behind(silent(), others, ours), ours);
             assert_eq!(why.is_some(), waits_for.is_some(), "{others:?}: {why:?}");
             if let (Some(why), Some(words)) = (why, waits_for) {
                 assert_eq!(why.rule, Rule::ApiUnknown);
@@ -126,10 +126,10 @@ mod tests {
         // One founder is up but does not vote: it may know of a cluster that it cannot report.
         let mut seen = behind(silent(), &[2], &listed);
         hears(&mut seen, Claim { eligible: false, ..claim(3, &listed) }, &listed);
-        assert!(hinders(&seen, &listed).is_some());
+        assert!(find_blocker(&seen, &listed).is_some());
         // An address that answers blocks the founding, whichever founders are up.
         let answers = behind(Known::Yes(CaHash::from_digest(&[1; 32])), &[2, 3], &listed);
-        assert_eq!(hinders(&answers, &listed).unwrap().rule, Rule::ApiAnswers);
+        assert_eq!(find_blocker(&answers, &listed).unwrap().rule, Rule::ApiAnswers);
     }
 
     /// The balancer forwards to the founder as soon as its k3s listens. If voting stopped then, the founding
@@ -144,7 +144,7 @@ mod tests {
             hears(&mut seen, Claim { proposal, ..claim(2, &ours) }, &ours);
             seen
         };
-        assert_eq!(hinders(&nominee(Some(certificate(2))), &ours), None);
+        assert_eq!(find_blocker(&nominee(Some(certificate(2))), &ours), None);
         // Not proposed yet: the nominee itself is asked.
         let mut early = nominee(None);
         let plan = decide(&early, &ours);
@@ -153,14 +153,14 @@ mod tests {
             ("api-answers", vec![Act::Check { address: address(2) }])
         );
         early.checks.insert(address(2), Known::Yes(CaHash::from_digest(&[1; 32])));
-        assert!(hinders(&early, &ours).is_some(), "the nominee serves another CA");
+        assert!(find_blocker(&early, &ours).is_some(), "the nominee serves another CA");
         early.checks.insert(address(2), Known::Yes(ca.clone()));
-        assert_eq!(hinders(&early, &ours), None);
+        assert_eq!(find_blocker(&early, &ours), None);
         // The founder itself.
         let mut own = behind(Known::Yes(ca.clone()), &[2, 3], &ours);
         own.k3s.disk_ca = Known::Yes(ca);
-        assert!(hinders(&own, &ours).is_some(), "data that no founding made");
+        assert!(find_blocker(&own, &ours).is_some(), "data that no founding made");
         record(&mut own).data = Data::Provisional { ballot: ballot(1, 1), restores: None };
-        assert_eq!(hinders(&own, &ours), None);
+        assert_eq!(find_blocker(&own, &ours), None);
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::{alone, api, founders, restore};
-use crate::config::discovery::{Find, is_public};
+use crate::config::discovery::{InstanceFilter, is_public};
 use crate::config::{FoundingMode, Settings};
 use crate::database::Keys;
 use crate::decide::facts::{Neighbours, SourceSeen};
@@ -92,7 +92,7 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
 /// A refresh with another name or token would otherwise replace the cluster by an empty one.
 fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let Neighbours::Server { address, ca } = &seen.discovery.group.neighbours else { return None };
-    if seen.hears_from(*address) || api::is_provisional(seen, ca) || seen.opened().is_some() {
+    if seen.has_peer_at(*address) || api::is_provisional(seen, ca) || seen.opened().is_some() {
         return None;
     }
 
@@ -127,7 +127,7 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
         return None;
     }
 
-    let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != Find::Metadata);
+    let clouds = || settings.discovery.clouds.iter().filter(|cloud| cloud.find != InstanceFilter::Metadata);
     let is_listing = |source: &&SourceSeen| clouds().any(|cloud| cloud.kind.word() == source.source);
     let mut sources = seen.discovery.sources.iter().filter(is_listing);
     if sources.clone().any(|source| source.found.is_some()) {
@@ -150,7 +150,7 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
 /// they may boot, so that one broken machine does not stop a new group.
 fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<IpAddr>) -> Option<Why> {
     let silent: Vec<String> =
-        addresses.iter().filter(|address| !seen.hears_from(**address)).map(ToString::to_string).collect();
+        addresses.iter().filter(|address| !seen.has_peer_at(**address)).map(ToString::to_string).collect();
     if silent.is_empty() || seen.opened().is_some() || restore::is_proven(seen, settings) {
         return None;
     }
@@ -264,7 +264,7 @@ fn lost_its_certificate(seen: &Observed, _: &Settings) -> Option<RuleResult> {
 }
 
 fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
-    stays_out(Phase::Seeking, api::hinders(seen, settings)?)
+    stays_out(Phase::Seeking, api::find_blocker(seen, settings)?)
 }
 
 /// VXLAN listens on every address, and anybody who reaches it can send packets into the pod network. WireGuard needs

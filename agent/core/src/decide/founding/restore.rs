@@ -10,7 +10,7 @@ use crate::decide::loss::{self, Doubt};
 use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, commits};
 use crate::decide::recover::ResetSeen;
-use crate::decide::view::claims_data;
+use crate::decide::view::has_data_in_use;
 use crate::founding::{Annulment, Certificate, RestoreKind};
 use crate::gossip::{Claim, Role};
 use crate::ledger::{Data, Record};
@@ -84,7 +84,7 @@ pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
         let obeys = if request.is_alone {
             alone::may_begin(seen)
         } else {
-            record.certificate.is_none() || seen.is_bare()
+            record.certificate.is_none() || seen.has_no_cluster_data()
         };
         if obeys {
             let kind = if request.is_alone {
@@ -119,7 +119,7 @@ pub(super) fn choose_backup_after(seen: &Observed, settings: &Settings, era: u64
 
     let read_choice = |claim: &Claim| {
         Some(Choice {
-            is_by_person: claim.door.opened || claim.door.deliberate,
+            is_by_person: claim.permission.opened || claim.permission.deliberate,
             backup: claim.restores.clone()?,
         })
     };
@@ -305,7 +305,7 @@ pub(super) fn has_exclusive_marker(seen: &Observed, settings: &Settings) -> bool
 fn is_copy(seen: &Observed) -> bool {
     match seen.open_request() {
         Some(request) => request.is_copy,
-        None => seen.live().any(|claim| claim.opens(seen.record.era) && claim.door.copy),
+        None => seen.live().any(|claim| claim.opens(seen.record.era) && claim.permission.copy),
     }
 }
 
@@ -338,7 +338,7 @@ fn build_terms(seen: &Observed, settings: &Settings, backup: &str) -> RestoreTer
     let bare = seen.live().filter(|claim| claim.role == Role::Undecided && claim.era == seen.record.era);
     let mut gone_nodes = loss::list_gone_servers(seen);
     // Names are used again, so the Node of a gone server may now be that of an agent with pods.
-    for agent in seen.live().filter(|claim| claim.role == Role::Agent && claims_data(claim)) {
+    for agent in seen.live().filter(|claim| claim.role == Role::Agent && has_data_in_use(claim)) {
         gone_nodes.remove(&agent.name);
     }
     gone_nodes.extend(bare.map(|claim| &claim.name).chain([&seen.node.name]).cloned());

@@ -314,7 +314,7 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
         })
         .max_by_key(|other| other.proposal.as_ref().map(|p| &p.ballot));
     if let Some(nominee) = nominee
-        && terms.nominee_watched_for < terms.patience
+        && terms.nominee_watched_for < terms.nominee_timeout
     {
         let detail = format!("{} creates the cluster, and starts k3s", nominee.name);
         let next = "this machine approves that cluster when it has seen its CA";
@@ -337,9 +337,9 @@ fn waits_for_others(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judge
     let mine = turn(terms.fitness, &own.id);
     let ahead = voters.iter().filter(|other| turn(other.fitness, &other.id) > mine);
     if let Some(best) = ahead.clone().max_by_key(|other| turn(other.fitness, &other.id)) {
-        let waits = terms.patience.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
+        let waits = terms.nominee_timeout.saturating_mul(u32::try_from(ahead.count()).unwrap_or(u32::MAX));
         let waited = match nominee {
-            Some(_) => terms.nominee_watched_for.saturating_sub(terms.patience),
+            Some(_) => terms.nominee_watched_for.saturating_sub(terms.nominee_timeout),
             None => terms.settled_for.saturating_sub(terms.settle),
         };
         if waited < waits {

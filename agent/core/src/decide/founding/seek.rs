@@ -13,7 +13,7 @@ use crate::decide::plan::{
 use crate::decide::{database, loss};
 use crate::founding::{Permission, PermissionClaim, Proposal};
 use crate::gossip::Role;
-use crate::k3s::Trouble;
+use crate::k3s::K3sFault;
 use crate::ledger::{Data, Record};
 use crate::types::{CaHash, Known, Phase, Rule, Why};
 
@@ -68,7 +68,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
         // While the machine waits for k3s, k3s's own reasons come first.
         let at = if plan.phase == Phase::Founding { 0 } else { plan.why.len() };
         plan.why.splice(at..at, seen.k3s.reasons());
-        plan.why.splice(0..0, database::hinders(seen));
+        plan.why.splice(0..0, database::find_blocker(seen));
     }
     plan
 }
@@ -170,11 +170,11 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
         && record.register.accepted.is_none()
         && matches!(record.data, Data::Provisional { restores: None, .. });
     // If etcd had not even written its database, k3s fails before it looks for its keys.
-    let lacks_keys = |trouble: &Trouble| {
-        matches!(trouble, Trouble::Logged(rule, line)
+    let lacks_keys = |fault: &K3sFault| {
+        matches!(fault, K3sFault::Logged(rule, line)
             if *rule == Rule::K3sNoBootstrapData || line.contains("failed to reconcile with local datastore"))
     };
-    let cannot_start = seen.k3s.trouble.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
+    let cannot_start = seen.k3s.faults.iter().any(lacks_keys) && seen.heal.own.wal.yes().is_some();
     let reason = "its new cluster cannot start, and no machine has approved it";
     (is_unproposed && cannot_start && record.discarded < MOST_ATTEMPTS)
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
@@ -291,7 +291,7 @@ fn other(peer: &crate::gossip::Peer, settings: &Settings) -> Other {
         id: claim.owner.clone(),
         name: claim.name.clone(),
         live: peer.live,
-        eligible: claim.eligible && !claim.door.closed && votes,
+        eligible: claim.eligible && !claim.permission.closed && votes,
         unlisted: !votes,
         is_over_bound: peer.live && claim.why == Rule::TooManyFounders,
         era: claim.era,
@@ -315,7 +315,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
         settled_for: seen.age(seen.watch.settled_since),
         settle: Duration::from_millis(settings.timing.settle_ms),
         nominee_watched_for: seen.age(seen.watch.nominee_since),
-        patience: choose_patience(seen, settings),
+        nominee_timeout: choose_nominee_timeout(seen, settings),
         may_retry: seen.now >= seen.watch.retry_at,
         permission: permission(seen, settings),
         is_unbounded: is_restore && restore::has_exclusive_marker(seen, settings),
@@ -326,7 +326,7 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
 
 /// A large backup may take every machine longer than the configured time. So each ballot of a restore gets more
 /// than the one before it, or the machines would interrupt each other forever.
-fn choose_patience(seen: &Observed, settings: &Settings) -> Duration {
+fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
     const MAX_PERIODS: u64 = 30;
 
     let periods = match &seen.record.register.promised {

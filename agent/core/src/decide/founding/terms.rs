@@ -68,7 +68,7 @@ pub struct Terms {
     /// How long the highest proposal of another live node has been watched without an outcome.
     pub nominee_watched_for: Duration,
     /// How long a nominee may take.
-    pub patience: Duration,
+    pub nominee_timeout: Duration,
     /// Whether this node's pause after an overtaken ballot is over.
     pub may_retry: bool,
     /// Whether a machine that has not taken part yet may start.

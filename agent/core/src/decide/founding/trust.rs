@@ -166,7 +166,7 @@ pub(in crate::decide) fn ends(seen: &Observed, settings: &Settings, annulment: &
     let record = &seen.record;
     let is_new = record.certificate.is_none() && record.heard.len() < 2;
     // An operator is restoring the cluster, and this machine has no data that contradicts it.
-    let takes_part = seen.is_bare() && seen.is_restored(annulment.era);
+    let takes_part = seen.has_no_cluster_data() && seen.is_restored(annulment.era);
     let gone_on = || seen.heard().filter(|claim| claim.era > annulment.era);
     is_new
         || takes_part

@@ -121,7 +121,7 @@ fn a_silent_metadata_service_delays_only_a_newcomer_and_not_for_long() {
 fn a_ready_machine_has_not_arrived_before_it_has_run_a_pod() {
     let ours = settings(&[]);
     let mut seen = serving_agent(&ours);
-    heal_of(&mut seen).restart.wellness.pods = PodResult::Pending;
+    heal_of(&mut seen).restart.health.pods = PodResult::Pending;
 
     assert_eq!(ask(&seen, &ours), Answers { needs_time: true, ..Answers::default() });
 }
@@ -272,7 +272,7 @@ fn silent_neighbours_delay_a_founding_and_stop_it_if_they_could_be_a_quorum() {
         seen.now = seen.watch.started + Duration::from_secs(seconds);
         for number in [2, 3] {
             let mut peer = claim(number, &ours);
-            peer.door.opened = is_opened;
+            peer.permission.opened = is_opened;
             hears(&mut seen, peer, &ours);
         }
         seen.discovery.group.neighbours = Neighbours::Silent(silent.iter().copied().map(address).collect());

@@ -71,7 +71,7 @@ pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
 }
 
 /// How much longer this machine waits before it leaves in any case.
-fn describe_patience(seen: &Observed) -> String {
+fn describe_time_left(seen: &Observed) -> String {
     let left = seen.heal.since.departure.time_left(seen.now).unwrap_or_default();
     // Whole minutes, because the text is gossiped.
     span(left.saturating_sub(REMOVAL_RESERVE).as_secs().div_ceil(60) * 60)
@@ -86,20 +86,20 @@ pub(super) fn list_staying_servers(seen: &Observed) -> impl Iterator<Item = &Cla
 fn find_successor(seen: &Observed) -> Option<&Claim> {
     let is_joining = |claim: &Claim| claim.phase == Phase::Joining && claim.may_become_server();
 
-    seen.live_in_own().find(|claim| claim.is_spare() || is_joining(claim))
+    seen.live_members().find(|claim| claim.is_spare() || is_joining(claim))
 }
 
 /// A machine that was meant to become a server, and is none: its promotion has failed, or its host is unfit.
 fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
     let was_meant = |claim: &Claim| matches!(claim.wants, WantedRole::Auto | WantedRole::Server);
-    let mut outsiders = seen.live_in_own().filter(|claim| claim.role != Role::Server || !claim.serves());
+    let mut outsiders = seen.live_members().filter(|claim| claim.role != Role::Server || !claim.serves());
 
     outsiders.find(|claim| was_meant(claim) && !claim.balances && !claim.is_departing())
 }
 
 /// Whether a machine without a notice could keep the cluster.
 pub(super) fn has_survivor(seen: &Observed) -> bool {
-    seen.live_in_own().any(|claim| claim.may_become_server())
+    seen.live_members().any(|claim| claim.may_become_server())
 }
 
 /// Whether this machine powers off without a notice, so that it may be switched on again.
@@ -160,7 +160,7 @@ fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let detail = format!("asked to leave ({reason}), but {name} has not become a server in its place");
     let next = format!(
         "it keeps its vote for up to {}. Run muster why on {name}, and stop the group's refresh",
-        describe_patience(seen)
+        describe_time_left(seen)
     );
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }

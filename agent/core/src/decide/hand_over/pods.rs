@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{describe_patience, has_survivor, is_short_of_time, is_unattended};
+use super::{describe_time_left, has_survivor, is_short_of_time, is_unattended};
 use crate::decide::features;
 use crate::decide::heal::Remedy;
 use crate::decide::observed::Observed;
@@ -53,19 +53,19 @@ pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
         return None;
     }
 
-    let then = format!("it waits for up to {}", describe_patience(seen));
+    let then = format!("it waits for up to {}", describe_time_left(seen));
     find_held_pods(seen).or_else(|| features::object_to_end(seen, &then).map(Objection::into_why))
 }
 
 fn find_held_pods(seen: &Observed) -> Option<Why> {
-    let patience = describe_patience(seen);
+    let time_left_text = describe_time_left(seen);
     if let Some(Objection::HasData(why)) =
-        features::object_to_end(seen, &format!("it waits for up to {patience}"))
+        features::object_to_end(seen, &format!("it waits for up to {time_left_text}"))
     {
         return Some(why);
     }
 
-    let is_unheard = seen.heal.since.unheard.is_some_and(|since| seen.age(since) < API_TIMEOUT);
+    let is_unheard = seen.heal.since.own_node_unreadable.is_some_and(|since| seen.age(since) < API_TIMEOUT);
     if is_unheard && !seen.record.is_member_server() && seen.heal.drained.as_ref() != Some(&seen.node.name) {
         let cause = "no server answers, so its pods cannot move";
         return Some(Why::new(Rule::LeavingWaits, cause, format!("{cause}. It retries for up to 10 min")));
@@ -76,13 +76,14 @@ fn find_held_pods(seen: &Observed) -> Option<Why> {
         return Some(Why::new(
             Rule::LeavingWaits,
             cause.clone(),
-            format!("{cause}. It waits for up to {patience}"),
+            format!("{cause}. It waits for up to {time_left_text}"),
         ));
     }
 
     let name = &seen.node.name;
-    let next =
-        format!("it waits for up to {patience}. To end its pods now: muster remove {name} --ignore-budgets");
+    let next = format!(
+        "it waits for up to {time_left_text}. To end its pods now: muster remove {name} --ignore-budgets"
+    );
     Some(Why::new(Rule::LeaveRefused, cause.clone(), next))
 }
 

@@ -17,7 +17,7 @@ use crate::decide::observed::Observed;
 use crate::decide::plan::{Act, Plan, WAITING_TICK};
 use crate::decide::rules::Case;
 use crate::decide::{damage, features, pause, take_over};
-use crate::feature::Occasion;
+use crate::feature::HealerPhase;
 use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::types::{Known, Phase, Rule, Why};
 
@@ -33,7 +33,7 @@ const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     // Nothing may change while there may be two clusters.
     members_differ,
     // One change at a time: these four finish a change in progress.
-    |healer| features::advise_healer(healer.seen, Occasion::Finish),
+    |healer| features::advise_healer(healer.seen, HealerPhase::Finish),
     orders,
     is_removing,
     has_a_learner,

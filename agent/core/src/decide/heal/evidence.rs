@@ -81,7 +81,7 @@ pub struct Evidence {
     /// Its Node's Ready condition; absent when there is no such Node.
     pub node: Known<NodeReady>,
     /// Its place in etcd; none where an external database keeps the cluster.
-    pub etcd: Option<Seat>,
+    pub etcd: Option<Membership>,
     /// The source that reported its machine as terminated.
     pub terminated: Option<String>,
     /// The live machine that replaced it, or its own claim that it is no longer a server.
@@ -109,7 +109,7 @@ impl OwnReport {
 
 /// The place of a server in its cluster's etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seat {
+pub enum Membership {
     /// Its member votes.
     Voter,
     /// Its member does not vote yet.

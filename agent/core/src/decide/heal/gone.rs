@@ -70,7 +70,7 @@ pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
 /// run in another one, so its kubelet and its Muster must be silent, too.
 pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
     let mut unnoticed =
-        seen.heal.overdue_agents().filter(|node| !node.is_left_behind() && !seen.hears_machine_of(node));
+        seen.heal.overdue_agents().filter(|node| !node.is_left_behind() && !seen.has_live_machine(node));
 
     unnoticed.find_map(|node| {
         let instance = node.instance.clone()?;
@@ -92,7 +92,7 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
         node.is_safe_to_delete()
             && !node.deleting
             && !lists(members, &node.name)
-            && !seen.hears_machine_of(node)
+            && !seen.has_live_machine(node)
     });
 
     abandoned.find_map(|node| {
@@ -149,13 +149,13 @@ mod tests {
     use crate::decide::heal::Held;
     use crate::decide::heal::tests::node;
     use crate::decide::tests::{certified, etcd_voter, heal_of, settings};
-    use crate::types::{Fate, Known, NodeReady};
+    use crate::types::{InstanceStatus, Known, NodeReady};
 
     const FREED: Held = Held { volumes: false, destroyed: true, freed: true };
     const MINUTE: Option<Duration> = Some(Duration::from_secs(60));
 
     /// Agent 7 has been in this state for so many seconds.
-    fn with_silent_node(held: Held, fate: Fate, seconds: u64) -> Observed {
+    fn with_silent_node(held: Held, fate: InstanceStatus, seconds: u64) -> Observed {
         let instance = Instance::new("aws", "i-7");
         let ready = Known::Yes(NodeReady::Unheard("NodeStatusUnknown".into()));
         let node = NodeSeen { ready, held, server: false, instance: Some(instance.clone()), ..node(7) };
@@ -179,13 +179,13 @@ mod tests {
             |held, fate, seconds| delete_node(&with_silent_node(held, fate, seconds), None).is_some();
         let attached = Held { volumes: true, ..FREED };
 
-        assert!(is_deleted(FREED, Fate::Terminated, 0));
-        assert!(!is_deleted(attached, Fate::Terminated, 59));
-        assert!(is_deleted(attached, Fate::Terminated, 60));
-        assert!(is_deleted(FREED, Fate::Exists, 60), "a person declared it destroyed");
-        assert!(!is_deleted(Held::default(), Fate::Terminated, 60), "it has no taint yet");
+        assert!(is_deleted(FREED, InstanceStatus::Terminated, 0));
+        assert!(!is_deleted(attached, InstanceStatus::Terminated, 59));
+        assert!(is_deleted(attached, InstanceStatus::Terminated, 60));
+        assert!(is_deleted(FREED, InstanceStatus::Exists, 60), "a person declared it destroyed");
+        assert!(!is_deleted(Held::default(), InstanceStatus::Terminated, 60), "it has no taint yet");
         assert!(
-            !is_deleted(Held { destroyed: false, ..FREED }, Fate::Exists, 60),
+            !is_deleted(Held { destroyed: false, ..FREED }, InstanceStatus::Exists, 60),
             "the taint is not Muster's"
         );
     }
@@ -202,17 +202,17 @@ mod tests {
             mark_silent(&seen).is_some()
         };
 
-        assert!(is_marked(Fate::Terminated, "node7", "node7"));
-        assert!(!is_marked(Fate::Exists, "node7", "node7"));
-        assert!(!is_marked(Fate::Unlisted, "node7", "node7"));
-        assert!(!is_marked(Fate::Terminated, "node7", "node8"), "its kubelet renews its Lease");
-        assert!(!is_marked(Fate::Terminated, "node2", "node2"), "its Muster answers");
+        assert!(is_marked(InstanceStatus::Terminated, "node7", "node7"));
+        assert!(!is_marked(InstanceStatus::Exists, "node7", "node7"));
+        assert!(!is_marked(InstanceStatus::Unlisted, "node7", "node7"));
+        assert!(!is_marked(InstanceStatus::Terminated, "node7", "node8"), "its kubelet renews its Lease");
+        assert!(!is_marked(InstanceStatus::Terminated, "node2", "node2"), "its Muster answers");
     }
 
     #[test]
     fn silence_deletes_a_node_only_by_the_setting_and_never_with_a_volume() {
         let without_cloud = |held, seconds| {
-            let mut seen = with_silent_node(held, Fate::Exists, seconds);
+            let mut seen = with_silent_node(held, InstanceStatus::Exists, seconds);
             heal_of(&mut seen).instances = Default::default();
             seen
         };
@@ -220,7 +220,9 @@ mod tests {
         assert!(delete_node(&silent, MINUTE).is_some());
         assert!(delete_node(&silent, None).is_none());
         assert!(delete_node(&without_cloud(Held::default(), 59), MINUTE).is_none());
-        assert!(delete_node(&with_silent_node(Held::default(), Fate::Exists, 60), MINUTE).is_none());
+        assert!(
+            delete_node(&with_silent_node(Held::default(), InstanceStatus::Exists, 60), MINUTE).is_none()
+        );
 
         let with_volume = Held { volumes: true, ..Held::default() };
         assert!(delete_node(&without_cloud(with_volume, 60), MINUTE).is_none());
@@ -228,7 +230,7 @@ mod tests {
 
     #[test]
     fn the_node_of_a_member_stays() {
-        let mut seen = with_silent_node(FREED, Fate::Terminated, 60);
+        let mut seen = with_silent_node(FREED, InstanceStatus::Terminated, 60);
         seen.k3s.members = Known::Yes(vec![etcd_voter(1), etcd_voter(7)]);
         assert!(delete_node(&seen, MINUTE).is_none());
     }

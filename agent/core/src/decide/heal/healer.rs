@@ -126,7 +126,7 @@ impl Healer<'_> {
 
     /// How long a machine has been joining as a server.
     pub(in crate::decide) fn waited(&self, name: &str) -> Duration {
-        self.seen.age(self.seen.heal.since.on_way.get(name).copied())
+        self.seen.age(self.seen.heal.since.joining.get(name).copied())
     }
 }
 
@@ -159,5 +159,5 @@ pub fn on_their_way<'a>(
 
 /// Whether a Node has been in deletion for so long that k3s may never remove its member.
 pub(super) fn is_stuck(healer: &Healer<'_>, node: &NodeSeen) -> bool {
-    healer.seen.heal.going_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
+    healer.seen.heal.deleting_for(node, healer.seen.now) >= REMOVAL_TIMEOUT
 }

@@ -14,7 +14,7 @@ const MAX_ADDRESS_HOLD: Duration = Duration::from_secs(60);
 /// The function that is switched off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Off {
+pub enum DrillTarget {
     /// k3s, while the other servers keep the quorum.
     K3s,
     /// k3s, although that costs the quorum.
@@ -23,12 +23,12 @@ pub enum Off {
     Address,
 }
 
-impl Off {
+impl DrillTarget {
     /// The longest duration: at most half of the grace period after which a silent server is replaced.
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
-            Off::K3s | Off::Quorum => K3S.min(grace / 2),
-            Off::Address => MAX_ADDRESS_HOLD,
+            DrillTarget::K3s | DrillTarget::Quorum => K3S.min(grace / 2),
+            DrillTarget::Address => MAX_ADDRESS_HOLD,
         }
     }
 }
@@ -36,14 +36,14 @@ impl Off {
 /// The request that `muster drill` leaves for the agent. It applies to this boot only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    pub off: Off,
+    pub off: DrillTarget,
     /// End time, in milliseconds since boot.
     pub until_ms: u64,
 }
 
 impl Hold {
     /// Creates a hold that starts now.
-    pub fn begin(off: Off, now: Instant, lasts: Duration) -> Self {
+    pub fn begin(off: DrillTarget, now: Instant, lasts: Duration) -> Self {
         Self { off, until_ms: (now + lasts).since_origin().as_millis() as u64 }
     }
 
@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn a_drill_ends_by_itself_and_what_cannot_be_read_is_none() {
         let text = |hold: &Hold| Known::Yes(serde_json::to_string(hold).unwrap());
-        let hold = Hold::begin(Off::K3s, at(1_000), seconds(60));
+        let hold = Hold::begin(DrillTarget::K3s, at(1_000), seconds(60));
         let read = |text: &Known<String>, now| Hold::read(text, at(now), seconds(300));
         assert_eq!(read(&text(&hold), 1_000), Some(hold));
         assert_eq!(read(&text(&hold), 1_059), Some(hold));
@@ -91,9 +91,12 @@ mod tests {
 
     #[test]
     fn a_drill_is_over_well_before_the_server_would_be_replaced() {
-        for (off, grace, longest) in
-            [(Off::K3s, 300, 150), (Off::Quorum, 60, 30), (Off::K3s, 86_400, 150), (Off::Address, 5, 60)]
-        {
+        for (off, grace, longest) in [
+            (DrillTarget::K3s, 300, 150),
+            (DrillTarget::Quorum, 60, 30),
+            (DrillTarget::K3s, 86_400, 150),
+            (DrillTarget::Address, 5, 60),
+        ] {
             assert_eq!(off.longest(seconds(grace)), seconds(longest));
             let long = Hold::begin(off, at(0), seconds(longest + 1));
             let text = Known::Yes(serde_json::to_string(&long).unwrap());

@@ -39,7 +39,7 @@ pub use gone::{instances_to_look_up, is_missed};
 pub use healer::REMOVAL_TIMEOUT;
 pub(super) use healer::{keeps_place, on_their_way};
 pub use held_drain::HeldDrain;
-pub use hold::{Hold, Off};
+pub use hold::{DrillTarget, Hold};
 pub(super) use nodeless::{NODELESS_ALONE, registers};
 #[cfg(test)]
 pub(super) use own::tests;
@@ -54,5 +54,5 @@ pub use seen::{
 };
 pub(super) use shape::is_spare_needed;
 pub(super) use split::split;
-pub use verdict::{Evidence, Judged, OwnServer, SPLIT_DELAY, Seat, Verdict, judge, strangers};
+pub use verdict::{Evidence, Judged, Membership, OwnServer, SPLIT_DELAY, Verdict, judge, strangers};
 pub use volumes::{ended, hold_volumes};

@@ -291,8 +291,8 @@ impl HealSeen {
     }
 
     /// How long a Node has been in deletion.
-    pub fn going_for(&self, node: &NodeSeen, now: Instant) -> Duration {
-        let since = self.since.going.get(&node.uid).filter(|_| node.deleting);
+    pub fn deleting_for(&self, node: &NodeSeen, now: Instant) -> Duration {
+        let since = self.since.deleting.get(&node.uid).filter(|_| node.deleting);
         since.map_or(Duration::ZERO, |since| now - *since)
     }
 

@@ -11,7 +11,7 @@ use crate::config::HealingMode;
 use crate::decide::heal::quorum::VACANCY_DELAY;
 use crate::decide::rules::Case;
 use crate::decide::{change, count_wanted_servers, features};
-use crate::feature::{HealerSeen, Occasion};
+use crate::feature::{HealerPhase, HealerSeen};
 use crate::gossip::{Claim, Peer, WantedRole};
 use crate::types::{Rule, Why};
 
@@ -22,7 +22,7 @@ pub const SURPLUS_DELAY: Duration = Duration::from_secs(30);
 pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     let detail = format!("{voters} servers vote and {} are wanted", healer.wanted_servers());
-    let lasts = healer.seen.age(healer.seen.heal.since.uneven);
+    let lasts = healer.seen.age(healer.seen.heal.since.wrong_count);
     let mut living: Vec<&Claim> = healer.live().filter(|claim| claim.votes()).collect();
     // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
     // first.
@@ -61,11 +61,11 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
-        let unhealthy = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
-        let unwell = Vec::from_iter(change::unwell(healer.seen));
-        let occasion = Occasion::Begin(HealerSeen {
-            unhealthy_server: unhealthy.map(|server| &*server.name),
-            unwell: &unwell,
+        let unhealthy_server = healer.judged.iter().find(|server| server.verdict != Verdict::Healthy);
+        let unhealthy = Vec::from_iter(change::list_unhealthy(healer.seen));
+        let occasion = HealerPhase::Begin(HealerSeen {
+            unhealthy_server: unhealthy_server.map(|server| &*server.name),
+            unhealthy: &unhealthy,
             drained: healer.seen.heal.drained.as_deref(),
         });
         return features::advise_healer(healer.seen, occasion).unwrap_or_default();
@@ -78,7 +78,7 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
         let next = format!("{} is on its way", claim.name);
         return Advice::wait(Why::new(Rule::ServerJoining, detail, next));
     }
-    let lasts = healer.seen.age(healer.seen.heal.since.uneven);
+    let lasts = healer.seen.age(healer.seen.heal.since.wrong_count);
     let spares = healer.spares();
     let Some(spare) = spares.first() else {
         let next = "no agent can become a server: muster doctor there says why. To add a machine: muster invite | ssh root@ADDRESS sh";

@@ -20,7 +20,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
 
     // A learner would hold up the removal of a server that has no time left.
     let must_shrink = staying > 0 && departures.contains(&Departure::Overdue);
-    if must_shrink || is_membership_unsettled(healer) || is_successor_starting(healer) {
+    if must_shrink || is_membership_unstable(healer) || is_successor_starting(healer) {
         return None;
     }
 
@@ -36,7 +36,7 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
 }
 
 /// etcd admits no member while one is silent, and a join fails if a member is removed during its start.
-fn is_membership_unsettled(healer: &Healer<'_>) -> bool {
+fn is_membership_unstable(healer: &Healer<'_>) -> bool {
     let is_member = |name: &str| lists(healer.members, name);
     let is_being_removed =
         |node: &NodeSeen| node.deleting && is_member(&node.name) && !is_stuck(healer, node);

@@ -12,7 +12,7 @@ use crate::gossip::{Ask, Claim, Peer, Role};
 use crate::types::recovery::number;
 use crate::types::{ClusterId, Datastore, Known, MemberSeen, NodeId, NodeReady, Phase};
 
-pub use crate::decide::heal::evidence::{Evidence, Judged, Seat, Verdict};
+pub use crate::decide::heal::evidence::{Evidence, Judged, Membership, Verdict};
 
 /// How long a server must have voted elsewhere before this counts as a split and not as an old list.
 pub const SPLIT_DELAY: Duration = Duration::from_secs(30);
@@ -68,9 +68,9 @@ impl Evidence {
             format!("Kubernetes: {node}"),
         ];
         let etcd = self.etcd.map(|seat| match seat {
-            Seat::Voter => "etcd: voter",
-            Seat::Learner => "etcd: learner",
-            Seat::None => "etcd: no member",
+            Membership::Voter => "etcd: voter",
+            Membership::Learner => "etcd: learner",
+            Membership::None => "etcd: no member",
         });
         lines.extend(etcd.map(str::to_owned));
         lines.extend(self.terminated.iter().map(|by| format!("terminated: {by}")));
@@ -114,7 +114,7 @@ pub fn judge(
                 report: Some(OwnReport::of(claim)),
                 reach: seen.reach.get(&claim.address).copied(),
                 node: Known::Absent,
-                etcd: (datastore == Datastore::Etcd).then_some(Seat::None),
+                etcd: (datastore == Datastore::Etcd).then_some(Membership::None),
                 terminated: None,
                 replaced: None,
             },
@@ -216,7 +216,7 @@ fn of_member(
     let replaced = in_place
         .filter(|_| identity.is_some())
         .map(|peer| format!("{} at {} is another machine", peer.claim.name, peer.claim.address));
-    let seat = if member.learner { Seat::Learner } else { Seat::Voter };
+    let seat = if member.learner { Membership::Learner } else { Membership::Voter };
     let evidence = Evidence {
         gossip,
         report: living().next().map(OwnReport::of),
@@ -281,7 +281,7 @@ fn verdict(evidence: &Evidence, impostor: bool) -> Verdict {
 /// A failed probe needs a second witness, because the fault may be in this server's own link.
 fn is_failure_confirmed(evidence: &Evidence, is_node_unready: bool) -> bool {
     // A learner never serves, and etcd removes a slow one itself.
-    if evidence.etcd == Some(Seat::Learner) {
+    if evidence.etcd == Some(Membership::Learner) {
         return false;
     }
     match evidence.report {
@@ -301,7 +301,7 @@ mod tests {
             report: None,
             reach,
             node,
-            etcd: Some(Seat::Voter),
+            etcd: Some(Membership::Voter),
             terminated: None,
             replaced: None,
         }

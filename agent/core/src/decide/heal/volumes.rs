@@ -55,7 +55,7 @@ pub(in crate::decide) fn plan_volume_release(seen: &Observed, heals: bool) -> Op
             continue;
         }
         // Its Muster still answers, so the machine may still write.
-        if seen.hears_machine_of(node) {
+        if seen.has_live_machine(node) {
             continue;
         }
         if let Some(proof) = GoneProof::of_node(heal, node) {

@@ -153,7 +153,7 @@ fn is_left(case: &Case<'_>) -> bool {
 
 fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
-    if !case.runs() || !seen.k3s.trouble.is_empty() || is_left(case) {
+    if !case.runs() || !seen.k3s.faults.is_empty() || is_left(case) {
         return None;
     }
     // k3s may exit again and again for a setting, with a message that Muster does not know.
@@ -174,7 +174,7 @@ fn leaves_a_server_that_is_gone(case: &Case<'_>) -> Option<RuleResult> {
 
 fn takes_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let step = database::takes_its_name(case.seen).filter(|_| case.is_server() && case.runs())?;
-    RuleResult::plan(after_trouble(case, starts(case, [step])))
+    RuleResult::plan(put_faults_first(case, starts(case, [step])))
 }
 
 fn has_data_of_another_cluster(case: &Case<'_>) -> Option<RuleResult> {
@@ -192,7 +192,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
         return None;
     }
     // A member that the cluster has removed waits for an operator here.
-    RuleResult::plan(after_trouble(case, starts(case, [Act::Start { role: case.role }])))
+    RuleResult::plan(put_faults_first(case, starts(case, [Act::Start { role: case.role }])))
 }
 
 /// After a restore, machines take their roles before the founder has announced the backup's settings.
@@ -213,7 +213,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     let first = roles::ahead(seen, certificate)?;
     let detail = format!("{} joins first: etcd takes one new server at a time", first.name);
     let why = Why::new(Rule::JoinsSerialised, detail, "continues when that one votes or is gone");
-    let wake = if first.starts_well() { FAST_TICK } else { WAITING_TICK };
+    let wake = if first.is_join_healthy() { FAST_TICK } else { WAITING_TICK };
     RuleResult::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }
 
@@ -266,7 +266,7 @@ fn joins_a_proven_server(case: &Case<'_>) -> Option<RuleResult> {
             acts(Phase::Joining, Why::new(Rule::ServerUnproven, detail, next), vec![check], FAST_TICK)
         }
     };
-    RuleResult::plan(after_trouble(case, plan))
+    RuleResult::plan(put_faults_first(case, plan))
 }
 
 fn finds_no_server(case: &Case<'_>) -> Plan {
@@ -283,15 +283,15 @@ fn finds_no_server(case: &Case<'_>) -> Plan {
 
 /// A plan that waits for k3s to start.
 fn starts(case: &Case<'_>, steps: impl IntoIterator<Item = Act>) -> Plan {
-    Plan { starts_well: true, ..acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK) }
+    Plan { is_join_healthy: true, ..acts(Phase::Joining, starting(case.seen, case.role), steps, FAST_TICK) }
 }
 
 /// Puts the reasons of k3s and the gate first, because they are what blocks.
-fn after_trouble(case: &Case<'_>, mut plan: Plan) -> Plan {
+fn put_faults_first(case: &Case<'_>, mut plan: Plan) -> Plan {
     plan.why.splice(0..0, case.seen.k3s.reasons());
     plan.asks = case.seen.k3s.ask_for_name();
-    if let Some(trouble) = case.seen.k3s.trouble.first() {
-        plan.starts_well = Claim::USUAL_WAITS.contains(&trouble.rule());
+    if let Some(fault) = case.seen.k3s.faults.first() {
+        plan.is_join_healthy = Claim::USUAL_WAITS.contains(&fault.rule());
     }
     plan
 }

@@ -18,7 +18,7 @@ use super::rules::Case;
 use super::{database, features, late_disk, member, progress, shared_settings};
 use crate::config::Settings;
 use crate::decide::take_over;
-use crate::feature::Passage;
+use crate::feature::Checkpoint;
 use crate::founding::Certificate;
 use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
@@ -122,7 +122,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
         let detail = format!("balancer of cluster {}", settings.cluster);
         return waits(Phase::Serving, Why::new(Rule::Serving, detail, "nothing to do"), STEADY_TICK);
     }
-    if let Some(plan) = features::hold(seen, Passage::TakeRole) {
+    if let Some(plan) = features::hold(seen, Checkpoint::TakeRole) {
         return plan;
     }
     if let Some(why) = take_over::holds_members(seen).or_else(|| shared_settings::lacks(seen.view())) {
@@ -131,7 +131,7 @@ fn newcomer(seen: &Observed, settings: &Settings, certificate: &Certificate) -> 
     if let Some(plan) = waits_to_run(seen).or_else(|| progress::backs_off(seen)) {
         return plan;
     }
-    if let Some(plan) = features::hold(seen, Passage::StartK3s) {
+    if let Some(plan) = features::hold(seen, Checkpoint::StartK3s) {
         return plan;
     }
     match roles::choose(seen, settings, certificate) {

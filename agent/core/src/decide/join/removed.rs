@@ -146,7 +146,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
     };
     // As a server it would fail again, and keep a spare from the place.
     let has_spare = seen.live_in(certificate).any(Claim::is_spare);
-    if has_spare && damage::is_useless(seen, case.settings) {
+    if has_spare && damage::fails_to_serve(seen, case.settings) {
         let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };
         let then = "its data is moved aside, not deleted. It joins as an agent, and a spare takes its place";
         let plan = discards(&record, Rule::Rejoining, reason, then);

@@ -164,7 +164,7 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
     let members = seen.members.yes().map_or(&[][..], Vec::as_slice);
     // A new member has no name at first.
     let learns = |claim: &Claim| members.iter().any(|one| one.learner && one.address == Some(claim.address));
-    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && claim.starts_well());
+    let listed = |claim: &Claim| has_vote(members, &claim.name) || (learns(claim) && claim.is_join_healthy());
     seen.live()
         .filter(|claim| is_to_be_a_server(claim, certificate) && claim.voter != Some(true))
         // Do not wait for a parked machine, which needs an operator.

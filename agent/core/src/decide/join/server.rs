@@ -147,7 +147,7 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
     }
     let name = &certificate.founder_name;
     let address = certificate.founder_address;
-    let against = annul::stands(seen);
+    let against = annul::list_objectors(seen);
     let stands_still = |claim: &&Claim| claim.role == Role::Server && claim.phase == Phase::Degraded;
     let servers: Vec<&str> =
         seen.live_in(certificate).filter(stands_still).map(|claim| &*claim.name).collect();

@@ -152,7 +152,7 @@ fn a_server_that_had_begun_to_join_starts_again_and_asks_nobody() {
             "k3s runs, and complains",
             |seen| {
                 seen.k3s.server_unit = Known::Yes(UnitSeen::Active);
-                seen.k3s.trouble.push(crate::k3s::Trouble::Logged(Rule::K3sFatal, "no route to host".into()));
+                seen.k3s.faults.push(crate::k3s::K3sFault::Logged(Rule::K3sFatal, "no route to host".into()));
             },
             false,
         ),

@@ -11,7 +11,7 @@ use crate::founding::testing::{ballot, certificate, id};
 use crate::founding::{Annulment, Certificate, PermissionClaim, RestoreKind};
 use crate::gossip::{BackupClaim, BackupData};
 use crate::ledger::Data;
-use crate::types::{Fate, Instant, Known, LogEnd};
+use crate::types::{InstanceStatus, Instant, Known, LogEnd};
 
 fn instance(n: u8) -> Instance {
     Instance::new("aws", &format!("i-{n}"))
@@ -41,14 +41,14 @@ fn store_of(seen: &mut Observed) -> &mut StoreContents {
 }
 
 /// The cloud has given this answer for 20 seconds.
-fn answer(seen: &mut Observed, n: u8, fate: Fate) {
+fn answer(seen: &mut Observed, n: u8, fate: InstanceStatus) {
     for seconds in [0, 20] {
         heal_of(seen).instances.record(instance(n), fate, Instant::from_secs(seconds));
     }
 }
 
 /// Machine 1 reads a heartbeat of these servers, which is so many seconds old.
-fn after_a_loss(servers: [u8; 3], fate: Fate, seconds: u64) -> Observed {
+fn after_a_loss(servers: [u8; 3], fate: InstanceStatus, seconds: u64) -> Observed {
     let mut seen = alone(&restoring());
     let age = Duration::from_secs(seconds);
     let roster = Roster {
@@ -90,7 +90,7 @@ fn find_terms(seen: &Observed) -> Option<RestoreTerms> {
 fn survivor() -> Observed {
     let ours = restoring();
     let born = certificate(2);
-    let mut seen = after_a_loss([1, 2, 3], Fate::Terminated, 90);
+    let mut seen = after_a_loss([1, 2, 3], InstanceStatus::Terminated, 90);
     for n in [2, 3] {
         hears(&mut seen, Claim { instance: Some(instance(n)), ..server(n, &born, &ours) }, &ours);
     }
@@ -111,11 +111,11 @@ fn survivor() -> Observed {
 #[test]
 fn new_machines_restore_only_on_the_clouds_proof() {
     for (fate, seconds, restores) in [
-        (Fate::Terminated, 90, true),
-        (Fate::Terminated, 89, false),
-        (Fate::Exists, 86_400, false),
-        (Fate::Unlisted, 899, false),
-        (Fate::Unlisted, 900, true),
+        (InstanceStatus::Terminated, 90, true),
+        (InstanceStatus::Terminated, 89, false),
+        (InstanceStatus::Exists, 86_400, false),
+        (InstanceStatus::Unlisted, 899, false),
+        (InstanceStatus::Unlisted, 900, true),
     ] {
         let plan = decide(&after_a_loss([4, 5, 6], fate, seconds), &restoring());
         assert_eq!(plan.commit.is_some_and(|next| next.restores.is_some()), restores, "{fate:?} {seconds}");
@@ -131,7 +131,7 @@ fn a_cluster_is_not_lost_while_a_live_machine_may_hold_its_data() {
         (Role::Server, Some(NoVote::Joining), false),
         (Role::Agent, None, false),
     ] {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         let other = Claim { role, no_vote, instance: Some(instance(2)), ..server(2, &certificate(2), &ours) };
         hears(&mut seen, other, &ours);
 
@@ -143,7 +143,7 @@ fn a_cluster_is_not_lost_while_a_live_machine_may_hold_its_data() {
 #[test]
 fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
     let ours = restoring();
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     record(&mut seen).era = 2;
     hears(&mut seen, Claim { era: 2, ..claim(2, &ours) }, &ours);
     seen.api.insert("https://balancer:6443".into(), Known::unknown("the balancer", "timeout"));
@@ -156,7 +156,7 @@ fn only_the_proof_overrules_founding_never_and_a_silent_balancer() {
 #[test]
 fn a_machine_that_never_founds_names_the_store_that_holds_its_restore() {
     let ours = restoring();
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     hears(&mut seen, claim(2, &ours), &ours);
     seen.permission.store = StoreContents::denied(true, "AccessDenied".into());
 
@@ -167,7 +167,7 @@ fn a_machine_that_never_founds_names_the_store_that_holds_its_restore() {
 
 #[test]
 fn a_machine_that_never_founds_gossips_for_a_restore() {
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 90);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 90);
     view(&mut seen).asks = true;
     assert!(!should_gossip(&seen, &restoring()));
 
@@ -188,7 +188,7 @@ fn a_survivor_recovers_by_itself_unless_it_is_paused() {
 fn an_empty_answer_of_the_cloud_recovers_no_quorum() {
     let mut seen = survivor();
     store_of(&mut seen).heartbeat.as_mut().unwrap().age = Duration::from_secs(86_400);
-    answer(&mut seen, 3, Fate::Unlisted);
+    answer(&mut seen, 3, InstanceStatus::Unlisted);
 
     assert_eq!(rule(&decide(&seen, &restoring())), "quorum-lost");
 }
@@ -215,7 +215,7 @@ fn a_server_that_has_missed_a_backup_does_not_recover_by_itself() {
 
 #[test]
 fn a_server_without_an_instance_is_never_proven_gone() {
-    let mut seen = after_a_loss([1, 2, 3], Fate::Terminated, 86_400);
+    let mut seen = after_a_loss([1, 2, 3], InstanceStatus::Terminated, 86_400);
     let roster = store_of(&mut seen).heartbeat.as_mut().unwrap().roster.as_mut().unwrap();
     roster.servers.insert(Instance::unidentified("node4"), "node4".into());
     assert_eq!(check_loss(&seen, &restoring()), Err(Doubt::Unidentified("node4".into())));
@@ -223,7 +223,7 @@ fn a_server_without_an_instance_is_never_proven_gone() {
 
 #[test]
 fn silence_restores_only_where_neither_side_has_a_cloud() {
-    let mut seen = after_a_loss([4, 5, 6], Fate::Exists, 86_400);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Exists, 86_400);
     heal_of(&mut seen).instances = Default::default();
     assert_eq!(restores(&seen, &restoring()), None, "the cluster has a cloud");
 
@@ -244,7 +244,7 @@ fn silence_restores_only_where_neither_side_has_a_cloud() {
 
 #[test]
 fn a_paused_cluster_is_not_restored_even_on_proof() {
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 86_400);
     assert_eq!(check_loss(&seen, &restoring()), Ok(()));
 
     store_of(&mut seen).heartbeat.as_mut().unwrap().roster.as_mut().unwrap().is_paused = true;
@@ -265,16 +265,16 @@ fn a_denial_or_a_heartbeat_forbids_an_empty_cluster() {
         rule(&decide(&seen, &ours)).to_string()
     };
 
-    assert_eq!(find_rule(Fate::Terminated, 600, true), "backups-unknown");
-    assert_eq!(find_rule(Fate::Terminated, 30, false), "cluster-in-store");
-    assert_eq!(find_rule(Fate::Exists, 86_400, false), "cluster-in-store");
-    assert_eq!(find_rule(Fate::Terminated, 600, false), "waiting-for-founders");
+    assert_eq!(find_rule(InstanceStatus::Terminated, 600, true), "backups-unknown");
+    assert_eq!(find_rule(InstanceStatus::Terminated, 30, false), "cluster-in-store");
+    assert_eq!(find_rule(InstanceStatus::Exists, 86_400, false), "cluster-in-store");
+    assert_eq!(find_rule(InstanceStatus::Terminated, 600, false), "waiting-for-founders");
 }
 
 #[test]
 fn a_nominee_changes_to_a_newer_copy_and_passes_over_damaged_backups() {
     let ours = restoring();
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut seen);
     let changes_to = |seen: &mut Observed, wanted: &str| {
         let plan = decide(seen, &ours);
@@ -308,13 +308,13 @@ fn a_late_upload_replaces_an_automatic_choice_and_never_a_persons() {
         restores.unwrap()
     };
     let next_to_peer = |deliberate| {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
-        let door = PermissionClaim { deliberate, ..PermissionClaim::default() };
-        hears(&mut seen, Claim { era: 2, restores: Some("b5".into()), door, ..claim(2, &ours) }, &ours);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
+        let permission = PermissionClaim { deliberate, ..PermissionClaim::default() };
+        hears(&mut seen, Claim { era: 2, restores: Some("b5".into()), permission, ..claim(2, &ours) }, &ours);
         seen
     };
 
-    assert_eq!(find_restored(after_a_loss([4, 5, 6], Fate::Terminated, 600)), "b6");
+    assert_eq!(find_restored(after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600)), "b6");
     assert_eq!(find_restored(next_to_peer(false)), "b6");
     assert_eq!(find_restored(next_to_peer(true)), "b5");
 }
@@ -322,12 +322,12 @@ fn a_late_upload_replaces_an_automatic_choice_and_never_a_persons() {
 #[test]
 fn the_choice_of_an_older_muster_is_a_persons_only_with_a_request() {
     let ours = restoring();
-    for (door, wanted) in [("{}", "b5"), (r#"{"opened":true}"#, "b4")] {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    for (permission, wanted) in [("{}", "b5"), (r#"{"opened":true}"#, "b4")] {
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         let peer = Claim {
             era: 2,
             restores: Some("b4".into()),
-            door: serde_json::from_str(door).unwrap(),
+            permission: serde_json::from_str(permission).unwrap(),
             ..claim(2, &ours)
         };
         hears(&mut seen, peer, &ours);
@@ -343,7 +343,7 @@ fn the_choice_of_an_older_muster_is_a_persons_only_with_a_request() {
 
 #[test]
 fn a_restore_forgets_only_gone_servers_and_stops_for_a_new_heartbeat() {
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut seen);
     let terms = find_terms(&seen).unwrap();
     assert_eq!(Vec::from_iter(&terms.gone_nodes), ["node1", "node2", "node4", "node5", "node6"]);
@@ -366,7 +366,7 @@ fn a_restore_skips_the_era_of_a_drills_copy_once_no_live_machine_belongs_to_that
     for (kind, is_live, lost_era) in
         [(Some(RestoreKind::Alone), false, 2), (Some(RestoreKind::Alone), true, 1), (None, false, 1)]
     {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         hears(&mut seen, Claim { era: 2, annulment: Some(end(kind)), ..server(7, &copy, &ours) }, &ours);
         view(&mut seen).peers.values_mut().for_each(|peer| peer.live = is_live);
         assert_eq!(find_lost_era(&seen), Some(lost_era), "{kind:?} {is_live}");
@@ -376,12 +376,12 @@ fn a_restore_skips_the_era_of_a_drills_copy_once_no_live_machine_belongs_to_that
 #[test]
 fn a_terminated_restorer_is_replaced_unless_its_cluster_may_serve() {
     for (sealed, restorer, voter, era, is_replaced) in [
-        (false, Fate::Exists, Fate::Exists, 2, false),
-        (false, Fate::Terminated, Fate::Exists, 2, true),
-        (true, Fate::Terminated, Fate::Exists, 2, false),
-        (true, Fate::Terminated, Fate::Terminated, 3, true),
+        (false, InstanceStatus::Exists, InstanceStatus::Exists, 2, false),
+        (false, InstanceStatus::Terminated, InstanceStatus::Exists, 2, true),
+        (true, InstanceStatus::Terminated, InstanceStatus::Exists, 2, false),
+        (true, InstanceStatus::Terminated, InstanceStatus::Terminated, 3, true),
     ] {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         let voters = [(instance(8), "node8".to_owned())].into();
         let marker = Restorer {
             node: "r".into(),
@@ -405,7 +405,7 @@ fn a_terminated_restorer_is_replaced_unless_its_cluster_may_serve() {
 #[test]
 fn a_sign_of_another_cluster_leaves_the_restore_to_a_person() {
     let find_doubt = |change: fn(&mut StoreContents)| {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         change(store_of(&mut seen));
         check_loss(&seen, &restoring()).err()
     };
@@ -434,7 +434,7 @@ fn new_machines_name_the_place_to_which_the_backups_have_moved() {
     for restores_by_itself in [true, false] {
         let mut ours = settings(&[]);
         ours.backups.store = Some(StoreSettings { restores: restores_by_itself, ..restoring_store() });
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 86_400);
         hears(&mut seen, claim(2, &ours), &ours);
         store_of(&mut seen).heartbeat.as_mut().unwrap().roster =
             Some(Roster::moved(&certificate(2), "b/new"));
@@ -447,10 +447,10 @@ fn new_machines_name_the_place_to_which_the_backups_have_moved() {
 #[test]
 fn a_copy_next_to_a_living_cluster_takes_no_marker() {
     for (copy, has_marker) in [(false, true), (true, false)] {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         nominate(&mut seen);
-        let door = PermissionClaim { opened: true, copy, ..PermissionClaim::default() };
-        let peer = Claim { era: 2, restores: Some("b5".into()), door, ..claim(2, &restoring()) };
+        let permission = PermissionClaim { opened: true, copy, ..PermissionClaim::default() };
+        let peer = Claim { era: 2, restores: Some("b5".into()), permission, ..claim(2, &restoring()) };
         hears(&mut seen, peer, &restoring());
 
         let terms = find_terms(&seen).unwrap();
@@ -460,13 +460,13 @@ fn a_copy_next_to_a_living_cluster_takes_no_marker() {
 
 #[test]
 fn a_nominee_needs_the_proof_again_if_the_cluster_has_returned_meanwhile() {
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut seen);
 
     let last = store_of(&mut seen).heartbeat.as_mut().unwrap();
     last.age = Duration::from_secs(100);
     last.roster.as_mut().unwrap().servers.insert(instance(7), "node7".to_owned());
-    answer(&mut seen, 7, Fate::Exists);
+    answer(&mut seen, 7, InstanceStatus::Exists);
     assert_eq!(find_terms(&seen), None);
 
     let plan = decide(&seen, &restoring());
@@ -475,7 +475,7 @@ fn a_nominee_needs_the_proof_again_if_the_cluster_has_returned_meanwhile() {
         "{plan:?}"
     );
 
-    answer(&mut seen, 7, Fate::Terminated);
+    answer(&mut seen, 7, InstanceStatus::Terminated);
     assert!(find_terms(&seen).is_some());
 }
 
@@ -483,7 +483,7 @@ fn a_nominee_needs_the_proof_again_if_the_cluster_has_returned_meanwhile() {
 fn a_silent_server_that_the_roster_lacks_holds_a_restore_even_without_an_instance() {
     let ours = restoring();
     let find_doubt = |n: u8, claimed: Option<Instance>| {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
         hears(&mut seen, Claim { instance: claimed, ..server(n, &certificate(2), &ours) }, &ours);
         view(&mut seen).peers.values_mut().for_each(|peer| peer.live = false);
         check_loss(&seen, &ours).err()
@@ -497,7 +497,7 @@ fn a_silent_server_that_the_roster_lacks_holds_a_restore_even_without_an_instanc
 #[test]
 fn a_restore_keeps_the_node_of_an_agent_that_has_a_gone_servers_name() {
     let ours = restoring();
-    let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut seen);
 
     let agent = Claim {
@@ -522,12 +522,12 @@ fn no_empty_cluster_replaces_a_line_whose_backups_are_all_damaged() {
         heal_of(seen).restore.damaged = ["b4".to_owned(), "b5".to_owned()].into();
     };
 
-    let mut newcomer = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut newcomer = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     hears(&mut newcomer, claim(2, &ours), &ours);
     damage_all(&mut newcomer);
     assert_eq!(rule(&decide(&newcomer, &ours)), "backups-found");
 
-    let mut nominee = after_a_loss([4, 5, 6], Fate::Terminated, 600);
+    let mut nominee = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 600);
     nominate(&mut nominee);
     damage_all(&mut nominee);
     heal_of(&mut nominee).restore.reset = ResetSeen::Failed("it is damaged".into(), None);
@@ -553,7 +553,7 @@ fn a_survivor_that_may_not_recover_by_itself_names_the_command() {
 #[test]
 fn a_sealed_marker_stays_while_one_of_its_machines_has_no_instance() {
     for (restorer, voter) in [(None, instance(8)), (Some(instance(7)), Instance::unidentified("node8"))] {
-        let mut seen = after_a_loss([4, 5, 6], Fate::Terminated, 86_400);
+        let mut seen = after_a_loss([4, 5, 6], InstanceStatus::Terminated, 86_400);
         store_of(&mut seen).restorer = Some(Restorer {
             node: "r".into(),
             sealed: true,
@@ -561,8 +561,8 @@ fn a_sealed_marker_stays_while_one_of_its_machines_has_no_instance() {
             voters: [(voter, "node8".to_owned())].into(),
             ..Default::default()
         });
-        answer(&mut seen, 7, Fate::Terminated);
-        answer(&mut seen, 8, Fate::Terminated);
+        answer(&mut seen, 7, InstanceStatus::Terminated);
+        answer(&mut seen, 8, InstanceStatus::Terminated);
 
         assert_eq!((find_replaced_restorer(&seen), find_lost_era(&seen)), (None, Some(1)));
     }

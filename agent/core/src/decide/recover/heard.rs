@@ -328,7 +328,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let kept = seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
-    let ended = seen.k3s.voter.is_unknown() && seen.k3s.has_trouble(Rule::K3sRemoved);
+    let ended = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
     let had = !recovery.keeps && (kept || ended && seen.watch.voted);
     match &seen.k3s.voter {
         _ if has || had => {}

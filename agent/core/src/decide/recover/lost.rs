@@ -181,7 +181,7 @@ fn is_or_are(names: &[String]) -> &'static str {
 /// The agent's judgement of a recovery on this server, for the status. It does not yet include what the
 /// operator declares about silent servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outlook {
+pub struct RecoveryPreview {
     /// The obstacle to the recovery.
     pub against: Option<NotLost>,
     /// Silent voters.
@@ -194,7 +194,7 @@ pub struct Outlook {
     pub newest: bool,
 }
 
-impl Outlook {
+impl RecoveryPreview {
     /// Evaluates the known facts about the voters.
     pub fn of(own: &Witness, voters: &BTreeMap<String, IpAddr>, others: &[Witness]) -> Self {
         let all = voters.keys().cloned().collect();
@@ -406,7 +406,7 @@ mod tests {
             let (own, others) = (own(own_word), witnesses(others));
             let found = lost(&own, &voters(listed), &others, &names(destroyed), *may_return);
             assert_eq!(found, *wanted, "{about}");
-            let outlook = Outlook::of(&own, &voters(listed), &others);
+            let outlook = RecoveryPreview::of(&own, &voters(listed), &others);
             assert_eq!(outlook.against(&names(destroyed), *may_return), found.err(), "{about}");
         }
     }

@@ -22,8 +22,8 @@ use super::observed::Observed;
 use super::parked;
 use super::plan::{Act, FAST_TICK, Plan, WAITING_TICK, acts, commits, waits};
 use super::rules::RuleResult;
-use super::view::{claims_data, claims_it_began};
-pub use lost::{FoldRequest, Outlook, RecoverRequest, ResetSeen};
+use super::view::{has_begun_joining, has_data_in_use};
+pub use lost::{FoldRequest, RecoverRequest, RecoveryPreview, ResetSeen};
 use lost::{Lost, NotLost, Witness, lost, moved, newest};
 
 use crate::config::Settings;
@@ -84,12 +84,12 @@ fn request(seen: &Observed) -> Option<&RecoverRequest> {
 }
 
 /// The outlook for a recovery by this server now; `None` if this machine is not a server of the cluster.
-pub fn outlook(seen: &Observed) -> Option<Outlook> {
+pub fn outlook(seen: &Observed) -> Option<RecoveryPreview> {
     let certificate = seen.record.certificate.as_ref().filter(|certificate| is_member(seen, certificate))?;
     if seen.k3s.votes() {
-        return Some(Outlook { against: Some(NotLost::OwnVotes), ..Outlook::default() });
+        return Some(RecoveryPreview { against: Some(NotLost::OwnVotes), ..RecoveryPreview::default() });
     }
-    Some(Outlook::of(&this(seen), &seen.voters(), &witnesses(seen, certificate)))
+    Some(RecoveryPreview::of(&this(seen), &seen.voters(), &witnesses(seen, certificate)))
 }
 
 fn is_member(seen: &Observed, certificate: &Certificate) -> bool {
@@ -144,7 +144,8 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleR
 /// Whether another server holds data of this cluster, or has begun to join it. A disk that was copied before
 /// then lists only its own member.
 fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
-    let shares = |claim: &Claim| claim.role == Role::Server && (claims_data(claim) || claims_it_began(claim));
+    let shares =
+        |claim: &Claim| claim.role == Role::Server && (has_data_in_use(claim) || has_begun_joining(claim));
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 

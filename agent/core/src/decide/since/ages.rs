@@ -12,20 +12,20 @@ pub struct Since {
     /// Servers that run and do not serve, by name.
     pub failing: BTreeMap<String, Instant>,
     /// Machines that are joining as servers, by name.
-    pub on_way: BTreeMap<String, Instant>,
+    pub joining: BTreeMap<String, Instant>,
     pub silent: BTreeMap<NodeId, Instant>,
     /// Live servers that claim to vote and are missing in this server's member list.
     pub strangers: BTreeMap<String, Instant>,
     /// Nodes that are being deleted, by uid.
-    pub going: BTreeMap<String, Instant>,
+    pub deleting: BTreeMap<String, Instant>,
     /// Nodes whose pods and volumes are being freed, by uid.
     pub freed: BTreeMap<String, Instant>,
     /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
     pub abandoned: BTreeMap<String, Instant>,
     /// There are too many or too few servers.
-    pub uneven: Option<Instant>,
+    pub wrong_count: Option<Instant>,
     /// This machine should leave, and cannot read its own Node.
-    pub unheard: Option<Instant>,
+    pub own_node_unreadable: Option<Instant>,
     /// This machine has no Node. Or it is a server on an external database, and its Node has lost that role.
     pub nodeless: Option<Instant>,
     /// k3s is not ready with a release that is new on this machine.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::{follow, lasts};
+use super::{track_each, track_since};
 use crate::decide::change::{expired, is_tried};
 use crate::decide::hand_over::has_survivor;
 use crate::decide::heal::quorum::{lists, voters};
@@ -33,20 +33,20 @@ impl Since {
     pub fn update(&mut self, seen: &Observed, heal: &mut HealSeen, target: usize, grace: Duration) {
         let (now, peers, members) = (seen.now, &seen.peers.peers, seen.k3s.members.yes());
         let silent = peers.values().filter(|peer| !peer.live).map(|peer| peer.claim.owner.clone());
-        follow(&mut self.silent, now, silent);
-        lasts(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
-        lasts(&mut self.tried, now, is_tried(seen, &heal.restart));
-        lasts(&mut self.expired, now, expired::is_stuck(seen, heal));
+        track_each(&mut self.silent, now, silent);
+        track_since(&mut self.nodeless, now, heal.own.node.is_absent() || is_unlisted(seen, heal));
+        track_since(&mut self.tried, now, is_tried(seen, &heal.restart));
+        track_since(&mut self.expired, now, expired::is_stuck(seen, heal));
         if let Known::Yes(nodes) = &heal.nodes {
             let going = nodes.iter().filter(|node| node.deleting).map(|node| node.uid.clone());
-            follow(&mut self.going, now, going);
+            track_each(&mut self.deleting, now, going);
             let freed = nodes.iter().filter(|node| node.held.freed).map(|node| node.uid.clone());
-            follow(&mut self.freed, now, freed);
+            track_each(&mut self.freed, now, freed);
         }
         self.departure.update(seen, &heal.requests);
-        let abandoned = heal.silent_nodes().filter(|node| !seen.hears_machine_of(node));
-        follow(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
-        lasts(&mut self.notice, now, heal.requests.notice.is_some());
+        let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
+        track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
+        track_since(&mut self.notice, now, heal.requests.notice.is_some());
         if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
         {
@@ -74,8 +74,9 @@ impl Since {
                 Err(why) => heal.requests.stays = Some(why),
             }
         }
-        let unheard = heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
-        lasts(&mut self.unheard, now, unheard);
+        let own_node_unreadable =
+            heal.requests.leave.is_some() && matches!(seen.k3s.ready, Known::Unknown(_));
+        track_since(&mut self.own_node_unreadable, now, own_node_unreadable);
 
         if let Some(certificate) = &seen.record.certificate {
             let recovery = number(seen.record.recovery.as_ref());
@@ -88,13 +89,13 @@ impl Since {
 
                 let there = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
                 let coming = on_their_way(seen, certificate, members, there);
-                let on_way: BTreeSet<&str> = ordered
+                let joining: BTreeSet<&str> = ordered
                     .map(|node| node.name.as_str())
                     .chain(coming.map(|claim| claim.name.as_str()))
                     .collect();
                 let voters = voters(members).count();
                 let named = judged.iter().map(|one| (one.name.as_str(), one.verdict));
-                self.update_verdicts(now, named, on_way, Some(voters.cmp(&target)));
+                self.update_verdicts(now, named, joining, Some(voters.cmp(&target)));
                 heal.judged = Some(judged);
             }
         }
@@ -110,8 +111,8 @@ impl Since {
         &mut self,
         now: Instant,
         verdicts: impl IntoIterator<Item = (&'a str, Verdict)>,
-        on_way: impl IntoIterator<Item = &'a str>,
-        uneven: Option<std::cmp::Ordering>,
+        joining: impl IntoIterator<Item = &'a str>,
+        wrong_count: Option<std::cmp::Ordering>,
     ) {
         let mut since = BTreeMap::new();
         for (name, verdict) in verdicts {
@@ -123,11 +124,11 @@ impl Since {
         }
         self.verdicts = since;
         self.update_failing(now);
-        follow(&mut self.on_way, now, on_way.into_iter().map(str::to_owned));
-        if let Some(order) = uneven {
+        track_each(&mut self.joining, now, joining.into_iter().map(str::to_owned));
+        if let Some(order) = wrong_count {
             let turned = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
-            self.uneven.take_if(|_| turned);
-            lasts(&mut self.uneven, now, order.is_ne());
+            self.wrong_count.take_if(|_| turned);
+            track_since(&mut self.wrong_count, now, order.is_ne());
         }
     }
 
@@ -141,7 +142,7 @@ impl Since {
                 failing.push(name.clone());
             }
         }
-        follow(&mut self.failing, now, failing);
+        track_each(&mut self.failing, now, failing);
     }
 
     /// Updates the ages of live voters that this server does not list. They do not grow while the list cannot
@@ -152,7 +153,7 @@ impl Since {
             self.strangers.values_mut().for_each(|since| *since += passed);
             return;
         };
-        follow(&mut self.strangers, now, strangers.into_iter().map(str::to_owned));
+        track_each(&mut self.strangers, now, strangers.into_iter().map(str::to_owned));
     }
 }
 
@@ -197,10 +198,10 @@ mod tests {
     fn an_age_begins_anew_with_every_other_verdict() {
         let mut watch = Since::default();
         let at = Instant::from_secs;
-        let mut look = |now, verdict, uneven| {
-            watch.update_verdicts(at(now), [("a", verdict)], [], uneven);
+        let mut look = |now, verdict, wrong_count| {
+            watch.update_verdicts(at(now), [("a", verdict)], [], wrong_count);
             let seen = HealSeen { since: watch.clone(), ..HealSeen::default() };
-            (seen.since.verdicts["a"].1, seen.since.uneven)
+            (seen.since.verdicts["a"].1, seen.since.wrong_count)
         };
         assert_eq!(look(1, Verdict::Dead, Some(Ordering::Less)), (at(1), Some(at(1))));
         assert_eq!(look(5, Verdict::Dead, None), (at(1), Some(at(1))));

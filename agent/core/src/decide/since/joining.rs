@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::lasts;
+use super::track_since;
 use crate::decide::facts::{K3sSeen, UnitSeen, Watch};
 use crate::founding::Ballot;
 use crate::gossip::{PeerView, Role};
@@ -29,7 +29,7 @@ impl Watcher {
 
     /// The time for which this server has not served counts from now.
     pub fn excuse(&mut self, watch: &mut Watch) {
-        (self.watch.useless_since, watch.useless_since) = (None, None);
+        (self.watch.not_serving_since, watch.not_serving_since) = (None, None);
     }
 
     /// Updates the timers. `dice` spreads the pause after an overtaken ballot.
@@ -42,11 +42,11 @@ impl Watcher {
         wal: &Known<()>,
         dice: u64,
     ) -> Watch {
-        lasts(&mut self.watch.out_since, now, k3s.removal_notice().is_some());
+        track_since(&mut self.watch.out_since, now, k3s.removal_notice().is_some());
         let running = matches!(k3s.server_unit, Known::Yes(UnitSeen::Active | UnitSeen::Starting));
         // Count from etcd's first start: before it, k3s may wait a long time to be added.
         let voteless = running && wal.yes().is_some() && !k3s.votes();
-        lasts(&mut self.watch.voteless_since, now, voteless);
+        track_since(&mut self.watch.voteless_since, now, voteless);
         self.watch.voted = k3s.voter.yes().copied().unwrap_or(self.watch.voted);
         self.tries(now, view, record, k3s);
         self.progress.update(&mut self.watch, now, view, record, k3s);
@@ -85,8 +85,7 @@ impl Watcher {
                     k3s.server_unit,
                     Known::Yes(UnitSeen::Active | UnitSeen::Starting | UnitSeen::Failed)
                 );
-                let is_queued =
-                    k3s.trouble.first().is_some_and(|last| last.rule() == Rule::K3sAnotherLearner);
+                let is_queued = k3s.faults.first().is_some_and(|last| last.rule() == Rule::K3sAnotherLearner);
                 if serves && runs && !is_queued {
                     self.watch.trying_for += passed;
                 }

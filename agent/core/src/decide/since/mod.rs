@@ -17,7 +17,7 @@ pub use joining::Watcher;
 pub use terminated::TerminatedPollers;
 
 /// Records when each key first appeared, and forgets the keys that are gone.
-fn follow<K: Ord>(known: &mut BTreeMap<K, Instant>, now: Instant, there: impl IntoIterator<Item = K>) {
+fn track_each<K: Ord>(known: &mut BTreeMap<K, Instant>, now: Instant, there: impl IntoIterator<Item = K>) {
     let aged = there.into_iter().map(|key| {
         let since = known.get(&key).copied().unwrap_or(now);
         (key, since)
@@ -26,6 +26,6 @@ fn follow<K: Ord>(known: &mut BTreeMap<K, Instant>, now: Instant, there: impl In
 }
 
 /// Records since when a fact has held.
-pub fn lasts(since: &mut Option<Instant>, now: Instant, holds: bool) {
+pub fn track_since(since: &mut Option<Instant>, now: Instant, holds: bool) {
     *since = holds.then_some(since.unwrap_or(now));
 }

@@ -3,7 +3,7 @@
 use std::mem::{Discriminant, discriminant};
 use std::time::Duration;
 
-use super::lasts;
+use super::track_since;
 use crate::decide::facts::{Binary, K3sSeen, UnitSeen, Watch};
 use crate::gossip::PeerView;
 use crate::k3s::damage::DamageSeen;
@@ -61,7 +61,7 @@ impl Progress {
         }
         let ready = k3s.ready == Known::Yes(true) && k3s.voter != Known::Yes(false);
         let joins = record.certificate.is_some() && !ready;
-        lasts(&mut self.ready_since, now, ready);
+        track_since(&mut self.ready_since, now, ready);
         if record.certificate.is_none() || self.ready_since.is_some_and(|since| now >= since + SETTLE_PERIOD)
         {
             watch.failed_joins = 0;
@@ -71,19 +71,23 @@ impl Progress {
         let held = matches!(k3s.binary, Binary::Fetching { .. })
             || k3s.stopped_by_hand
             || k3s.missing_mount.is_some();
-        lasts(&mut watch.stalled_since, now, joins && same_stage && !held);
+        track_since(&mut watch.stalled_since, now, joins && same_stage && !held);
         let tries = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
         let is_mute = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
-        lasts(&mut watch.hung_since, now, is_mute && (tries(&k3s.server_unit) || tries(&k3s.agent_unit)));
-        let is_useless = record.is_member_server() && tries(&k3s.server_unit) && !k3s.serves();
-        lasts(&mut watch.useless_since, now, is_useless && stage.1 && !held);
+        track_since(
+            &mut watch.hung_since,
+            now,
+            is_mute && (tries(&k3s.server_unit) || tries(&k3s.agent_unit)),
+        );
+        let fails_to_serve = record.is_member_server() && tries(&k3s.server_unit) && !k3s.serves();
+        track_since(&mut watch.not_serving_since, now, fails_to_serve && stage.1 && !held);
 
-        if watch.hung_since.is_none() && !is_useless {
+        if watch.hung_since.is_none() && !fails_to_serve {
             self.loading = Loading::default();
         } else if self.loading.detect_progress(&k3s.damage) {
             watch.loaded_at = Some(now);
             watch.hung_since = watch.hung_since.and(Some(now));
-            watch.useless_since = watch.useless_since.and(Some(now));
+            watch.not_serving_since = watch.not_serving_since.and(Some(now));
         }
     }
 }

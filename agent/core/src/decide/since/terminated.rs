@@ -33,12 +33,12 @@ impl TerminatedPollers {
 mod tests {
     use super::*;
     use crate::gossip::testing::peer;
-    use crate::types::Fate;
+    use crate::types::InstanceStatus;
 
     #[test]
     fn a_poller_is_silent_from_the_clouds_report_on_unless_its_disk_runs_in_another_instance() {
         let mut terminated = TerminatedPollers::default();
-        let mut is_live = |instance: &str, fate: Option<Fate>| {
+        let mut is_live = |instance: &str, fate: Option<InstanceStatus>| {
             let mut worker = peer(7, [10, 0, 0, 7].into(), true);
             worker.quiet = true;
             worker.claim_mut().instance = Some(instance.into());
@@ -51,8 +51,8 @@ mod tests {
             view.live().count() == 1
         };
 
-        assert!(is_live("aws i-7", Some(Fate::Unlisted)));
-        assert!(!is_live("aws i-7", Some(Fate::Terminated)));
+        assert!(is_live("aws i-7", Some(InstanceStatus::Unlisted)));
+        assert!(!is_live("aws i-7", Some(InstanceStatus::Terminated)));
         assert!(!is_live("aws i-7", None));
         assert!(is_live("aws i-8", None));
     }

@@ -1,4 +1,4 @@
-//! The scenes that the tests of the kernel and of the features share.
+//! The scenes that the tests of the core and of the features share.
 
 #![allow(clippy::unwrap_used, reason = "only tests run this")]
 

@@ -1,10 +1,12 @@
-//! A feature that does what a test of the kernel tells it.
+//! A feature that does what a test of the core tells it.
 
 use std::sync::Arc;
 
 use crate::decide::admission::Operation;
 use crate::decide::{Act, Observed};
-use crate::feature::{Declaration, Due, Feature, FeatureStep, Features, Guard, Patience, Retry, Step, View};
+use crate::feature::{
+    Declaration, Due, Feature, FeatureStep, Features, Guard, RequiredServers, Retry, Step, View,
+};
 use crate::gossip::Role;
 use crate::types::{Hazard, Known, QueueEntry, Rule, Why};
 
@@ -39,9 +41,9 @@ impl Feature for StandIn {
             operation: seen.own.due?,
             rule: Rule::K3sUpgrade,
             detail: String::new(),
-            cure: "",
+            fix: "",
             hold: None,
-            patience: Patience::All,
+            required_servers: RequiredServers::All,
             act: None,
         })
     }

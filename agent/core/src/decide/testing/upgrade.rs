@@ -7,7 +7,7 @@ use crate::config::Settings;
 use crate::decide::heal::{Holder, ReleaseSeen};
 use crate::decide::{Act, Observed};
 use crate::founding::testing::id;
-use crate::gossip::{Claim, Role, Unwell};
+use crate::gossip::{Claim, Role, Unhealthy};
 use crate::types::{Known, Upgrade};
 
 pub const OLD: &str = "v1.36.4+k3s1";
@@ -45,6 +45,6 @@ pub fn other(seen: &mut Observed) -> &mut Claim {
     view(seen).peers.get_mut(&id(3)).unwrap().claim_mut()
 }
 
-pub fn no_dns() -> Unwell {
-    Unwell { cause: "deployment/coredns does not run".into(), lasts: true }
+pub fn no_dns() -> Unhealthy {
+    Unhealthy { cause: "deployment/coredns does not run".into(), is_persistent: true }
 }

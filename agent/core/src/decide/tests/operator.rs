@@ -26,7 +26,7 @@ fn starts(plan: &Plan) -> bool {
 fn removed_server(ours: &Settings) -> Observed {
     let mut seen = stopped_server(ours);
     seen.k3s.server_unit = Known::Yes(UnitSeen::Failed);
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(
         Rule::K3sRemoved,
         "This node has been removed from the cluster".into(),
     )];
@@ -207,7 +207,7 @@ fn a_node_that_is_not_ready_is_reported_with_the_kubelets_reason() {
 fn nothing_continues_by_itself_next_to_a_fatal_error() {
     let ours = settings(&[]);
     let mut seen = stopped_server(&ours);
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sContainerdTemplate, "".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sContainerdTemplate, "".into())];
     let plan = decide(&seen, &ours);
     assert!(plan.why.iter().all(|why| !why.next.contains("continues by itself")), "{plan:?}");
 }

@@ -279,8 +279,8 @@ fn an_etcd_that_the_survivor_removed_has_no_quorum_unless_it_voted() {
     ] {
         let mut seen = stranded(&ours);
         seen.k3s.voter = Known::unknown("/db/info", "500");
-        seen.k3s.trouble =
-            vec![crate::k3s::Trouble::Logged(Rule::named(rule_of_k3s).unwrap(), "said by k3s".into())];
+        seen.k3s.faults =
+            vec![crate::k3s::K3sFault::Logged(Rule::named(rule_of_k3s).unwrap(), "said by k3s".into())];
         seen.watch.voted = voted;
         announces(&mut seen, 2, recovery(1, 2), &ours);
         let plan = decide(&seen, &ours);
@@ -584,7 +584,7 @@ fn renumbered(ours: &Settings, logs: [u64; 3]) -> Observed {
     }
     seen.node.address = [10, 0, 1, 1].into();
     heal_of(&mut seen).own.log = end(0);
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "it is not a member".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sNotAMember, "it is not a member".into())];
     seen
 }
 
@@ -615,8 +615,8 @@ fn an_only_server_recovers_at_its_new_address_but_not_beside_another_one_of_its_
         record(&mut seen).peers.clear();
         record(&mut seen).voters = [("node1".to_owned(), address(9))].into();
         seen.checks.insert(address(9), Known::Absent);
-        seen.k3s.trouble =
-            vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "it is not a member".into())];
+        seen.k3s.faults =
+            vec![crate::k3s::K3sFault::Logged(Rule::K3sNotAMember, "it is not a member".into())];
         seen.now += Duration::from_secs(60);
         if let Some(other) = other {
             hears(&mut seen, other, &ours);
@@ -672,7 +672,7 @@ fn the_only_server_goes_on_by_itself_at_a_new_address() {
     assert_eq!(serves(&CaHash::from_digest(&[77; 32])), "recovering");
     assert_eq!(alone(&|seen| seen.checks.clear()), "recovery-waits-for-gossip");
     assert_ne!(alone(&|seen| seen.node.address = address(1)), "recovering");
-    assert_ne!(alone(&|seen| seen.k3s.trouble.clear()), "recovering");
+    assert_ne!(alone(&|seen| seen.k3s.faults.clear()), "recovering");
     assert_ne!(alone(&|seen| seen.watch.started = Instant::from_secs(99)), "recovering");
     assert_ne!(alone(&|seen| seen.k3s.voter = Known::Yes(true)), "recovering");
     assert_ne!(alone(&|seen| hears(seen, server(2, &certificate(1), &ours), &ours)), "recovering");

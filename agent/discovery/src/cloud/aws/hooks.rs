@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use muster_core::config::discovery::Find;
+use muster_core::config::discovery::InstanceFilter;
 use muster_core::decide::group::{Answers, Consent, GroupFailure, GroupSeen, identify_group};
 use muster_core::decide::hand_over::HOOK_PERIOD;
 use muster_sys::edge::clock;
@@ -157,7 +157,7 @@ impl Aws {
         let Some(target) = self.read_target_state(api).await? else { return Ok(seen) };
         seen.has_lifecycle = true;
         seen.in_warm_pool = target.starts_with("Warmed:");
-        if self.settings.find == Find::Metadata {
+        if self.settings.find == InstanceFilter::Metadata {
             return Ok(seen);
         }
 
@@ -212,7 +212,7 @@ impl Aws {
         let mut pause = POLL_INTERVAL;
         for hook in hooks {
             if hook.kind.may_wait_in(&member.state) {
-                self.tend_hook(api, &member, hook, transition, now).await?;
+                self.service_hook(api, &member, hook, transition, now).await?;
                 pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
             } else if hook.kind == HookKind::Terminate {
                 // The group takes an instance out of its balancers before the hook begins.
@@ -222,7 +222,7 @@ impl Aws {
         Ok(Some(pause))
     }
 
-    async fn tend_hook(
+    async fn service_hook(
         &mut self,
         api: &Api,
         member: &Membership,

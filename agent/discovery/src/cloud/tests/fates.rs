@@ -1,14 +1,14 @@
 //! Lookups by instance ID.
 
-use muster_core::types::{Fate, Instance};
+use muster_core::types::{Instance, InstanceStatus};
 
 use super::*;
 
 const NOT_FOUND: &str =
     "<Response><Errors><Error><Code>InvalidInstanceID.NotFound</Code></Error></Errors></Response>";
 
-async fn fate_of(kind: CloudKind, server: &Server, instance: &str) -> Option<Fate> {
-    let mut lookup = InstanceLookup::new(&[settings(kind, Find::Group, server)]);
+async fn fate_of(kind: CloudKind, server: &Server, instance: &str) -> Option<InstanceStatus> {
+    let mut lookup = InstanceLookup::new(&[settings(kind, InstanceFilter::Group, server)]);
     lookup.run_round(&[Instance::from(instance)].into()).await;
     lookup.seen.fates.into_values().next()
 }
@@ -30,12 +30,12 @@ async fn aws_proves_an_end_only_for_an_id_of_its_own_account_and_region() {
     .await;
 
     for (instance, fate) in [
-        ("aws/1/eu-west-1 i-2", Some(Fate::Terminated)),
-        ("aws/1/eu-west-1 i-3", Some(Fate::Exists)),
-        ("aws/1/eu-west-1 i-4", Some(Fate::Exists)),
-        ("aws/1/eu-west-1 i-5", Some(Fate::Unlisted)),
+        ("aws/1/eu-west-1 i-2", Some(InstanceStatus::Terminated)),
+        ("aws/1/eu-west-1 i-3", Some(InstanceStatus::Exists)),
+        ("aws/1/eu-west-1 i-4", Some(InstanceStatus::Exists)),
+        ("aws/1/eu-west-1 i-5", Some(InstanceStatus::Unlisted)),
         ("aws/1/eu-west-1 i-6", None),
-        ("aws/1/eu-west-1 i-7", Some(Fate::Unlisted)),
+        ("aws/1/eu-west-1 i-7", Some(InstanceStatus::Unlisted)),
         ("aws/1/us-east-1 i-7", None),
         ("aws/2/eu-west-1 i-7", None),
     ] {
@@ -52,7 +52,7 @@ async fn an_api_that_does_not_know_this_machine_proves_nothing() {
 #[tokio::test]
 async fn a_throttled_machine_still_knows_its_own_instance() {
     let server = Server::start(None, |seen| imds(seen, "t").unwrap_or_else(|| reply(503, ""))).await;
-    let mut lookup = InstanceLookup::new(&[settings(CloudKind::Aws, Find::Group, &server)]);
+    let mut lookup = InstanceLookup::new(&[settings(CloudKind::Aws, InstanceFilter::Group, &server)]);
     lookup.run_round(&[].into()).await;
     assert_eq!(lookup.seen.own, Some("aws/1/eu-west-1 i-1".into()));
 }
@@ -74,7 +74,11 @@ async fn google_tells_a_machine_from_its_successor_of_the_same_name() {
     })
     .await;
 
-    for (id, fate) in [("z/b/2", Fate::Exists), ("z/b/1", Fate::Terminated), ("z/c/3", Fate::Terminated)] {
+    for (id, fate) in [
+        ("z/b/2", InstanceStatus::Exists),
+        ("z/b/1", InstanceStatus::Terminated),
+        ("z/c/3", InstanceStatus::Terminated),
+    ] {
         assert_eq!(fate_of(CloudKind::Gcp, &server, &format!("gcp/p {id}")).await, Some(fate), "{id}");
     }
 }
@@ -92,9 +96,9 @@ async fn azure_tells_a_machine_from_its_successor_at_the_same_path() {
     .await;
 
     for (id, fate) in [
-        ("/subscriptions/s/a#a1", Some(Fate::Exists)),
-        ("/subscriptions/s/a#a0", Some(Fate::Terminated)),
-        ("/subscriptions/s/b#b1", Some(Fate::Terminated)),
+        ("/subscriptions/s/a#a1", Some(InstanceStatus::Exists)),
+        ("/subscriptions/s/a#a0", Some(InstanceStatus::Terminated)),
+        ("/subscriptions/s/b#b1", Some(InstanceStatus::Terminated)),
         ("/no-machine#c1", None),
     ] {
         assert_eq!(fate_of(CloudKind::Azure, &server, &format!("azure/s {id}")).await, fate, "{id}");

@@ -83,7 +83,7 @@ impl Instance {
         let group = Arc::new(Mutex::new(GroupState { target, state, hooks, ..GroupState::default() }));
         let shared = Arc::clone(&group);
         let server = Server::start(None, move |seen| lock(&shared).respond(seen)).await;
-        let cloud = cloud(settings(CloudKind::Aws, Find::Group, &server));
+        let cloud = cloud(settings(CloudKind::Aws, InstanceFilter::Group, &server));
         Self { group, cloud, began: Instant::now(), _server: server }
     }
 
@@ -250,7 +250,7 @@ async fn azure_gets_approval_only_for_the_termination_of_this_machine_alone() {
         reply(200, json!({ "Events": events }).to_string())
     })
     .await;
-    let mut cloud = cloud(settings(CloudKind::Azure, Find::Metadata, &server));
+    let mut cloud = cloud(settings(CloudKind::Azure, InstanceFilter::Metadata, &server));
 
     for answers in [LEAVING, LEFT] {
         assert_eq!(answer_group_at(&mut cloud, answers, Instant::now()).await.failure, None);
@@ -263,7 +263,7 @@ async fn azure_gets_approval_only_for_the_termination_of_this_machine_alone() {
 #[tokio::test]
 async fn azure_finds_a_flexible_scale_set_and_all_scale_sets_with_a_tag() {
     let server = Server::start(None, |seen| {
-        let card = |name: &str, address: &str| {
+        let interface = |name: &str, address: &str| {
             json!({ "properties": {
                 "virtualMachine": { "id": format!("{AZURE_GROUP}/virtualMachines/{name}") },
                 "ipConfigurations": [{ "properties": { "privateIPAddress": address } }],
@@ -275,7 +275,7 @@ async fn azure_finds_a_flexible_scale_set_and_all_scale_sets_with_a_tag() {
             }
             path if path.starts_with("/metadata/") => reply(200, r#"{"access_token":"t"}"#),
             path if path.contains("Microsoft.Network/networkInterfaces") => {
-                let cards = [card("web_0a1b2c3d", "10.0.0.2"), card("Web_old_0a1b2c3d", "10.0.0.3")];
+                let cards = [interface("web_0a1b2c3d", "10.0.0.2"), interface("Web_old_0a1b2c3d", "10.0.0.3")];
                 reply(200, json!({ "value": cards }).to_string())
             }
             path if path.contains("virtualMachineScaleSets?") => {
@@ -286,14 +286,14 @@ async fn azure_finds_a_flexible_scale_set_and_all_scale_sets_with_a_tag() {
                 reply(200, json!({ "value": sets }).to_string())
             }
             path if path.contains("/jobs/networkInterfaces") => {
-                reply(200, json!({ "value": [card("0", "10.0.0.4")] }).to_string())
+                reply(200, json!({ "value": [interface("0", "10.0.0.4")] }).to_string())
             }
             _ => reply(404, ""),
         }
     })
     .await;
 
-    let found = lookup(&mut cloud(settings(CloudKind::Azure, Find::Group, &server))).await.unwrap();
+    let found = lookup(&mut cloud(settings(CloudKind::Azure, InstanceFilter::Group, &server))).await.unwrap();
     assert_eq!(addresses(&found), "10.0.0.2");
 
     let found = lookup(&mut cloud(settings(CloudKind::Azure, tag("cluster", "a"), &server))).await.unwrap();
@@ -316,7 +316,7 @@ async fn google_and_azure_name_a_machines_group_in_their_metadata() {
     .await;
 
     for (kind, name) in [(CloudKind::Gcp, MANAGER), (CloudKind::Azure, "my-group/web")] {
-        let mut cloud = cloud(settings(kind, Find::Metadata, &server));
+        let mut cloud = cloud(settings(kind, InstanceFilter::Metadata, &server));
         cloud.read_provider_id().await.unwrap();
 
         let seen = answer_group_at(&mut cloud, Answers::default(), Instant::now()).await;
@@ -353,8 +353,11 @@ async fn each_cloud_has_its_own_form_of_provider_id() {
         (CloudKind::OpenStack, "openstack:///0a-1b"),
         (CloudKind::DigitalOcean, "digitalocean://7"),
     ] {
-        assert_eq!(cloud(settings(kind, Find::Metadata, &server)).read_provider_id().await.unwrap(), wanted);
-        assert!(cloud(settings(kind, Find::Metadata, &portal)).read_provider_id().await.is_err());
+        assert_eq!(
+            cloud(settings(kind, InstanceFilter::Metadata, &server)).read_provider_id().await.unwrap(),
+            wanted
+        );
+        assert!(cloud(settings(kind, InstanceFilter::Metadata, &portal)).read_provider_id().await.is_err());
     }
 }
 
@@ -363,7 +366,7 @@ async fn each_cloud_has_its_own_form_of_provider_id() {
 #[ignore = "needs moto: tests/run --only store"]
 async fn aws_calls_work_against_moto() {
     let url = Some(std::env::var("MUSTER_MOTO_URL").unwrap());
-    let connect = |find: Find| {
+    let connect = |find: InstanceFilter| {
         cloud(CloudSettings {
             kind: CloudKind::Aws,
             find,
@@ -377,7 +380,7 @@ async fn aws_calls_work_against_moto() {
     let both_groups = lookup(&mut connect(tag("muster-cluster", "lab"))).await.unwrap();
     assert_eq!(both_groups.addresses.len(), 5);
 
-    let mut cloud = connect(Find::Group);
+    let mut cloud = connect(InstanceFilter::Group);
     let own_group = lookup(&mut cloud).await.unwrap();
     assert_eq!(own_group.addresses.len(), 3);
     assert_eq!(own_group.facts.group_max, Some(6));

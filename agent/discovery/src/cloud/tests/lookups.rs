@@ -58,7 +58,7 @@ impl Provider for Fake {
     }
 }
 
-fn fake(find: Find) -> (Cloud, Arc<Mutex<Script>>) {
+fn fake(find: InstanceFilter) -> (Cloud, Arc<Mutex<Script>>) {
     let script = Arc::new(Mutex::new(Script::default()));
     let told = CloudSettings {
         kind: CloudKind::Aws,
@@ -100,7 +100,7 @@ async fn pass(seconds: u64) {
 
 #[tokio::test(start_paused = true)]
 async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_and_not_for_ever() {
-    let (mut cloud, script) = fake(Find::Group);
+    let (mut cloud, script) = fake(InstanceFilter::Group);
     let facts = |facts: &Facts| (facts.zone.clone(), facts.group_max, facts.ending.clone());
     let all = (Some("z".to_owned()), Some(9), Some("soon".to_owned()));
     script.lock().unwrap().own_instance = own_instance(Some("soon"));
@@ -141,7 +141,7 @@ async fn notice_zone_and_largest_size_stand_while_the_questions_for_them_fail_an
 
 #[tokio::test(start_paused = true)]
 async fn a_notice_is_withdrawn_by_the_service_alone() {
-    for find in [Find::Metadata, tag("a", "b")] {
+    for find in [InstanceFilter::Metadata, tag("a", "b")] {
         let (mut cloud, script) = fake(find);
         script.lock().unwrap().own_instance = own_instance(Some("soon"));
         script.lock().unwrap().list = listing(1, Ok(None));
@@ -159,7 +159,7 @@ async fn a_notice_is_withdrawn_by_the_service_alone() {
 
 #[tokio::test(start_paused = true)]
 async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list() {
-    let (mut cloud, script) = fake(Find::Group);
+    let (mut cloud, script) = fake(InstanceFilter::Group);
     script.lock().unwrap().own_instance = own_instance(None);
     script.lock().unwrap().list = listing(30, Ok(None));
     lookup(&mut cloud).await.unwrap();
@@ -167,7 +167,7 @@ async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list
     let began = Instant::now();
     let found = lookup(&mut cloud).await.unwrap();
     assert_eq!(found.addresses.len(), 2);
-    assert!(began.elapsed() <= MISSING_PATIENCE, "{:?}", began.elapsed());
+    assert!(began.elapsed() <= MISSING_LOOKUP_TIMEOUT, "{:?}", began.elapsed());
     assert_eq!(script.lock().unwrap().asked, ["i-0003"]);
     // A failed request proves nothing about the machine, and is repeated after the others.
     script.lock().unwrap().gone = Some(Err(broken("status 500")));
@@ -185,7 +185,7 @@ async fn questions_after_missing_machines_that_hang_or_fail_do_not_cost_the_list
 
 #[tokio::test(start_paused = true)]
 async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minute() {
-    let (mut cloud, script) = fake(Find::Group);
+    let (mut cloud, script) = fake(InstanceFilter::Group);
     assert_eq!(cloud.kind().pace.settled, Duration::from_secs(10));
     script.lock().unwrap().own_instance = own_instance(None);
     script.lock().unwrap().list = listing(3, Ok(Some(9)));
@@ -223,7 +223,7 @@ async fn a_settled_node_hears_of_its_end_within_ten_seconds_and_lists_each_minut
 
 #[tokio::test(start_paused = true)]
 async fn an_api_that_wants_to_be_left_alone_is_and_the_notice_is_heard_all_the_same() {
-    let (mut cloud, script) = fake(Find::Group);
+    let (mut cloud, script) = fake(InstanceFilter::Group);
     let throttled =
         |seconds| Some(Err(Failure { again: Some(Duration::from_secs(seconds)), ..broken("too often") }));
     script.lock().unwrap().own_instance = own_instance(None);

@@ -268,7 +268,7 @@ async fn play(
     .await;
     let file = secret("canary-token");
     let find = match kind {
-        CloudKind::DigitalOcean => Find::Tag("k3s".to_owned(), None),
+        CloudKind::DigitalOcean => InstanceFilter::Tag("k3s".to_owned(), None),
         _ => tag("role", "k3s"),
     };
     let mut told = settings(kind, find, &server);
@@ -431,7 +431,7 @@ async fn azure_tells_of_its_own_end_and_keeps_zone_and_notice_when_the_events_fa
         near(CloudKind::Azure, seen).unwrap()
     })
     .await;
-    let mut azure = cloud(settings(CloudKind::Azure, Find::Metadata, &server));
+    let mut azure = cloud(settings(CloudKind::Azure, InstanceFilter::Metadata, &server));
     let ending = "azure: Terminate, not before any moment";
     let cases = [
         (event("Reboot", "vm-1"), None, None),
@@ -500,7 +500,7 @@ async fn the_largest_size_that_cannot_be_asked_for_is_a_note_and_the_list_counts
             if special(seen) { play(seen) } else { near(kind, seen).unwrap_or_else(|| play(seen)) }
         })
         .await;
-        let mut cloud = cloud(settings(kind, Find::Group, &server));
+        let mut cloud = cloud(settings(kind, InstanceFilter::Group, &server));
         let found = lookup(&mut cloud).await.unwrap();
         assert_eq!((addresses(&found).as_str(), found.facts.group_max), ("10.0.0.1", None), "{kind:?}");
         let note = found.note.unwrap();

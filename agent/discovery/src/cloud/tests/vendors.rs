@@ -4,7 +4,7 @@
 mod replay;
 
 use muster_core::config::StoreService;
-use muster_core::types::{Fate, Instance};
+use muster_core::types::{Instance, InstanceStatus};
 use muster_sys::edge::exec::{Bounds, bounded};
 
 use self::replay::{Replay, repository};
@@ -28,7 +28,12 @@ async fn ask_about_machines(settings: CloudSettings, id: &str) {
 async fn look_up_instance(settings: CloudSettings, instance: &str) {
     let mut lookup = InstanceLookup::new(&[settings]);
     lookup.run_round(&[Instance::from(instance)].into()).await;
-    assert_eq!(lookup.seen.fates.into_values().next(), Some(Fate::Exists), "{:?}", lookup.seen.failure);
+    assert_eq!(
+        lookup.seen.fates.into_values().next(),
+        Some(InstanceStatus::Exists),
+        "{:?}",
+        lookup.seen.failure
+    );
 }
 
 async fn answer_group(cloud: &mut Cloud, answers: Answers) {
@@ -41,11 +46,11 @@ async fn aws() {
     let finding = |find| settings(CloudKind::Aws, find, &replay.server);
 
     assert_eq!(list_addresses(finding(tag("muster-cluster", "a b"))).await, TWO);
-    assert_eq!(list_addresses(finding(Find::Group)).await, TWO);
-    ask_about_machines(finding(Find::Group), "i-1").await;
-    look_up_instance(finding(Find::Group), "aws/1/eu-west-1 i-1").await;
+    assert_eq!(list_addresses(finding(InstanceFilter::Group)).await, TWO);
+    ask_about_machines(finding(InstanceFilter::Group), "i-1").await;
+    look_up_instance(finding(InstanceFilter::Group), "aws/1/eu-west-1 i-1").await;
 
-    let mut member = cloud(finding(Find::Group));
+    let mut member = cloud(finding(InstanceFilter::Group));
     answer_group(&mut member, Answers { needs_time: true, ..Answers::default() }).await;
     answer_group(&mut member, Answers { has_arrived: true, ..Answers::default() }).await;
 
@@ -71,9 +76,9 @@ async fn gcp() {
     let finding = |find| settings(CloudKind::Gcp, find, &replay.server);
 
     assert_eq!(list_addresses(finding(tag("muster-cluster", "lab"))).await, TWO);
-    assert_eq!(list_addresses(finding(Find::Group)).await, TWO);
-    ask_about_machines(finding(Find::Group), "z/web-1/1").await;
-    look_up_instance(finding(Find::Group), "gcp/p z/web-1/1").await;
+    assert_eq!(list_addresses(finding(InstanceFilter::Group)).await, TWO);
+    ask_about_machines(finding(InstanceFilter::Group), "z/web-1/1").await;
+    look_up_instance(finding(InstanceFilter::Group), "gcp/p z/web-1/1").await;
 
     replay.assert_explained();
 }
@@ -82,7 +87,7 @@ async fn gcp() {
 async fn gcp_with_a_regional_group() {
     let replay = Replay::start("gcp-regional").await;
 
-    assert_eq!(list_addresses(settings(CloudKind::Gcp, Find::Group, &replay.server)).await, TWO);
+    assert_eq!(list_addresses(settings(CloudKind::Gcp, InstanceFilter::Group, &replay.server)).await, TWO);
 
     replay.assert_explained();
 }
@@ -94,16 +99,16 @@ async fn azure() {
     let single = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Compute/virtualMachines/single";
 
     assert_eq!(list_addresses(finding(tag("muster-cluster", "lab"))).await, format!("10.0.0.3 {TWO}"));
-    assert_eq!(list_addresses(finding(Find::Group)).await, TWO);
-    ask_about_machines(finding(Find::Group), single).await;
-    look_up_instance(finding(Find::Group), &format!("azure/s {single}#three")).await;
+    assert_eq!(list_addresses(finding(InstanceFilter::Group)).await, TWO);
+    ask_about_machines(finding(InstanceFilter::Group), single).await;
+    look_up_instance(finding(InstanceFilter::Group), &format!("azure/s {single}#three")).await;
 
     let has_left = Answers { is_ending: true, may_go: true, ..Answers::default() };
-    answer_group(&mut cloud(finding(Find::Group)), has_left).await;
+    answer_group(&mut cloud(finding(InstanceFilter::Group)), has_left).await;
 
     let store = StoreService::Azure { account: "backups".to_owned() };
     let web = Arc::new(Web::new().unwrap());
-    assert!(store_access(&store, &[finding(Find::Metadata)], &web).await.is_ok());
+    assert!(store_access(&store, &[finding(InstanceFilter::Metadata)], &web).await.is_ok());
 
     // A token is for the endpoint that it is used with, and the SDK was told the public cloud's.
     let own = url_encoded(&format!("http://{}", replay.server.at));
@@ -119,7 +124,12 @@ async fn clouds_with_a_token_in_a_file() {
     for (kind, find, path, found) in [
         (CloudKind::Hetzner, tag("muster-cluster", "lab"), "", TWO),
         (CloudKind::OpenStack, tag("muster-cluster", "lab"), "/v3", TWO),
-        (CloudKind::DigitalOcean, Find::Tag("muster:lab".to_owned(), None), "", "10.0.0.1 10.0.0.2 10.0.0.3"),
+        (
+            CloudKind::DigitalOcean,
+            InstanceFilter::Tag("muster:lab".to_owned(), None),
+            "",
+            "10.0.0.1 10.0.0.2 10.0.0.3",
+        ),
     ] {
         let replay = Replay::start(kind.word()).await;
         let settings = CloudSettings {
@@ -137,7 +147,7 @@ async fn clouds_with_a_token_in_a_file() {
 }
 
 async fn run_shell(script: String) -> Option<String> {
-    let bounds = Bounds { deadline: Duration::from_secs(120), most_bytes: 1 << 20 };
+    let bounds = Bounds { timeout: Duration::from_secs(120), most_bytes: 1 << 20 };
     bounded("sh", &["-c".to_owned(), script], &[], bounds).await.ok()
 }
 

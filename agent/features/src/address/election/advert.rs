@@ -7,14 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Rank;
 
-/// The address of a network card.
+/// The address of a network interface.
 pub type MacAddress = [u8; 6];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: IpAddr,
-    pub card: MacAddress,
-    /// Whether Keepalived changes its card.
+    #[serde(rename = "card")]
+    pub mac: MacAddress,
+    /// Whether Keepalived changes its MAC address.
     pub is_delegated: bool,
 }
 
@@ -64,7 +65,7 @@ impl Advert {
         if self.from.is_delegated && other.from.is_delegated {
             return self.rank < other.rank;
         }
-        let order = |one: &Self| (one.rank, !one.was_alone, Reverse((one.from.card, one.from.node)));
+        let order = |one: &Self| (one.rank, !one.was_alone, Reverse((one.from.mac, one.from.node)));
         order(self) < order(other)
     }
 }

@@ -19,17 +19,17 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const UNREACHABLE_TIME: Duration = Duration::from_secs(5);
 /// The same after a hang. A third machine then has the address before the kernel removes it on the first.
 const MISDIRECTED_TIME: Duration = Duration::from_millis(1_400);
-/// How long a check may use the kernel's cached card: while checks pass, and while they fail.
+/// How long a check may use the kernel's cached MAC address: while checks pass, and while they fail.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
 const FAILED_CACHE_LIFETIME: Duration = Duration::from_secs(3);
-/// A machine with two cards in one network answers on both within this time.
+/// A machine with two MAC addresses in one network answers on both within this time.
 const ECHO_TIME: Duration = Duration::from_secs(1);
 
 /// A connection to the address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     Cached,
-    /// The kernel first forgets the address's card, so that it meets the same filters as a new client.
+    /// The kernel first forgets the address's MAC address, so that it meets the same filters as a new client.
     Fresh,
 }
 
@@ -49,16 +49,16 @@ pub enum Holder {
     /// A machine that takes part in the election.
     Peer(MacAddress),
     /// A machine that only answers at the address: its Muster is stopped or older, or it is a stranger.
-    Mute(Option<MacAddress>),
+    Unadvertised(Option<MacAddress>),
 }
 
 impl Holder {
-    /// The card of another machine, if it is known.
-    pub fn card(self) -> Option<MacAddress> {
+    /// The MAC address of another machine, if it is known.
+    pub fn mac(self) -> Option<MacAddress> {
         match self {
             Self::This => None,
-            Self::Peer(card) => Some(card),
-            Self::Mute(card) => card,
+            Self::Peer(mac) => Some(mac),
+            Self::Unadvertised(mac) => mac,
         }
     }
 }
@@ -72,12 +72,12 @@ pub(super) struct HolderMonitor {
     proven_at: Option<Instant>,
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
-    /// The card that had the address last, and when ARP showed that after its last advert.
-    card: Option<MacAddress>,
-    card_shown_at: Option<Instant>,
+    /// The MAC address that had the address last, and when ARP showed that after its last advert.
+    mac: Option<MacAddress>,
+    mac_shown_at: Option<Instant>,
     checked_at: Option<Instant>,
     answer: Option<(Instant, Answer)>,
-    /// When the kernel last looked the card up. `None` if its cache may be wrong.
+    /// When the kernel last looked the MAC address up. `None` if its cache may be wrong.
     looked_up_at: Option<Instant>,
     /// Whether the holder is new. Some switches keep its announcements from the kernel.
     has_moved: bool,
@@ -100,9 +100,9 @@ impl HolderMonitor {
             self.is_reached = None;
         }
         if let Some(peer) = holder {
-            self.has_moved |= self.card != Some(peer.advert.from.card);
-            self.card = Some(peer.advert.from.card);
-            self.card_shown_at = None;
+            self.has_moved |= self.mac != Some(peer.advert.from.mac);
+            self.mac = Some(peer.advert.from.mac);
+            self.mac_shown_at = None;
             self.alive_at = self.alive_at.max(Some(peer.heard_at));
             self.proven_at = self.proven_at.max(Some(peer.heard_at));
         }
@@ -130,39 +130,39 @@ impl HolderMonitor {
         }
     }
 
-    /// A new card gets the time to answer a check. The same card again proves nothing, because caches repeat it.
-    pub(super) fn note_card(&mut self, now: Instant, card: MacAddress) {
-        if self.card != Some(card) {
-            if self.peer.is_some() || self.card_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
+    /// A new MAC address gets the time to answer a check. The same MAC address again proves nothing, because caches repeat it.
+    pub(super) fn record_mac(&mut self, now: Instant, mac: MacAddress) {
+        if self.mac != Some(mac) {
+            if self.peer.is_some() || self.mac_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
                 return;
             }
-            // Without an earlier card to mislead them, the checks that have failed went to this one.
-            let has_had_its_time = self.card.is_none() && self.failing_since.is_some();
+            // Without an earlier MAC address to mislead them, the checks that have failed went to this one.
+            let has_had_its_time = self.mac.is_none() && self.failing_since.is_some();
             if !has_had_its_time {
                 self.alive_at = Some(now);
             }
-            self.card = Some(card);
+            self.mac = Some(mac);
             self.looked_up_at = None;
         }
-        self.card_shown_at = Some(now);
+        self.mac_shown_at = Some(now);
     }
 
-    /// Names the holder by this card, unless another one is known.
-    pub(super) fn suggest_card(&mut self, card: MacAddress) {
-        self.card.get_or_insert(card);
+    /// Names the holder by this MAC address, unless another one is known.
+    pub(super) fn suggest_mac(&mut self, mac: MacAddress) {
+        self.mac.get_or_insert(mac);
     }
 
     pub(super) fn holder(&self, now: Instant) -> Option<Holder> {
         if self.peer.is_some() {
-            return self.card.map(Holder::Peer);
+            return self.mac.map(Holder::Peer);
         }
-        (now < self.alive_at? + self.patience()).then_some(Holder::Mute(self.card))
+        (now < self.alive_at? + self.timeout()).then_some(Holder::Unadvertised(self.mac))
     }
 
     /// Until when this machine tells the others that the address has a holder. It stops one advert before it gives
     /// the holder up itself, because its last advert still counts if it fails, too.
     pub(super) fn vouches_until(&self) -> Instant {
-        self.proven_at.map_or(Instant::ZERO, |at| at + self.patience() - ADVERT_INTERVAL)
+        self.proven_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
     }
 
     pub(super) fn verdict(&self) -> Option<Verdict> {
@@ -181,9 +181,9 @@ impl HolderMonitor {
         matches!(self.answer, Some((_, Answer::Given)))
     }
 
-    /// Whether the checks pass, and nothing shows which card answers them. It may be that of a second holder.
+    /// Whether the checks pass, and nothing shows which MAC address answers them. It may be that of a second holder.
     pub(super) fn may_have_moved(&self) -> bool {
-        self.is_answered() && self.card_shown_at.is_none()
+        self.is_answered() && self.mac_shown_at.is_none()
     }
 
     pub(super) fn check_now(&mut self) {
@@ -217,11 +217,11 @@ impl HolderMonitor {
             next_check,
             self.silent_since() + LATE_TIME,
             self.vouches_until(),
-            self.silent_since() + self.patience(),
+            self.silent_since() + self.timeout(),
         ]
     }
 
-    fn patience(&self) -> Duration {
+    fn timeout(&self) -> Duration {
         if matches!(self.answer, Some((_, Answer::Stalled))) { STALL_TIMEOUT } else { DOWN_INTERVAL }
     }
 }

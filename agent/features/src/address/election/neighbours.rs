@@ -1,6 +1,6 @@
 //! Times the probes and announcements of ARP or neighbour discovery, and notices a second holder by them.
 //!
-//! A switch's cache learns from an announcement. So a card that keeps answering afterwards really has the address.
+//! A switch's cache learns from an announcement. So a MAC address that keeps answering afterwards really has the address.
 
 use std::time::Duration;
 
@@ -27,14 +27,14 @@ const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs
 /// A machine outside the election that has the address, too.
 #[derive(Debug, Clone, Copy)]
 struct Rival {
-    card: MacAddress,
+    mac: MacAddress,
     since: Instant,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
     router: Option<MacAddress>,
-    /// The card to which clients send, as far as this machine knows.
+    /// The MAC address to which clients send, as far as this machine knows.
     holder: Option<MacAddress>,
     rival: Option<Rival>,
     /// The last sign of a rival, also of one that is gone.
@@ -69,9 +69,9 @@ impl Neighbours {
         self.unanswered_since.get_or_insert(since);
     }
 
-    pub(super) fn note_router(&mut self, now: Instant, card: MacAddress) {
-        self.router = Some(card);
-        self.rival.take_if(|rival| rival.card == card);
+    pub(super) fn note_router(&mut self, now: Instant, mac: MacAddress) {
+        self.router = Some(mac);
+        self.rival.take_if(|rival| rival.mac == mac);
 
         // Meanwhile another machine may have drawn the clients to itself, and died. If it lives, its adverts arrive
         // before these announcements begin.
@@ -84,19 +84,19 @@ impl Neighbours {
         self.router.is_some()
     }
 
-    pub(super) fn is_router(&self, card: MacAddress) -> bool {
-        self.router == Some(card)
+    pub(super) fn is_router(&self, mac: MacAddress) -> bool {
+        self.router == Some(mac)
     }
 
     /// Returns the previous holder.
-    pub(super) fn note_holder(&mut self, card: MacAddress) -> Option<MacAddress> {
-        self.holder.replace(card)
+    pub(super) fn note_holder(&mut self, mac: MacAddress) -> Option<MacAddress> {
+        self.holder.replace(mac)
     }
 
-    pub(super) fn note_rival(&mut self, now: Instant, card: MacAddress) {
+    pub(super) fn note_rival(&mut self, now: Instant, mac: MacAddress) {
         self.rival_heard_at = now;
         if self.rival.is_none() {
-            self.rival = Some(Rival { card, since: now });
+            self.rival = Some(Rival { mac, since: now });
             // RFC 5227 defends an address once.
             self.announcements_left = self.announcements_left.max(1);
         }
@@ -112,7 +112,7 @@ impl Neighbours {
     }
 
     pub(super) fn rival(&self) -> Option<MacAddress> {
-        self.rival.map(|rival| rival.card)
+        self.rival.map(|rival| rival.mac)
     }
 
     pub(super) fn rival_heard_at(&self) -> Instant {
@@ -121,7 +121,7 @@ impl Neighbours {
 
     pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
-        let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.card);
+        let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.mac);
 
         self.trial_until.is_some()
             || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP

@@ -79,8 +79,8 @@ impl Peers {
         indirect.chain(self.list_heard()).filter(|node| *node != self.own).collect()
     }
 
-    pub(super) fn has_card(&self, card: MacAddress) -> bool {
-        self.adverts().any(|peer| peer.from.card == card)
+    pub(super) fn has_mac(&self, mac: MacAddress) -> bool {
+        self.adverts().any(|peer| peer.from.mac == mac)
     }
 
     /// The peers that hear this machine, too.

@@ -1,4 +1,4 @@
-//! Machines and a client on a managed switch, in virtual time. Kernels, the client and the switch cache cards.
+//! Machines and a client on a managed switch, in virtual time. Kernels, the client and the switch cache MAC addresses.
 
 use std::collections::VecDeque;
 
@@ -79,7 +79,7 @@ pub struct Switch {
 }
 
 pub fn identity(index: usize) -> Identity {
-    Identity { node: [10, 0, 0, index as u8].into(), card: [2, 0, 0, 0, 0, index as u8], is_delegated: false }
+    Identity { node: [10, 0, 0, index as u8].into(), mac: [2, 0, 0, 0, 0, index as u8], is_delegated: false }
 }
 
 impl Switch {
@@ -105,7 +105,7 @@ impl Switch {
     }
 
     pub fn start(&mut self, own: Identity) {
-        let machine = &mut self.machines[usize::from(own.card[5])];
+        let machine = &mut self.machines[usize::from(own.mac[5])];
         machine.election = Some(Election::new(self.now, own, machine.is_held));
         machine.inbox.clear();
     }
@@ -146,9 +146,9 @@ impl Switch {
         let now = self.now;
         let is_hidden = |one: &Machine| matches!(one.port, Port::Split | Port::OnlyArp);
         let misses_server = self.machines.iter().any(|one| one.election.is_none() || is_hidden(one));
-        let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.card());
+        let holder = self.machines[index].election.as_ref().and_then(|election| election.holder()?.mac());
         let holder_may_be_member =
-            holder.is_some_and(|card| card != ROUTER && !self.machines[usize::from(card[5])].is_stranger);
+            holder.is_some_and(|mac| mac != ROUTER && !self.machines[usize::from(mac[5])].is_stranger);
         let machine = &mut self.machines[index];
         if machine.hangs {
             machine.is_held &= now < machine.last_round + ADDRESS_LIFETIME - SECOND;
@@ -181,8 +181,8 @@ impl Switch {
         if let Some(advert) = output.advert {
             self.advertise(index, &advert);
         }
-        if let Some(card) = output.announces {
-            self.announce(index, usize::from(card[5]));
+        if let Some(mac) = output.announces {
+            self.announce(index, usize::from(mac[5]));
         }
         if output.probes {
             self.probe(index);
@@ -235,7 +235,7 @@ impl Switch {
         self.announced = Some(holder);
         for to in 0..self.machines.len() {
             if self.arp != Arp::Suppresses && to != holder && self.passes_arp(from, to) {
-                self.machines[to].inbox.push(Heard::InUse(identity(holder).card));
+                self.machines[to].inbox.push(Heard::InUse(identity(holder).mac));
                 self.machines[to].cache.iter_mut().for_each(|cached| *cached = holder);
             }
         }
@@ -266,7 +266,7 @@ impl Switch {
             named.extend(self.announced.filter(|holder| *holder != from));
         }
 
-        self.machines[from].inbox.extend(named.iter().map(|holder| Heard::InUse(identity(*holder).card)));
+        self.machines[from].inbox.extend(named.iter().map(|holder| Heard::InUse(identity(*holder).mac)));
         named.first().copied()
     }
 

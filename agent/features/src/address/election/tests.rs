@@ -62,7 +62,7 @@ fn a_better_machine_gets_the_address_at_once_and_keeps_it() {
         on_each_switch(|switch| {
             switch.machines[0].fitness = *worse;
             assert_eq!(expect(switch, &[1], 20).with_two_holders, Duration::ZERO);
-            assert_eq!(switch.election(2).holder(), Some(Holder::Peer(identity(1).card)));
+            assert_eq!(switch.election(2).holder(), Some(Holder::Peer(identity(1).mac)));
 
             switch.machines[0].fitness = SERVING;
             expect(switch, &[1], 0);
@@ -90,7 +90,7 @@ fn a_holder_keeps_the_address_without_muster_until_it_dies() {
         assert_eq!(expect(switch, &[0], 0).broadcasts, 0);
         switch.start(identity(1));
         expect(switch, &[0], 0);
-        assert_eq!(switch.election(1).holder(), Some(Holder::Mute(Some(identity(0).card))));
+        assert_eq!(switch.election(1).holder(), Some(Holder::Unadvertised(Some(identity(0).mac))));
 
         switch.cut_power(0);
         expect(switch, &[1], 2_000);
@@ -195,7 +195,7 @@ fn a_holder_that_dies_as_a_split_ends_is_replaced_although_the_switch_still_name
         let switch = &mut Switch::new(Arp::Suppresses, count);
         switch.machines[1].port = Port::Split;
         switch.run(30);
-        assert_eq!(switch.election(1).holder(), Some(Holder::Mute(Some(identity(0).card))));
+        assert_eq!(switch.election(1).holder(), Some(Holder::Unadvertised(Some(identity(0).mac))));
 
         switch.cut_power(0);
         switch.machines[1].port = Port::Works;
@@ -391,7 +391,7 @@ fn a_holder_gives_way_to_a_machine_that_keeps_the_address_even_behind_a_firewall
         switch.run(18);
 
         assert_eq!(switch.run(300).with_two_holders, Duration::ZERO, "{port:?}");
-        assert_eq!(switch.election(0).holder(), Some(Holder::Mute(Some(identity(2).card))));
+        assert_eq!(switch.election(0).holder(), Some(Holder::Unadvertised(Some(identity(2).mac))));
         switch.cut_power(2);
         expect(switch, &[0], 3_000);
     }

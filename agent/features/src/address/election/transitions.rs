@@ -112,7 +112,7 @@ impl Election {
         if self.peers.partners().any(|peer| peer.holds && own.gives_way_to(peer)) {
             return State::Backup;
         }
-        if self.neighbours.is_outlasted(self.own.card, own.was_alone) {
+        if self.neighbours.is_outlasted(self.own.mac, own.was_alone) {
             let partners = self.peers.partners().count();
             return State::Deferring { since: self.now, partners };
         }

@@ -2,13 +2,13 @@ use muster_core::config::revisions::{Failure, Revision, Revisions};
 use muster_core::decide::Observed;
 use muster_core::decide::pause::PauseSeen;
 use muster_core::decide::shared_settings::{is_current, waits_for_servers};
-use muster_core::gossip::{Role, Unwell};
+use muster_core::gossip::{Role, Unhealthy};
 use muster_core::status::findings::{FixedBy, findings};
 use muster_core::types::{Known, Pause};
 
 use super::*;
-use crate::revisions::cure::Cure;
 use crate::revisions::rollout::Rollout;
+use crate::revisions::urgent_restart::UrgentRestart;
 use crate::revisions::{Applied, RevisionKeeper, RevisionStore};
 use crate::testing::{heal_of, healer, hears, server, settings, view};
 
@@ -77,15 +77,18 @@ fn the_old_claim_of_a_reinstalled_server_holds_no_change() {
 
 #[test]
 fn only_a_server_that_stays_sick_restarts_without_a_turn_and_voters_go_in_order() {
-    let is_due_after = |seconds, mut seen: Observed, is_sick: bool| {
-        let unwell = is_sick.then(|| Unwell { cause: "no DNS".into(), lasts: true });
-        view(&mut seen).peers.values_mut().for_each(|peer| peer.claim_mut().restart.unwell = unwell.clone());
-        heal_of(&mut seen).restart.wellness.unwell = unwell;
+    let is_due_after = |seconds, mut seen: Observed, is_broken: bool| {
+        let unhealthy = is_broken.then(|| Unhealthy { cause: "no DNS".into(), is_persistent: true });
+        view(&mut seen)
+            .peers
+            .values_mut()
+            .for_each(|peer| peer.claim_mut().restart.unhealthy = unhealthy.clone());
+        heal_of(&mut seen).restart.health.unhealthy = unhealthy;
 
-        let mut cure = Cure::default();
-        cure.is_due(seen.view());
+        let mut urgent_restart = UrgentRestart::default();
+        urgent_restart.is_due(seen.view());
         seen.now += Duration::from_secs(seconds);
-        cure.is_due(seen.view())
+        urgent_restart.is_due(seen.view())
     };
     let mut seen = member([at(Progress::Waiting), at(Progress::Waiting)]);
     assert!(!is_due_after(60, seen.clone(), false));
@@ -149,7 +152,7 @@ fn a_machine_fails_only_if_it_worked_before_and_runs_the_new_settings() {
     let after = |seconds, worked, changed: &[&str]| {
         let (mut seen, mut trial) = (member(Default::default()), RevisionTrial::default());
         let restart = &mut heal_of(&mut seen).restart;
-        restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         restart.changed = changed.iter().map(ToString::to_string).collect();
         trial.observe(seen.view(), worked);
         seen.now += Duration::from_secs(seconds);
@@ -197,9 +200,9 @@ fn only_the_first_of_several_servers_makes_the_others_wait_for_its_whole_trial()
         let (mut seen, mut trial) = (member(others.map(at)), RevisionTrial::default());
         trial.restarts = true;
         let mut last = Progress::Unknown;
-        for is_well in health {
-            heal_of(&mut seen).restart.wellness.unwell =
-                (!is_well).then(|| Unwell { cause: "k3s is not ready".into(), lasts: false });
+        for is_healthy in health {
+            heal_of(&mut seen).restart.health.unhealthy =
+                (!is_healthy).then(|| Unhealthy { cause: "k3s is not ready".into(), is_persistent: false });
             last = trial.observe(seen.view(), true).0;
         }
         last
@@ -214,7 +217,7 @@ fn only_the_first_of_several_servers_makes_the_others_wait_for_its_whole_trial()
 
 #[test]
 fn a_crash_within_a_minute_takes_back_a_change_that_is_done() {
-    for (well_for, expected) in [(59, Stage::Undone), (60, Stage::Done)] {
+    for (healthy_for, expected) in [(59, Stage::Undone), (60, Stage::Done)] {
         let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
         let mut disk = Some(checked_by(&[]));
         let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
@@ -228,9 +231,10 @@ fn a_crash_within_a_minute_takes_back_a_change_that_is_done() {
         assert_eq!(advance(&mut seen, 0), Stage::Rolling);
         heal_of(&mut seen).restart.changed.clear();
         assert_eq!(advance(&mut seen, 0), Stage::Done);
-        advance(&mut seen, well_for);
+        advance(&mut seen, healthy_for);
 
-        heal_of(&mut seen).restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+        heal_of(&mut seen).restart.health.unhealthy =
+            Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         assert_eq!(advance(&mut seen, 300), expected);
     }
 }
@@ -330,8 +334,8 @@ fn muster_restarts_as_soon_as_the_servers_before_it_are_back() {
     let may_restart = |progress, cards: [bool; 2]| {
         let mut seen = member([at(Progress::Waiting), at(progress)]);
         seen.node.name = "zulu".into();
-        for (peer, has_card) in view(&mut seen).peers.values_mut().zip(cards) {
-            peer.claim_mut().traffic.card = has_card.then_some([1; 6]);
+        for (peer, has_mac) in view(&mut seen).peers.values_mut().zip(cards) {
+            peer.claim_mut().traffic.mac = has_mac.then_some([1; 6]);
         }
         have_earlier_servers_reloaded(seen.view(), Some(&rolling()))
     };

@@ -410,12 +410,12 @@ async fn install_from_servers(
     for body in bodies.iter().map(|body| body.to_vec()) {
         let requests = AtomicUsize::new(0);
         let handler: serve::Handler = std::sync::Arc::new(move |_| {
-            serve::now(match requests.fetch_add(1, Ordering::Relaxed) {
+            serve::respond_now(match requests.fetch_add(1, Ordering::Relaxed) {
                 0 => serve::response(hyper::StatusCode::SERVICE_UNAVAILABLE, ""),
                 _ => serve::response(hyper::StatusCode::OK, body.clone()),
             })
         });
-        let listener = HttpServer::start(([127, 0, 0, 1], 0).into(), handler, serve::AT_MOST);
+        let listener = HttpServer::start(([127, 0, 0, 1], 0).into(), handler, serve::CONNECTION_TIMEOUT);
         let shares = SharedFiles { files: vec![file.clone()], fetches: None };
         let address = listener.address().await;
         suppliers.servers.push(Supplier { name: String::new(), address, shares, goes_first: true });

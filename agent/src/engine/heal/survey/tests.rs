@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::*;
-use crate::engine::Real;
+use crate::engine::RealWorld;
 use crate::engine::testing::{Idle, Machine, Outside, Request, reply};
 
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/muster";
@@ -49,13 +49,13 @@ fn ask_servers() -> Questions {
     Questions { ask: (1..=3).map(address).collect(), ..Questions::default() }
 }
 
-fn start(real: &mut Real, questions: Questions) {
+fn start(real: &mut RealWorld, questions: Questions) {
     let surveyor = real.surveyor();
     real.survey.run_if(true, surveyor, questions);
 }
 
 /// The half second keeps it apart from the rounds.
-async fn read_after(real: &Real, seconds: u64) -> SurveyReading {
+async fn read_after(real: &RealWorld, seconds: u64) -> SurveyReading {
     sleep(Duration::from_millis(1_000 * seconds + 500)).await;
     real.survey.read(clock::now())
 }
@@ -220,7 +220,7 @@ fn put_pod(machine: &Machine<Idle>, eviction: &str, has_controller: bool) {
     machine.with_story(|_, outside| outside.api.put(POD, pod));
 }
 
-async fn drain(real: &mut Real, purpose: DrainFor) -> Drains {
+async fn drain(real: &mut RealWorld, purpose: DrainFor) -> Drains {
     let node = ClusterOps::node(real, "node1").await.yes().cloned().unwrap();
     for begins in [true, false] {
         let surveyor = real.surveyor();

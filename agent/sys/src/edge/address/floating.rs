@@ -1,4 +1,4 @@
-//! Adds an address with a lifetime to a network card, and removes it.
+//! Adds an address with a lifetime to a network interface, and removes it.
 
 use std::io;
 use std::net::IpAddr;
@@ -29,16 +29,16 @@ pub fn address_in_use(address: IpAddr, by: Option<MacAddress>) -> (String, &'sta
     )
 }
 
-/// The network card that gets the address.
+/// The network interface that gets the address.
 #[derive(Debug, Clone)]
-pub struct NetworkCard {
+pub struct Interface {
     pub name: String,
     link: LinkAddr,
     pub hardware: MacAddress,
 }
 
-impl NetworkCard {
-    /// The card whose network contains the address; otherwise the card of the node's own address.
+impl Interface {
+    /// The interface whose network contains the address; otherwise the interface of the node's own address.
     pub fn of(address: IpAddr, node: IpAddr) -> io::Result<Self> {
         let interfaces = if_addrs::get_if_addrs()?;
         let others = || interfaces.iter().filter(|one| one.ip() != address && !one.is_loopback());
@@ -101,7 +101,7 @@ impl NetworkCard {
         text.yes().is_some_and(|text| text.trim() == "0")
     }
 
-    /// Makes the kernel look a neighbour's card up again.
+    /// Makes the kernel look a neighbour's MAC address up again.
     pub fn forget_neighbour(&self, address: IpAddr) {
         let mut message = NeighbourMessage::default();
         message.header.family = self.message(address).header.family;
@@ -115,7 +115,7 @@ impl NetworkCard {
         let _ = ask(libc::RTM_DELNEIGH, 0, encode(&message));
     }
 
-    /// A socket for whole frames of the protocol that resolves this address, on this card.
+    /// A socket for whole frames of the protocol that resolves this address, on this interface.
     pub(super) fn frames(&self, address: IpAddr) -> io::Result<std::fs::File> {
         let kind = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]

@@ -1,4 +1,4 @@
-//! Sends and receives the frames about one address on a network card.
+//! Sends and receives the frames about one address on a network interface.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use tokio::io::unix::AsyncFd;
 
-use super::floating::NetworkCard;
+use super::floating::Interface;
 use super::neighbour::{self, MacAddress};
 use crate::edge::fs;
 use crate::edge::net::netif;
@@ -23,28 +23,28 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A frame from another machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// This card has the address.
+    /// This MAC address has the address.
     InUse(MacAddress),
-    /// The default gateway has this card.
+    /// The default gateway has this MAC address.
     Router(MacAddress),
     Other(Vec<u8>),
 }
 
-/// A card that has answered a probe.
-pub struct FoundCard {
-    pub card: MacAddress,
+/// A MAC address that has answered a probe.
+pub struct FoundMac {
+    pub mac: MacAddress,
     /// Whether it is a router's, which may answer for any address.
     pub may_be_proxy: bool,
 }
 
 pub struct Lan {
-    pub card: NetworkCard,
+    pub interface: Interface,
     address: IpAddr,
     gateway: Option<IpAddr>,
     socket: AsyncFd<File>,
     /// All cards of this machine. A second one in the same network answers for the address, too.
     own: Vec<MacAddress>,
-    /// Makes the card and the switches deliver the questions for an IPv6 address.
+    /// Makes the interface and the switches deliver the questions for an IPv6 address.
     _membership: Option<UdpSocket>,
 }
 
@@ -53,8 +53,8 @@ impl Lan {
     ///
     /// # Errors
     /// Raw frames need `CAP_NET_RAW`.
-    pub fn open(card: NetworkCard, address: IpAddr) -> io::Result<Self> {
-        let socket = card.frames(address)?;
+    pub fn open(interface: Interface, address: IpAddr) -> io::Result<Self> {
+        let socket = interface.frames(address)?;
         fcntl(&socket, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         let own = nix::ifaddrs::getifaddrs()?.filter_map(|one| one.address?.as_link_addr()?.addr()).collect();
 
@@ -62,7 +62,7 @@ impl Lan {
             IpAddr::V4(_) => None,
             IpAddr::V6(address) => {
                 let member = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?;
-                member.join_multicast_v6(&neighbour::solicited_group(address), card.index())?;
+                member.join_multicast_v6(&neighbour::solicited_group(address), interface.index())?;
                 Some(member)
             }
         };
@@ -70,31 +70,31 @@ impl Lan {
         #[expect(unsafe_code, reason = "tokio has no safe way to register a descriptor with the kernel")]
         // SAFETY: the file owns its descriptor, and nothing replaces it while it is registered.
         let socket = unsafe { AsyncFd::register(socket) }.map_err(|error| error.into_parts().1)?;
-        Ok(Self { card, address, gateway: None, socket, own, _membership: membership })
+        Ok(Self { interface, address, gateway: None, socket, own, _membership: membership })
     }
 
-    /// Asks for the default gateway's card, and then probes for the address.
+    /// Asks for the default gateway's MAC address, and then probes for the address.
     pub fn probe(&mut self) -> io::Result<()> {
         self.ask_for_gateway()?;
-        self.send(&neighbour::question(self.card.hardware, self.address))
+        self.send(&neighbour::question(self.interface.hardware, self.address))
     }
 
     fn ask_for_gateway(&mut self) -> io::Result<()> {
         self.gateway = self.find_gateway();
         if let Some((source, gateway)) = self.find_source().zip(self.gateway)
-            && let Some(lookup) = neighbour::lookup(self.card.hardware, source, gateway)
+            && let Some(lookup) = neighbour::lookup(self.interface.hardware, source, gateway)
         {
             self.send(&lookup)?;
         }
         Ok(())
     }
 
-    /// Probes until a card answers, for at most a third of a second.
-    pub async fn find_card(&mut self) -> io::Result<Option<FoundCard>> {
+    /// Probes until a machine answers, for at most a third of a second.
+    pub async fn find_mac(&mut self) -> io::Result<Option<FoundMac>> {
         self.ask_for_gateway()?;
         let mut frames = Vec::new();
         for _ in 0..PROBE_COUNT {
-            self.send(&neighbour::question(self.card.hardware, self.address))?;
+            self.send(&neighbour::question(self.interface.hardware, self.address))?;
             tokio::time::sleep(PROBE_INTERVAL).await;
             frames.extend(self.read()?);
             if frames.iter().any(|frame| matches!(frame, Frame::InUse(_))) {
@@ -103,9 +103,7 @@ impl Lan {
         }
 
         let found = frames.iter().filter_map(|frame| match *frame {
-            Frame::InUse(card) => {
-                Some(FoundCard { card, may_be_proxy: frames.contains(&Frame::Router(card)) })
-            }
+            Frame::InUse(mac) => Some(FoundMac { mac, may_be_proxy: frames.contains(&Frame::Router(mac)) }),
             Frame::Router(_) | Frame::Other(_) => None,
         });
         Ok(found.min_by_key(|found| found.may_be_proxy))
@@ -116,10 +114,11 @@ impl Lan {
         self.gateway == Some(self.address)
     }
 
-    /// The card's own address of the same family.
+    /// The interface's own address of the same family.
     fn find_source(&self) -> Option<IpAddr> {
-        let on_card = netif::addresses().ok()?.into_iter().filter(|one| one.interface == self.card.name);
-        on_card.map(|one| one.ip).find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
+        let assigned =
+            netif::addresses().ok()?.into_iter().filter(|one| one.interface == self.interface.name);
+        assigned.map(|one| one.ip).find(|ip| *ip != self.address && ip.is_ipv4() == self.address.is_ipv4())
     }
 
     fn find_gateway(&self) -> Option<IpAddr> {
@@ -128,20 +127,20 @@ impl Lan {
             fs::known_text(Path::new(table.path())).assume_absent("the election works without a gateway")?;
         let routes = table.parse(&text).ok()?;
 
-        routes.iter().find(|route| route.is_default() && route.interface == self.card.name)?.gateway
+        routes.iter().find(|route| route.is_default() && route.interface == self.interface.name)?.gateway
     }
 
-    /// Tells the neighbours that the address is on this card, which may be another machine's.
+    /// Tells the neighbours that the address is on this interface, which may be another machine's.
     pub fn announce(&self, holder: MacAddress) -> io::Result<()> {
         for mut frame in neighbour::announcement(holder, self.address) {
-            // A switch learns a card's port from the frame's source, so that must be this machine.
-            frame[6..12].copy_from_slice(&self.card.hardware);
+            // A switch learns a MAC address's port from the frame's source, so that must be this machine.
+            frame[6..12].copy_from_slice(&self.interface.hardware);
             self.send(&frame)?;
         }
         Ok(())
     }
 
-    /// A frame that does not fit into the card's queue is lost like any other.
+    /// A frame that does not fit into the interface's queue is lost like any other.
     fn send(&self, frame: &[u8]) -> io::Result<()> {
         match self.socket.get_ref().write_all(frame) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN)) => Ok(()),
@@ -168,12 +167,12 @@ impl Lan {
     }
 
     fn parse(&self, bytes: &[u8]) -> Option<Frame> {
-        let card_of = |address| neighbour::holder(bytes, self.card.hardware, address);
-        if let Some(card) = card_of(self.address) {
-            return (!self.own.contains(&card)).then_some(Frame::InUse(card));
+        let mac_of = |address| neighbour::holder(bytes, self.interface.hardware, address);
+        if let Some(mac) = mac_of(self.address) {
+            return (!self.own.contains(&mac)).then_some(Frame::InUse(mac));
         }
-        if let Some(card) = self.gateway.and_then(card_of) {
-            return Some(Frame::Router(card));
+        if let Some(mac) = self.gateway.and_then(mac_of) {
+            return Some(Frame::Router(mac));
         }
 
         let sender: &MacAddress = bytes.get(6..)?.first_chunk()?;

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The address of a network card.
+/// The address of a network interface.
 pub type MacAddress = [u8; 6];
 
 const BROADCAST: MacAddress = [0xff; 6];
@@ -39,7 +39,7 @@ pub fn question(own: MacAddress, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Builds an ordinary request for a neighbour's card. `None` if the addresses are of different families.
+/// Builds an ordinary request for a neighbour's MAC address. `None` if the addresses are of different families.
 pub fn lookup(own: MacAddress, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
     match (from, about) {
         (IpAddr::V4(from), IpAddr::V4(about)) => Some(arp(own, REQUEST, from, [0; 6], about)),
@@ -85,15 +85,15 @@ pub fn holder(frame: &[u8], own: MacAddress, address: IpAddr) -> Option<MacAddre
                 && *frame.get(TYPE)? == ADVERTISEMENT
                 && frame.get(TYPE + 8..TYPE + 24)? == address.octets() =>
         {
-            let names_card = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET[..]);
-            hardware(if names_card { TYPE + 26 } else { 6 })?
+            let has_mac_option = frame.get(TYPE + 24..TYPE + 26) == Some(&TARGET[..]);
+            hardware(if has_mac_option { TYPE + 26 } else { 6 })?
         }
         IpAddr::V4(_) | IpAddr::V6(_) => return None,
     };
     (found != own).then_some(found)
 }
 
-/// Whether a machine of the network looks a card up, or answers. A hypervisor's end of the cable sends other frames
+/// Whether a machine of the network looks a MAC address up, or answers. A hypervisor's end of the cable sends other frames
 /// of ICMPv6, even if it forwards nothing.
 pub fn is_between_neighbours(frame: &[u8]) -> bool {
     if frame.get(12..14) == Some(&ARP.to_be_bytes()[..]) {

@@ -53,8 +53,8 @@ impl Challenges {
 }
 
 /// Requests a challenge.
-pub async fn challenge(http: &Http, url: &str, deadline: Duration) -> anyhow::Result<String> {
-    let ask = HttpRequest::anonymous(url, deadline, 4_096);
+pub async fn challenge(http: &Http, url: &str, timeout: Duration) -> anyhow::Result<String> {
+    let ask = HttpRequest::anonymous(url, timeout, 4_096);
     let first = http.get(&ask).await?;
     match (first.status, String::from_utf8(first.body)) {
         (401, Ok(text)) if text.len() == 32 => Ok(text),

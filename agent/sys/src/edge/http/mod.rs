@@ -72,9 +72,9 @@ impl MutualTls {
         Known::Yes(Self { trust: Trust::Only(ca.into_bytes()), certificate })
     }
 
-    pub fn request<'a>(&'a self, url: &'a str, deadline: Duration, most_bytes: usize) -> HttpRequest<'a> {
+    pub fn request<'a>(&'a self, url: &'a str, timeout: Duration, most_bytes: usize) -> HttpRequest<'a> {
         let credentials = Credentials::Certificate(&self.certificate);
-        HttpRequest { url, trust: &self.trust, credentials, deadline, most_bytes }
+        HttpRequest { url, trust: &self.trust, credentials, timeout, most_bytes }
     }
 }
 
@@ -97,15 +97,15 @@ pub struct HttpRequest<'a> {
     pub trust: &'a Trust,
     pub credentials: Credentials<'a>,
     /// The timeout of the whole exchange.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,
 }
 
 impl<'a> HttpRequest<'a> {
     /// A request without credentials that trusts [anyone](Trust::Anyone).
-    pub fn anonymous(url: &'a str, deadline: Duration, most_bytes: usize) -> Self {
-        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, deadline, most_bytes }
+    pub fn anonymous(url: &'a str, timeout: Duration, most_bytes: usize) -> Self {
+        Self { url, trust: &Trust::Anyone, credentials: Credentials::Nothing, timeout, most_bytes }
     }
 }
 
@@ -159,8 +159,8 @@ pub enum HttpError {
     /// Nothing listens there: the machine itself refused the connection.
     #[error("nothing listens at {url}")]
     Refused { url: String },
-    #[error("no answer from {url} within {} ms", deadline.as_millis())]
-    Deadline { url: String, deadline: Duration },
+    #[error("no answer from {url} within {} ms", timeout.as_millis())]
+    Timeout { url: String, timeout: Duration },
     /// The server's certificate is not trusted, or the server rejected ours.
     #[error("TLS with {url} failed: {cause}")]
     Tls { url: String, cause: String },
@@ -270,7 +270,7 @@ impl Http {
         if let Some((kind, body)) = body {
             sent = sent.header("content-type", kind).body(body);
         }
-        exchange(sent, request.url, request.deadline, request.most_bytes, sink).await
+        exchange(sent, request.url, request.timeout, request.most_bytes, sink).await
     }
 
     fn client(&self, request: &HttpRequest<'_>) -> Result<Client, HttpError> {
@@ -323,7 +323,7 @@ pub type BodySink<'a> = &'a mut (dyn FnMut(&[u8]) -> std::io::Result<Duration> +
 async fn exchange(
     request: RequestBuilder,
     url: &str,
-    deadline: Duration,
+    timeout: Duration,
     most_bytes: usize,
     sink: Option<BodySink<'_>>,
 ) -> Result<HttpResponse, HttpError> {
@@ -331,8 +331,8 @@ async fn exchange(
     if let Some(seam) = crate::edge::seam::current() {
         return testing::ask_seam(&*seam, request, most_bytes, sink);
     }
-    let fail = |error: reqwest::Error| why_failed(url, deadline, &error);
-    let mut response = request.timeout(deadline).send().await.map_err(fail)?;
+    let fail = |error: reqwest::Error| why_failed(url, timeout, &error);
+    let mut response = request.timeout(timeout).send().await.map_err(fail)?;
     let (status, headers, mut body) = (response.status().as_u16(), response.headers().clone(), Vec::new());
     if let Some(sink) = sink.filter(|_| status == 200) {
         let failed = |cause: String| HttpError::Other { url: url.to_owned(), cause, connected: true };
@@ -343,7 +343,7 @@ async fn exchange(
             }
         }
     } else {
-        read_body(response, url, deadline, most_bytes, &mut body).await?;
+        read_body(response, url, timeout, most_bytes, &mut body).await?;
     }
     Ok(HttpResponse { status, headers, body })
 }
@@ -352,11 +352,11 @@ async fn exchange(
 pub async fn read_body(
     mut response: Response,
     url: &str,
-    deadline: Duration,
+    timeout: Duration,
     most_bytes: usize,
     body: &mut Vec<u8>,
 ) -> Result<(), HttpError> {
-    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, deadline, &error))? {
+    while let Some(chunk) = response.chunk().await.map_err(|error| why_failed(url, timeout, &error))? {
         if body.len() + chunk.len() > most_bytes {
             return Err(HttpError::TooLong { url: url.to_owned(), most_bytes });
         }
@@ -403,10 +403,10 @@ fn client_key(request: &HttpRequest<'_>) -> [u8; 32] {
 }
 
 /// Translates the library's error. It may contain the URL, never a header.
-pub fn why_failed(url: &str, deadline: Duration, error: &reqwest::Error) -> HttpError {
+pub fn why_failed(url: &str, timeout: Duration, error: &reqwest::Error) -> HttpError {
     let url = url.to_owned();
     if error.is_timeout() {
-        return HttpError::Deadline { url, deadline };
+        return HttpError::Timeout { url, timeout };
     }
     let mut next: Option<&(dyn StdError + 'static)> = Some(error);
     while let Some(cause) = next {

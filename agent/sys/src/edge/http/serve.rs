@@ -21,7 +21,7 @@ use crate::edge::task::{Task, spawn};
 /// Pause before a port that is in use is tried again.
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The longest time for a connection that reads a page.
-pub const AT_MOST: Duration = Duration::from_secs(10);
+pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to send its request.
 const ASKS_WITHIN: Duration = Duration::from_secs(5);
 /// The most connections at one time. Others wait in the kernel.
@@ -36,7 +36,7 @@ pub type PendingResponse = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 
 pub type Handler = Arc<dyn Fn(&Request<Incoming>) -> PendingResponse + Send + Sync>;
 
-pub fn now(answer: Response<Body>) -> PendingResponse {
+pub fn respond_now(answer: Response<Body>) -> PendingResponse {
     Box::pin(std::future::ready(answer))
 }
 
@@ -57,7 +57,7 @@ pub struct HttpServer {
 impl HttpServer {
     /// Serves at an address as soon as it is free, and again after every failure. No connection lasts longer
     /// than `at_most`.
-    pub fn start(listen: SocketAddr, handler: Handler, at_most: Duration) -> Self {
+    pub fn start(listen: SocketAddr, handler: Handler, timeout: Duration) -> Self {
         let failure = Arc::new(Mutex::new(None));
         let (at, address) = watch::channel(None);
         let last_failure = Arc::clone(&failure);
@@ -67,7 +67,7 @@ impl HttpServer {
                     Ok(listener) => {
                         *lock(&last_failure) = None;
                         at.send_replace(listener.local_addr().ok());
-                        accept(&listener, &handler, at_most).await
+                        accept(&listener, &handler, timeout).await
                     }
                     Err(error) => error,
                 };
@@ -102,7 +102,7 @@ impl HttpServer {
 }
 
 /// Serves connections until the listener fails.
-async fn accept(listener: &TcpListener, handler: &Handler, at_most: Duration) -> std::io::Error {
+async fn accept(listener: &TcpListener, handler: &Handler, timeout: Duration) -> std::io::Error {
     let room = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         let Ok(place) = Arc::clone(&room).acquire_owned().await else {
@@ -113,7 +113,7 @@ async fn accept(listener: &TcpListener, handler: &Handler, at_most: Duration) ->
                 let handler = Arc::clone(handler);
                 spawn(async move {
                     // A connection that ends early needs no handling.
-                    let _ = tokio::time::timeout(at_most, serve(stream, from, handler)).await;
+                    let _ = tokio::time::timeout(timeout, serve(stream, from, handler)).await;
                     drop(place);
                 });
             }
@@ -145,14 +145,14 @@ mod tests {
     use crate::edge::http::testing::ask;
 
     fn page() -> Handler {
-        Arc::new(|_| now(Response::new("x 1".into())))
+        Arc::new(|_| respond_now(Response::new("x 1".into())))
     }
 
     #[tokio::test]
     async fn whoever_finds_no_room_is_served_when_others_leave() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let task = tokio::spawn(async move { accept(&listener, &page(), AT_MOST).await });
+        let task = tokio::spawn(async move { accept(&listener, &page(), CONNECTION_TIMEOUT).await });
         let mut silent = Vec::new();
         for _ in 0..MAX_CONNECTIONS {
             silent.push(TcpStream::connect(at).await.unwrap());
@@ -182,7 +182,7 @@ mod tests {
     async fn a_taken_port_is_a_failure_that_is_told() {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = taken.local_addr().unwrap();
-        let served = HttpServer::start(at, page(), AT_MOST);
+        let served = HttpServer::start(at, page(), CONNECTION_TIMEOUT);
         while served.failure().is_none() {
             tokio::task::yield_now().await;
         }

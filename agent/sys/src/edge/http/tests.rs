@@ -8,11 +8,11 @@ use crate::edge::http::testing::{Authority, Server, closed_port, reply};
 /// Longer than any of these answers takes on a busy machine.
 const PATIENT: Duration = Duration::from_secs(60);
 
-async fn asked(at: std::net::SocketAddr, ca: &Authority, deadline: Duration) -> HttpError {
+async fn asked(at: std::net::SocketAddr, ca: &Authority, timeout: Duration) -> HttpError {
     let (http, url, pem) = (Http::new(), format!("https://{at}/health"), ca.pem().into_bytes());
     let trust = Trust::Only(pem);
     let ask =
-        HttpRequest { url: &url, trust: &trust, credentials: Credentials::Nothing, deadline, most_bytes: 64 };
+        HttpRequest { url: &url, trust: &trust, credentials: Credentials::Nothing, timeout, most_bytes: 64 };
     match http.get(&ask).await {
         Ok(answer) => panic!("answered {}", answer.status),
         Err(error) => error,
@@ -52,8 +52,8 @@ async fn a_process_that_speaks_something_else_is_told_from_one_that_does_not_run
     ];
     for (what, (at, task), spoke) in speaks {
         // Only the silent server runs into the deadline.
-        let deadline = if what == "says nothing" { Duration::from_millis(200) } else { PATIENT };
-        let error = asked(at, &ca, deadline).await;
+        let timeout = if what == "says nothing" { Duration::from_millis(200) } else { PATIENT };
+        let error = asked(at, &ca, timeout).await;
         assert_eq!(error.shows_life(), spoke, "{what}: {error:?}");
         task.abort();
     }

@@ -20,7 +20,7 @@ pub struct WebRequest<'a> {
     pub secrets: &'a [(&'a str, &'a Secret)],
     pub body: Option<Vec<u8>>,
     /// The timeout of the whole exchange.
-    pub deadline: Duration,
+    pub timeout: Duration,
     /// The longest body that is accepted, in bytes.
     pub most_bytes: usize,
 }
@@ -87,21 +87,21 @@ impl Web {
         if let Some(body) = &call.body {
             request = request.body(body.clone());
         }
-        exchange(request, call.url, call.deadline, call.most_bytes, None).await
+        exchange(request, call.url, call.timeout, call.most_bytes, None).await
     }
 
     /// Like [`Web::call`], for a request that a library has prepared. Its URL must hold no secret.
     pub async fn send(
         &self,
         request: http::Request<bytes::Bytes>,
-        deadline: Duration,
+        timeout: Duration,
         most_bytes: usize,
     ) -> Result<HttpResponse, HttpError> {
         let (head, body) = request.into_parts();
         let url = head.uri.to_string();
 
         let request = self.client_for(&url)?.request(head.method, &url).headers(head.headers).body(body);
-        exchange(request, &url, deadline, most_bytes, None).await
+        exchange(request, &url, timeout, most_bytes, None).await
     }
 
     fn client_for(&self, url: &str) -> Result<&Client, HttpError> {
@@ -114,12 +114,12 @@ impl Web {
 }
 
 /// Begins a GET that follows no redirect and uses no proxy.
-pub async fn get_direct(url: &str, deadline: Duration) -> reqwest::Result<reqwest::Response> {
+pub async fn get_direct(url: &str, timeout: Duration) -> reqwest::Result<reqwest::Response> {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
         return Ok(crate::edge::seam::download(&*seam, url));
     }
-    let client = plain_builder().no_proxy().redirect(redirect::Policy::none()).timeout(deadline).build()?;
+    let client = plain_builder().no_proxy().redirect(redirect::Policy::none()).timeout(timeout).build()?;
     client.get(url).send().await
 }
 
@@ -171,7 +171,7 @@ mod tests {
             headers: &[("x-plain", "1")],
             secrets,
             body: None,
-            deadline: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
             most_bytes: 100,
         }
     }
@@ -250,7 +250,7 @@ mod tests {
                 ("HTTP_PROXY", by.clone()),
                 ("NO_PROXY", spared.to_owned()),
             ];
-            let bounds = Bounds { deadline: Duration::from_secs(60), most_bytes: 1 << 20 };
+            let bounds = Bounds { timeout: Duration::from_secs(60), most_bytes: 1 << 20 };
             let said = bounded(program.to_str().unwrap(), &args, &environment, bounds).await.unwrap();
             let answers: Vec<&str> = said
                 .lines()

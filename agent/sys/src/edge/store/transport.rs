@@ -163,7 +163,7 @@ impl HttpService for Transport {
 fn classify(error: &HttpError) -> HttpErrorKind {
     match error {
         HttpError::Refused { .. } | HttpError::Other { connected: false, .. } => HttpErrorKind::Connect,
-        HttpError::Deadline { .. } => HttpErrorKind::Timeout,
+        HttpError::Timeout { .. } => HttpErrorKind::Timeout,
         HttpError::Other { connected: true, .. } => HttpErrorKind::Interrupted,
         HttpError::Tls { .. } | HttpError::Prepare { .. } | HttpError::TooLong { .. } => {
             HttpErrorKind::Unknown

@@ -158,14 +158,14 @@ pub trait Init: Send + Sync {
     /// Starts the service without waiting for it.
     async fn start(&self, service: &str) -> Result<(), InitError>;
     /// Stops the service and waits until its main process is gone. Pods keep running.
-    async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError>;
+    async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError>;
     /// Like [`Init::stop`], but in a shutdown it does not wait for the services that would stop first.
-    async fn stop_out_of_turn(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        self.stop(service, within).await
+    async fn stop_out_of_turn(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        self.stop(service, timeout).await
     }
     /// Like [`Init::stop`], but kills a main process that does not end at once, where the init system can.
-    async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        self.stop(service, within).await
+    async fn abort(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        self.stop(service, timeout).await
     }
     /// Clears the state `failed`, where the init system has one.
     async fn forget_failure(&self, _service: &str) {}
@@ -200,9 +200,9 @@ pub fn detect() -> Known<Arc<dyn Init>> {
 pub struct Systemd;
 
 impl Systemd {
-    async fn order(&self, doing: &'static str, args: &[&str], within: Duration) -> Result<(), InitError> {
+    async fn order(&self, doing: &'static str, args: &[&str], timeout: Duration) -> Result<(), InitError> {
         let service = args.last().copied().unwrap_or("systemd").to_owned();
-        let result = exec::run("systemctl", args, within).await;
+        let result = exec::run("systemctl", args, timeout).await;
         result.map(drop).map_err(|source| InitError { doing, service, source })
     }
 }
@@ -251,16 +251,16 @@ impl Init for Systemd {
         self.order("start", &["start", "--no-block", &unit(service)], COMMAND_TIMEOUT).await
     }
 
-    async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        self.order("stop", &["stop", &unit(service)], within).await
+    async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        self.order("stop", &["stop", &unit(service)], timeout).await
     }
 
-    async fn stop_out_of_turn(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        self.order("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], within).await
+    async fn stop_out_of_turn(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        self.order("stop", &["stop", "--job-mode=ignore-dependencies", &unit(service)], timeout).await
     }
 
-    async fn abort(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        let (mut stop, unit) = (self.stop(service, within), unit(service));
+    async fn abort(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        let (mut stop, unit) = (self.stop(service, timeout), unit(service));
         if let Ok(stopped) = tokio::time::timeout(ABORT_GRACE, &mut stop).await {
             return stopped;
         }

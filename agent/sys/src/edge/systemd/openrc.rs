@@ -49,10 +49,10 @@ impl OpenRc {
         doing: &'static str,
         program: &str,
         args: &[&str],
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), InitError> {
         let service = args.iter().find(|arg| arg.starts_with("k3s")).copied().unwrap_or(program).to_owned();
-        let result = exec::run(program, args, within).await;
+        let result = exec::run(program, args, timeout).await;
         result.map(drop).map_err(|source| InitError { doing, service, source })
     }
 
@@ -122,8 +122,8 @@ impl Init for OpenRc {
         self.order("start", &self.service, &["--nodeps", service, "start"], COMMAND_TIMEOUT).await
     }
 
-    async fn stop(&self, service: &str, within: Duration) -> Result<(), InitError> {
-        self.order("stop", &self.service, &["--nodeps", service, "stop"], within).await
+    async fn stop(&self, service: &str, timeout: Duration) -> Result<(), InitError> {
+        self.order("stop", &self.service, &["--nodeps", service, "stop"], timeout).await
     }
 
     async fn reread(&self, service: &str) -> Result<(), InitError> {

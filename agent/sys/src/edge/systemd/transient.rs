@@ -13,7 +13,7 @@ const DIRECTORY: &str = "/run/muster";
 const REDIRECT: &str = r#"exec "$@" >"$0/stdout" 2>"$0/stderr""#;
 
 /// Requires exit code zero, and returns the standard output. A property is a line of a unit.
-pub async fn run(properties: &[&str], line: &[&str], deadline: Duration) -> Result<String, ExecError> {
+pub async fn run(properties: &[&str], line: &[&str], timeout: Duration) -> Result<String, ExecError> {
     let unstarted = |source| ExecError::Start { command: line.join(" "), source };
     fs::create_directory(Path::new(DIRECTORY), 0o755).map_err(std::io::Error::other).map_err(unstarted)?;
     let scratch = tempfile::tempdir_in(DIRECTORY).map_err(unstarted)?;
@@ -27,7 +27,7 @@ pub async fn run(properties: &[&str], line: &[&str], deadline: Duration) -> Resu
     }
     arguments.extend(["--", "/bin/sh", "-c", REDIRECT, &directory]);
     arguments.extend(line);
-    let ended = exec::output("systemd-run", &arguments, deadline).await?;
+    let ended = exec::output("systemd-run", &arguments, timeout).await?;
 
     let read = |name: &str| {
         let bytes = fs::known_bytes(&scratch.path().join(name)).assume_absent("the exit code decides")?;

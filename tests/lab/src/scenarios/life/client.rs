@@ -108,7 +108,7 @@ impl Client {
                 url: &url,
                 trust: &self.trust,
                 credentials,
-                deadline: API_TIMEOUT,
+                timeout: API_TIMEOUT,
                 most_bytes: 256 << 20,
             };
             Ok(match object {

@@ -58,7 +58,7 @@ fn prepare(operation: Operation) -> Observed {
         }
         Operation::LeaveAtOnce => {
             heal.requests.leave = Some(LeaveRequest::new("workshop"));
-            heal.restart.wellness.unwell = Some(Unwell { cause: "no DNS".into(), lasts: true });
+            heal.restart.health.unhealthy = Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
         }
         Operation::Recover => {
             heal.requests.recover = Some(RecoverRequest {
@@ -131,8 +131,9 @@ fn add_hazard(seen: &mut Observed, operation: Operation, hazard: Hazard) {
             seen.members = seen.k3s.members.clone();
         }
         Hazard::SettingsUntried | Hazard::K3sOnTrial => heal_of(seen).restart.settings.tried = Some(now),
-        Hazard::Unwell => {
-            claim_of(seen, 5).restart.unwell = Some(Unwell { cause: "no DNS".into(), lasts: false })
+        Hazard::Unhealthy => {
+            claim_of(seen, 5).restart.unhealthy =
+                Some(Unhealthy { cause: "no DNS".into(), is_persistent: false })
         }
         Hazard::Budget => {
             let heal = heal_of(seen);

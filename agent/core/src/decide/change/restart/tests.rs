@@ -88,13 +88,14 @@ fn recovery_of(seen: &Observed, survivor: u8) -> crate::types::Recovery {
 
 #[test]
 fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
-    use crate::decide::release::{Aim, OwnRelease, choose};
+    use crate::decide::release::{BinaryGoal, OwnRelease, choose};
     let (old, new) = ("v1.36.4+k3s1", "v1.37.1+k3s1");
     let mut seen = in_its_turn();
     for number in [2, 3] {
         let server = peer(&mut seen, number);
         server.k3s_version = Some(new.to_owned());
-        server.restart.unwell = Some(crate::gossip::Unwell { cause: "just started".into(), lasts: false });
+        server.restart.unhealthy =
+            Some(crate::gossip::Unhealthy { cause: "just started".into(), is_persistent: false });
     }
     let installed = Some(old);
     let here = OwnRelease {
@@ -110,7 +111,7 @@ fn a_new_server_takes_the_release_of_servers_that_are_still_on_trial() {
     let cluster = seen.record.certificate.as_ref().unwrap().cluster_id.clone();
     for (role, takes_it) in [(Role::Server, true), (Role::Agent, false)] {
         record(&mut seen).data = Data::Joining { role, cluster: cluster.clone() };
-        assert_eq!(choose(&here, &seen.record, &seen.peers) == Aim::Have(new.to_owned()), takes_it);
+        assert_eq!(choose(&here, &seen.record, &seen.peers) == BinaryGoal::Have(new.to_owned()), takes_it);
     }
 }
 

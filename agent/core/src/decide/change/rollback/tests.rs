@@ -4,7 +4,7 @@ use super::*;
 use crate::decide::change::trial_limits::READY_WITHIN;
 use crate::decide::testing::upgrade::*;
 use crate::decide::testing::{decide, heal_of, record, rule, settings, view};
-use crate::gossip::Unwell;
+use crate::gossip::Unhealthy;
 use crate::types::Known;
 
 #[test]
@@ -30,8 +30,8 @@ fn a_server_that_does_not_get_ready_gives_the_release_up() {
     let mut refused = seen.clone();
     refused
         .k3s
-        .trouble
-        .push(crate::k3s::Trouble::Logged(crate::types::Rule::K3sComponentArgument, "unknown flag".into()));
+        .faults
+        .push(crate::k3s::K3sFault::Logged(crate::types::Rule::K3sComponentArgument, "unknown flag".into()));
     refused.now = began + Duration::from_secs(30);
     assert!(decide(&refused, &ours).commit.unwrap().halted.unwrap().cause.contains("unknown flag"));
     seen.now = began + Duration::from_secs(299);
@@ -54,7 +54,7 @@ fn a_server_that_is_ready_and_not_well_goes_back_without_a_turn() {
     let mut seen = all_ready(&ours);
     record(&mut seen).ran = Some(OLD.into());
     heal_of(&mut seen).restart.release = release(NEW, None);
-    heal_of(&mut seen).restart.wellness.unwell = Some(no_dns());
+    heal_of(&mut seen).restart.health.unhealthy = Some(no_dns());
     assert!(is_tried(&seen, &seen.heal.restart));
     assert!(decide(&seen, &ours).commit.is_none_or(|record| record.ran.as_deref() == Some(OLD)));
 
@@ -72,9 +72,9 @@ fn a_server_that_is_not_well_is_reported_on_the_others() {
     let ours = settings(&[]);
     let mut seen = all_ready(&ours);
     let reports = |seen: &Observed| decide(seen, &ours).why.iter().any(|why| why.rule == Rule::MachineUnwell);
-    other(&mut seen).restart.unwell = Some(Unwell { lasts: false, ..no_dns() });
+    other(&mut seen).restart.unhealthy = Some(Unhealthy { is_persistent: false, ..no_dns() });
     assert!(!reports(&seen));
-    other(&mut seen).restart.unwell = Some(no_dns());
+    other(&mut seen).restart.unhealthy = Some(no_dns());
     assert!(reports(&seen));
 }
 
@@ -83,7 +83,7 @@ fn a_release_is_not_blamed_while_changed_settings_may_be_the_cause() {
     let mut seen = all_ready(&settings(&[]));
     (record(&mut seen).served, record(&mut seen).ran) = (true, Some(OLD.into()));
     let mut restart = RestartSeen { release: release(NEW, None), ..RestartSeen::default() };
-    restart.wellness.unwell = Some(no_dns());
+    restart.health.unhealthy = Some(no_dns());
     assert!(is_tried(&seen, &restart));
     restart.settings.tried = Some(seen.now);
     assert!(!is_tried(&seen, &restart));

@@ -48,7 +48,10 @@ fn one_machine_restores_without_a_store_also_after_a_reboot_and_publishes_no_fou
 
     let claim = build_claim(&seen, &ours, &plan, &seen.record, OwnFacts::default());
     assert!(
-        claim.door.alone && claim.annulment.is_none() && claim.proposal.is_none() && claim.restores.is_none()
+        claim.permission.alone
+            && claim.annulment.is_none()
+            && claim.proposal.is_none()
+            && claim.restores.is_none()
     );
 }
 

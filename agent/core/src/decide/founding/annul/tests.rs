@@ -236,9 +236,9 @@ fn a_machine_that_was_imaged_anew_in_its_place_stands_for_its_old_self() {
 fn a_live_founder_objects_even_if_its_claim_is_from_before_its_choice() {
     let ours = settings(&[]);
     let (mut seen, _) = waiting(&ours);
-    assert!(stands(&seen).is_nobody());
+    assert!(list_objectors(&seen).is_nobody());
     hears(&mut seen, claim(2, &ours), &ours);
-    assert_eq!(stands(&seen).live.len(), 1);
+    assert_eq!(list_objectors(&seen).live.len(), 1);
 }
 
 /// No command replaces a single-machine cluster with an empty one, and the cluster keeps serving.

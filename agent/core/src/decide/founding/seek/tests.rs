@@ -58,7 +58,7 @@ fn machines_with_an_old_token_found_nothing_until_an_operator_says_so() {
     seen.permission.opened = None;
 
     let mut told = claim(2, &ours);
-    told.door.opened = true;
+    told.permission.opened = true;
     hears(&mut seen, told.clone(), &ours);
     assert!(decide(&seen, &ours).commit.is_some());
     assert!(
@@ -86,7 +86,7 @@ fn a_closed_door_hinders_no_cluster_that_exists() {
 fn a_machine_that_stays_out_is_no_voter_and_one_that_began_is() {
     let (mut seen, ours) = group("2026-12-18");
     let mut late = claim(3, &ours);
-    late.door.closed = true;
+    late.permission.closed = true;
     hears(&mut seen, late, &ours);
     record(&mut seen).heard.clear();
     let heard = decide(&seen, &ours).commit.unwrap().heard;
@@ -303,12 +303,15 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
 #[test]
 fn each_ballot_of_a_restore_gets_more_time() {
     let (mut seen, ours) = group("2026-12-18");
-    let mut find_patience = |counter, backup: Option<&str>| {
+    let mut find_required_servers = |counter, backup: Option<&str>| {
         record(&mut seen).register.promised = Some(ballot(counter, 2));
         record(&mut seen).restores = backup.map(str::to_owned);
-        terms(&seen, &ours).patience.as_secs()
+        terms(&seen, &ours).nominee_timeout.as_secs()
     };
 
-    assert_eq!(find_patience(3, None), 240);
-    assert_eq!([1, 3, u64::MAX].map(|counter| find_patience(counter, Some("large"))), [240, 720, 7_200]);
+    assert_eq!(find_required_servers(3, None), 240);
+    assert_eq!(
+        [1, 3, u64::MAX].map(|counter| find_required_servers(counter, Some("large"))),
+        [240, 720, 7_200]
+    );
 }

@@ -80,7 +80,7 @@ fn situation() -> Situation {
             settled_for: Duration::from_secs(5),
             settle: Duration::from_secs(5),
             nominee_watched_for: Duration::ZERO,
-            patience: Duration::from_secs(60),
+            nominee_timeout: Duration::from_secs(60),
             may_retry: true,
             permission: Permission::Open,
             is_unbounded: false,

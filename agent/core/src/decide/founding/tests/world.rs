@@ -464,7 +464,7 @@ impl<'a> World<'a> {
             settled_for: Duration::from_secs(settled),
             settle: Duration::from_secs(SETTLE),
             nominee_watched_for: Duration::from_secs(watched),
-            patience: Duration::from_secs(PATIENCE),
+            nominee_timeout: Duration::from_secs(PATIENCE),
             may_retry,
             permission: Permission::Open,
             is_unbounded: false,

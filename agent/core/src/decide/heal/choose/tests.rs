@@ -3,7 +3,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use super::*;
-use crate::decide::heal::{Evidence, HealSeen, Held, OwnServer, Reach, Seat};
+use crate::decide::heal::{Evidence, HealSeen, Held, Membership, OwnServer, Reach};
 use crate::decide::tests::{alone, pause, record, settings, view};
 use crate::founding::testing::{certificate, id};
 use crate::gossip::{Claim, Fitness, Peer, Role, WantedRole};
@@ -189,7 +189,7 @@ fn a_pause_holds_every_change_of_the_servers_and_frees_a_drained_machine() {
     for (world, rule) in
         [(&mut dead, "server-silent"), (&mut vacant, "servers-missing"), (&mut surplus, "servers-surplus")]
     {
-        world.seen.since.uneven = Some(Instant::ZERO);
+        world.seen.since.wrong_count = Some(Instant::ZERO);
         assert!(world.at(300).remedy.is_some());
         world.seen.pause = pause();
         assert_eq!(world.advice_after(300), waits(rule));
@@ -442,11 +442,11 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     let mut hangs = world(3, 1);
     hangs.dies(3);
     hangs.node(3).deleting = true;
-    hangs.seen.since.going.insert("uid3".into(), Instant::from_secs(250));
+    hangs.seen.since.deleting.insert("uid3".into(), Instant::from_secs(250));
     assert_eq!(hangs.advice_after(309), waits("removing"));
     assert_eq!(hangs.advice_after(310), acts("member-without-node", 3));
     assert!(matches!(hangs.at(310).remedy, Some((_, Remedy::RemoveMember { .. }))));
-    hangs.seen.since.going.insert("uid3".into(), Instant::ZERO);
+    hangs.seen.since.deleting.insert("uid3".into(), Instant::ZERO);
     assert_eq!(hangs.advice_after(299), waits("server-silent"), "it is not dead for long enough");
     // The only voter stays until there is another one, or the wait for its Node's deletion would never end.
     let mut last = world(1, 1);
@@ -457,7 +457,7 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
     for n in [2, 3] {
         alone.dies(n);
         alone.node(n).deleting = true;
-        alone.seen.since.going.insert(format!("uid{n}"), Instant::ZERO);
+        alone.seen.since.deleting.insert(format!("uid{n}"), Instant::ZERO);
     }
     assert_eq!(alone.advice_after(10_000), waits("removal-refused"));
 }
@@ -466,8 +466,8 @@ fn a_dead_member_whose_node_does_not_go_is_removed_by_etcd_itself() {
 fn with_hanging_deletion(servers: u8) -> World {
     let mut world = world(servers, 1);
     world.node(2).deleting = true;
-    world.seen.since.going.insert("uid2".into(), Instant::from_secs(250));
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.deleting.insert("uid2".into(), Instant::from_secs(250));
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     world
 }
 
@@ -573,7 +573,7 @@ fn who_is_to_come_needs_every_dead_member_out() {
 #[test]
 fn a_vacancy_goes_to_the_fittest_live_spare() {
     let mut world = world(2, 3);
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(1), waits("servers-missing"), "a moment may be a list that is late");
     assert_eq!(world.advice_after(10), acts("spare-promoted", 3), "equals: the lowest identity");
     world.peers.get_mut(&id(5)).unwrap().claim_mut().fitness = Fitness { class: 3 };
@@ -593,7 +593,7 @@ fn a_vacancy_goes_to_the_fittest_live_spare() {
 #[test]
 fn a_spare_with_local_volumes_is_promoted_only_if_its_zone_has_no_other() {
     let mut world = world(2, 2);
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     world.peers.get_mut(&id(3)).unwrap().claim_mut().fitness = Fitness { class: 3 };
     world.with_local_volumes = vec![3];
     assert_eq!(world.advice_after(10), acts("spare-promoted", 4));
@@ -611,7 +611,7 @@ fn servers_are_spread_over_zones() {
     // The healer is in zone a, like every machine that is not listed here.
     let zoned = |servers: u8, agents: u8, elsewhere: &[(u8, &str)]| {
         let mut world = world(servers, agents);
-        world.seen.since.uneven = Some(Instant::ZERO);
+        world.seen.since.wrong_count = Some(Instant::ZERO);
         for peer in world.peers.values_mut() {
             peer.claim_mut().zone = "a".into();
         }
@@ -634,7 +634,7 @@ fn servers_are_spread_over_zones() {
 #[test]
 fn of_too_many_servers_one_without_a_node_goes_first() {
     let mut world = world(4, 0);
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(30), acts("surplus-demoted", 4));
     world.nodes().retain(|node| node.name != name(2));
     assert_eq!(world.advice_after(29), waits("servers-surplus"));
@@ -649,15 +649,15 @@ fn of_too_many_servers_one_without_a_node_goes_first() {
 fn one_change_at_a_time() {
     // A machine is joining.
     let mut one = world(2, 2);
-    one.seen.since.uneven = Some(Instant::ZERO);
+    one.seen.since.wrong_count = Some(Instant::ZERO);
     let mut joining = claim(9, Role::Server);
     (joining.voter, joining.phase) = (Some(false), Phase::Joining);
     one.hears(joining.clone(), true);
     assert_eq!(one.advice_after(100), waits("server-joining"));
     // It keeps its place only for a limited time, and not while it is parked.
-    one.seen.since.on_way.insert(name(9), Instant::ZERO);
+    one.seen.since.joining.insert(name(9), Instant::ZERO);
     assert_eq!(one.advice_after(200), acts("spare-promoted", 3));
-    one.seen.since.on_way.clear();
+    one.seen.since.joining.clear();
     // If it goes silent, it has as long to return as a member.
     one.hears(joining.clone(), false);
     one.seen.since.silent.insert(id(9), Instant::from_secs(100));
@@ -712,7 +712,7 @@ fn a_dead_server_is_removed_for_a_spare_that_was_ordered_before_its_verdict() {
     let mut world = world(3, 1);
     world.nodes().push(NodeSeen { order: Some(Order::Server), ..node(4, false) });
     world.hears(Claim { phase: Phase::Joining, voter: None, ..claim(4, Role::Server) }, true);
-    world.seen.since.on_way.insert(name(4), Instant::from_secs(290));
+    world.seen.since.joining.insert(name(4), Instant::from_secs(290));
     world.dies(3);
 
     assert_eq!(world.advice_after(299), waits("promoting"));
@@ -727,7 +727,7 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
         (node.order, node.cordoned, node.ready) =
             (Some(Order::Server), true, Known::Yes(NodeReady::NotReady));
         world.nodes().push(node);
-        world.seen.since.on_way.insert(name(3), Instant::ZERO);
+        world.seen.since.joining.insert(name(3), Instant::ZERO);
         world.members.push(MemberSeen {
             node: name(3),
             learner: !votes,
@@ -748,7 +748,7 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
     assert_eq!(learns.advice_after(200), waits("promoting"));
     // It died as a learner, or between its vote and its Node's readiness, and the grace period has passed.
     for mut dead in [ordered(true), ordered(false)] {
-        dead.seen.since.on_way.insert(name(3), Instant::from_secs(250));
+        dead.seen.since.joining.insert(name(3), Instant::from_secs(250));
         dead.dies(3);
         assert_eq!(dead.advice_after(299), waits("promoting"));
         assert_eq!(dead.advice_after(300), acts("spare-failed", 3));
@@ -761,11 +761,11 @@ fn an_order_that_cannot_be_carried_out_keeps_no_other_change_waiting() {
 #[test]
 fn an_order_is_followed_to_its_end() {
     let mut world = world(2, 2);
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     let mut ordered = node(3, false);
     (ordered.order, ordered.cordoned) = (Some(Order::Server), true);
     world.nodes().push(ordered);
-    world.seen.since.on_way.insert(name(3), Instant::ZERO);
+    world.seen.since.joining.insert(name(3), Instant::ZERO);
     assert_eq!(world.advice_after(199), waits("promoting"));
     assert_eq!(world.advice_after(200), acts("spare-failed", 3));
     world.members.push(MemberSeen {
@@ -817,7 +817,7 @@ fn a_name_is_uncordoned_although_its_earlier_owner_has_left() {
 #[test]
 fn a_surplus_is_demoted_when_all_are_well_for_a_while() {
     let mut world = world(4, 0);
-    world.seen.since.uneven = Some(Instant::ZERO);
+    world.seen.since.wrong_count = Some(Instant::ZERO);
     assert_eq!(world.advice_after(29), waits("servers-surplus"));
     assert_eq!(world.advice_after(30), acts("surplus-demoted", 4), "equals: the highest identity");
     world.peers.get_mut(&id(2)).unwrap().claim_mut().fitness = Fitness { class: 1 };
@@ -869,7 +869,7 @@ fn evidence_names_every_witness() {
         gossip: Some(false),
         reach: Some(Reach::Silent),
         node: Known::Yes(NodeReady::NotReady),
-        etcd: Some(Seat::Voter),
+        etcd: Some(Membership::Voter),
         terminated: Some("aws".into()),
         replaced: None,
     };

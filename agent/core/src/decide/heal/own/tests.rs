@@ -109,14 +109,14 @@ fn who_waits_for_its_name_asks_for_it_whatever_else_there_is_to_say() {
         (claim.asks(), claim.why.to_string(), plan.why[0].rule.to_string())
     };
     assert_eq!(reason(&seen).0, None);
-    let harmless = crate::k3s::Trouble::Logged(Rule::K3sSlowDisk, String::new());
-    let held = crate::k3s::Trouble::Logged(Rule::K3sNodePassword, "node password rejected".into());
-    for trouble in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
-        seen.k3s.trouble = trouble;
+    let harmless = crate::k3s::K3sFault::Logged(Rule::K3sSlowDisk, String::new());
+    let held = crate::k3s::K3sFault::Logged(Rule::K3sNodePassword, "node password rejected".into());
+    for faults in [vec![held.clone()], vec![harmless.clone(), held.clone()], vec![held, harmless]] {
+        seen.k3s.faults = faults;
         let (asks, old, shown) = reason(&seen);
         // An agent of version 0.1.0 reads only the second value.
         assert_eq!((asks, old.as_str()), (Some(Ask::Name), "name-held"));
-        assert_eq!(shown, seen.k3s.trouble[0].rule(), "people see the same as before");
+        assert_eq!(shown, seen.k3s.faults[0].rule(), "people see the same as before");
     }
 }
 
@@ -250,9 +250,9 @@ fn a_server_that_leaves_and_whose_node_does_not_go_has_its_member_removed_by_etc
             .any(|act| matches!(act, Act::Heal { remedy: Remedy::Leave { stuck: true, .. }, .. }))
     };
     seen.now += heal::REMOVAL_TIMEOUT;
-    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now)].into();
+    heal_of(&mut seen).since.deleting = [("u".to_owned(), seen.now)].into();
     assert!(!stuck(&seen));
-    heal_of(&mut seen).since.going = [("u".to_owned(), seen.now - heal::REMOVAL_TIMEOUT)].into();
+    heal_of(&mut seen).since.deleting = [("u".to_owned(), seen.now - heal::REMOVAL_TIMEOUT)].into();
     assert!(stuck(&seen));
 }
 
@@ -262,7 +262,7 @@ fn a_member_that_was_just_added_keeps_its_data_whatever_k3s_says_meanwhile() {
     let (mut seen, certificate) = stopped_server(&ours);
     std::sync::Arc::make_mut(&mut seen.record).data =
         Data::Joining { role: Role::Server, cluster: certificate.cluster_id.clone() };
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sNotAMember, "not a member".into())];
     // The list was fetched just before the member was added.
     seen.members = Known::Yes(vec![listed(2, 2), listed(3, 3)]);
     let second = Duration::from_secs(1);
@@ -356,7 +356,7 @@ fn a_member_that_does_not_vote_asks_whether_it_is_one() {
 fn a_machine_whose_address_changed_joins_anew() {
     let ours = settings(&[]);
     let (mut seen, _) = stopped_server(&ours);
-    seen.k3s.trouble = vec![crate::k3s::Trouble::Logged(Rule::K3sNotAMember, "not a member".into())];
+    seen.k3s.faults = vec![crate::k3s::K3sFault::Logged(Rule::K3sNotAMember, "not a member".into())];
     seen.members = Known::Yes(vec![listed(1, 99), listed(2, 2), listed(3, 3)]);
     // A copied disk looks the same, so the old address is probed first.
     let plan = decide(&seen, &ours);
@@ -560,7 +560,8 @@ fn an_agent_that_leaves_moves_its_pods_away_first() {
     ] {
         seen.k3s.ready = ready;
         seen.now = Instant::from_secs(500);
-        heal_of(&mut seen).since.unheard = asked.map(|asked| seen.now - Duration::from_secs(asked));
+        heal_of(&mut seen).since.own_node_unreadable =
+            asked.map(|asked| seen.now - Duration::from_secs(asked));
         let plan = decide(&seen, &ours);
         assert_eq!(discards(&plan), goes, "{asked:?}");
         if !goes {
@@ -582,7 +583,7 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
     let mut watch = crate::decide::Since::default();
     // Inputs: seconds, Nodes, Ready. Expected: whether there are verdicts, since when there are too few
     // voters, and since when the own Node is unreadable.
-    for (now, nodes, ready, judged, uneven, unheard) in [
+    for (now, nodes, ready, judged, wrong_count, unheard) in [
         (1, &nodes, Known::Yes(true), true, Some(at(1)), None),
         (2, &unread, no_answer(), false, Some(at(1)), Some(at(2))),
         (3, &nodes, no_answer(), true, Some(at(1)), Some(at(2))),
@@ -594,14 +595,14 @@ fn ages_begin_with_what_is_seen_and_an_unread_list_keeps_them() {
             HealSeen { nodes: nodes.clone(), requests: seen.heal.requests.clone(), ..HealSeen::default() };
         watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
         assert_eq!(heal.judged.is_some(), judged, "{now}");
-        assert_eq!((heal.since.uneven, heal.since.unheard), (uneven, unheard), "{now}");
+        assert_eq!((heal.since.wrong_count, heal.since.own_node_unreadable), (wrong_count, unheard), "{now}");
         assert_eq!(heal.since.verdicts["node2"].1, at(1), "{now}");
     }
     // No leave was requested.
     let mut heal = HealSeen::default();
     seen.now = at(6);
     watch.update(&seen, &mut heal, 3, Duration::from_secs(60));
-    assert_eq!(heal.since.unheard, None);
+    assert_eq!(heal.since.own_node_unreadable, None);
 }
 
 #[test]

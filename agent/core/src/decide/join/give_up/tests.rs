@@ -19,8 +19,8 @@ fn trying(ours: &Settings) -> Observed {
     record(&mut seen).data = Data::Joining { role: Role::Server, cluster: born.cluster_id.clone() };
     seen.k3s.server_unit = Known::Yes(UnitSeen::Starting);
     seen.k3s.configuration = Known::Yes(());
-    seen.k3s.trouble =
-        vec![crate::k3s::Trouble::Logged(Rule::K3sPortTaken, "another program holds a port".into())];
+    seen.k3s.faults =
+        vec![crate::k3s::K3sFault::Logged(Rule::K3sPortTaken, "another program holds a port".into())];
     seen.watch.trying_for = ours.healing.patience + PATIENCE_MARGIN;
     seen.members = Known::Yes(vec![listed("node2", false, 2), listed("node3", false, 3)]);
     heal_of(&mut seen).own.wal = Known::Absent;

@@ -7,7 +7,7 @@ use crate::types::{CaHash, Rule, Unread, Why, plain};
 
 /// A fault that blocks k3s.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Trouble {
+pub enum K3sFault {
     /// A line of k3s's journal, and the rule that recognised it.
     Logged(Rule, String),
     /// The gate's verdict on the last start.
@@ -20,7 +20,7 @@ pub enum Trouble {
     NoNetworkPlugin,
 }
 
-impl Trouble {
+impl K3sFault {
     pub fn rule(&self) -> Rule {
         match self {
             // Both mean that the cluster knows another machine of this name.

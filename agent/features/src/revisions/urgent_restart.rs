@@ -11,32 +11,33 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Hazard, Instant};
 
 /// A healthy server is not ready for a moment when etcd's leader restarts.
-const SICK_AFTER: Duration = Duration::from_secs(10);
+const BROKEN_AFTER: Duration = Duration::from_secs(10);
 
 /// Whether k3s does not work here. With a full etcd it may still be Ready.
-pub fn is_sick(seen: View<'_>) -> bool {
-    let is_unwell = seen.restart.wellness.unwell.as_ref().is_some_and(|unwell| unwell.lasts);
+pub fn is_broken(seen: View<'_>) -> bool {
+    let is_unhealthy =
+        seen.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
     seen.condition.is_etcd_full
-        || is_unwell
-        || !seen.record.role().is_some_and(|role| seen.kernel.is_ready(role))
+        || is_unhealthy
+        || !seen.record.role().is_some_and(|role| seen.core.is_ready(role))
 }
 
 #[derive(Debug, Default)]
-pub struct Cure {
-    sick_since: Option<Instant>,
+pub struct UrgentRestart {
+    broken_since: Option<Instant>,
 }
 
-impl Cure {
+impl UrgentRestart {
     /// Whether k3s restarts now, without a turn.
     pub fn is_due(&mut self, seen: View<'_>) -> bool {
-        if !is_sick(seen) {
-            self.sick_since = None;
+        if !is_broken(seen) {
+            self.broken_since = None;
             return false;
         }
 
-        let lasts = seen.age(*self.sick_since.get_or_insert(seen.now)) >= SICK_AFTER;
+        let lasts = seen.age(*self.broken_since.get_or_insert(seen.now)) >= BROKEN_AFTER;
         let risks_data =
-            [Hazard::Split, Hazard::KeysDiffer].iter().any(|one| seen.kernel.hazard(*one).yes().is_some());
+            [Hazard::Split, Hazard::KeysDiffer].iter().any(|one| seen.core.hazard(*one).yes().is_some());
         lasts && !risks_data && !waits_for_earlier_server(seen)
     }
 }
@@ -47,14 +48,14 @@ fn waits_for_earlier_server(seen: View<'_>) -> bool {
         return false;
     }
 
-    let is_sick = |claim: &Claim| {
+    let is_broken = |claim: &Claim| {
         seen.condition.is_etcd_full
             || !claim.serves()
             || claim.ready != Some(true)
-            || claim.restart.unwell.is_some()
+            || claim.restart.unhealthy.is_some()
     };
     let must_restart = |claim: &Claim| {
         of(claim).is_some_and(|its| matches!(its.progress, Progress::Receiving | Progress::Waiting))
     };
-    seen.other_servers().any(|claim| claim.name < seen.node.name && is_sick(claim) && must_restart(claim))
+    seen.other_servers().any(|claim| claim.name < seen.node.name && is_broken(claim) && must_restart(claim))
 }

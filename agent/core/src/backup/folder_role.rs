@@ -2,14 +2,14 @@
 //!
 //! The invariant: the heartbeat names the folder's owner. A restored cluster follows that owner only if its restorer
 //! has sealed a marker there, and no cluster follows an owner that still writes. The exception is an earlier cluster
-//! that counts by [`Descent::compare`], or the recovered half of a split: it takes the folder at once.
+//! that counts by [`LineagePosition::compare`], or the recovered half of a split: it takes the folder at once.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
-use crate::founding::{Certificate, Descent, Precedence};
+use crate::founding::{Certificate, LineagePosition, Precedence};
 use crate::types::ClusterId;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum FolderRole {
     /// It writes the heartbeat, and stores backups.
     Owner,
     /// An unrelated cluster. It stores backups, because they cannot pass for the owner's.
@@ -36,18 +36,20 @@ impl FolderSeen {
     }
 
     /// `recovery` is the number of this cluster's last recovery.
-    pub fn find_standing(&self, own: &Certificate, recovery: u64) -> Standing {
-        let Some((last, other)) = self.heartbeat.as_ref().zip(self.roster()) else { return Standing::Owner };
+    pub fn find_role(&self, own: &Certificate, recovery: u64) -> FolderRole {
+        let Some((last, other)) = self.heartbeat.as_ref().zip(self.roster()) else {
+            return FolderRole::Owner;
+        };
         let precedence = self.compare(own, recovery, other);
         let owner = other.cluster.clone();
 
         if owner == own.cluster_id {
             // The servers' disks may have gone back to a time before the recovery.
             let yields = precedence == Precedence::Theirs && last.age < HEARTBEAT_SILENCE;
-            return if yields { Standing::Copy { owner } } else { Standing::Owner };
+            return if yields { FolderRole::Copy { owner } } else { FolderRole::Owner };
         }
         if precedence == Precedence::Ours && own.era < other.era {
-            return Standing::Owner;
+            return FolderRole::Owner;
         }
 
         let lineage = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
@@ -66,11 +68,11 @@ impl FolderSeen {
         };
 
         if may_follow && last.age >= HEARTBEAT_SILENCE {
-            Standing::Owner
+            FolderRole::Owner
         } else if is_forked {
-            Standing::Copy { owner }
+            FolderRole::Copy { owner }
         } else {
-            Standing::Guest { owner }
+            FolderRole::Guest { owner }
         }
     }
 
@@ -83,7 +85,7 @@ impl FolderSeen {
             return Precedence::Unrelated;
         };
 
-        let theirs = Descent {
+        let theirs = LineagePosition {
             ca: ca.clone(),
             cluster: owner.cluster.clone(),
             era: owner.era,
@@ -91,7 +93,7 @@ impl FolderSeen {
             recovery: owner.recovery,
             survivor: None,
         };
-        Descent { recovery, ..Descent::new(own, None, None) }.compare(&theirs)
+        LineagePosition { recovery, ..LineagePosition::new(own, None, None) }.compare(&theirs)
     }
 
     /// The restorer of the cluster that has the folder, if nobody has confirmed the loss of this one.
@@ -170,18 +172,18 @@ mod tests {
     #[test]
     fn a_restored_cluster_gets_the_folder_only_with_its_marker_and_from_a_silent_owner() {
         let (old, restored) = (cluster(1, 1), cluster(1, 2));
-        let copy = Standing::Copy { owner: old.cluster_id.clone() };
+        let copy = FolderRole::Copy { owner: old.cluster_id.clone() };
 
         for (seconds, markers, wanted) in [
-            (NIGHT, vec![marker(&restored)], Standing::Owner),
+            (NIGHT, vec![marker(&restored)], FolderRole::Owner),
             (10, vec![marker(&restored)], copy.clone()),
             (NIGHT, vec![Restorer { sealed: false, ..marker(&restored) }], copy.clone()),
             (NIGHT, vec![marker(&cluster(1, 3))], copy.clone()),
             (NIGHT, vec![], copy),
         ] {
-            assert_eq!(FolderSeen { markers, ..owned_by(&old, seconds) }.find_standing(&restored, 0), wanted);
+            assert_eq!(FolderSeen { markers, ..owned_by(&old, seconds) }.find_role(&restored, 0), wanted);
         }
-        assert_eq!(FolderSeen::default().find_standing(&restored, 0), Standing::Owner);
+        assert_eq!(FolderSeen::default().find_role(&restored, 0), FolderRole::Owner);
     }
 
     #[test]
@@ -190,7 +192,7 @@ mod tests {
         let mut folder = FolderSeen { markers: vec![marker(&old)], ..owned_by(&restored, NIGHT) };
         folder.backups.push(backup(&old, 3_600));
 
-        assert_eq!(folder.find_standing(&old, 0), Standing::Copy { owner: restored.cluster_id });
+        assert_eq!(folder.find_role(&old, 0), FolderRole::Copy { owner: restored.cluster_id });
     }
 
     #[test]
@@ -200,32 +202,32 @@ mod tests {
         let markers = vec![Restorer { presumes_lost: Some(original.cluster_id.clone()), ..marker(&copy) }];
         let held_by = |owner| FolderSeen { markers: markers.clone(), ..owned_by(owner, 10) };
 
-        assert_eq!(held_by(&copy).find_standing(&original, 0), Standing::Owner);
+        assert_eq!(held_by(&copy).find_role(&original, 0), FolderRole::Owner);
         assert_eq!(
-            held_by(&original).find_standing(&copy, 0),
-            Standing::Copy { owner: original.cluster_id.clone() }
+            held_by(&original).find_role(&copy, 0),
+            FolderRole::Copy { owner: original.cluster_id.clone() }
         );
 
         let ordered = cluster(1, 3);
         let mut folder = held_by(&ordered);
         folder.markers.push(marker(&ordered));
-        assert_ne!(folder.find_standing(&original, 0), Standing::Owner);
+        assert_ne!(folder.find_role(&original, 0), FolderRole::Owner);
     }
 
     #[test]
     fn the_recovered_half_of_a_split_has_the_folder_for_as_long_as_it_writes() {
         let own = cluster(1, 1);
-        let copy = Standing::Copy { owner: own.cluster_id.clone() };
+        let copy = FolderRole::Copy { owner: own.cluster_id.clone() };
 
         for (ours, theirs, seconds, wanted) in [
             (0, 1, 10, copy),
-            (1, 0, 10, Standing::Owner),
-            (1, 1, 10, Standing::Owner),
-            (0, 1, NIGHT, Standing::Owner),
+            (1, 0, 10, FolderRole::Owner),
+            (1, 1, 10, FolderRole::Owner),
+            (0, 1, NIGHT, FolderRole::Owner),
         ] {
             let mut folder = owned_by(&own, seconds);
             folder.heartbeat.as_mut().unwrap().roster.as_mut().unwrap().recovery = theirs;
-            assert_eq!(folder.find_standing(&own, ours), wanted, "{ours} {theirs} {seconds}");
+            assert_eq!(folder.find_role(&own, ours), wanted, "{ours} {theirs} {seconds}");
         }
     }
 
@@ -246,20 +248,20 @@ mod tests {
         let mut folder = owned_by(&cluster(1, 1), NIGHT);
         folder.backups.push(backup(&cluster(1, 3), 3_600));
 
-        assert_eq!(folder.find_standing(&cluster(1, 3), 0), Standing::Owner);
+        assert_eq!(folder.find_role(&cluster(1, 3), 0), FolderRole::Owner);
     }
 
     #[test]
     fn an_unrelated_cluster_follows_only_an_owner_that_it_has_never_met() {
         let (blue, green) = (cluster(1, 1), cluster(2, 1));
-        let guest = Standing::Guest { owner: blue.cluster_id.clone() };
+        let guest = FolderRole::Guest { owner: blue.cluster_id.clone() };
 
         for (seconds, taken_unix, wanted) in
-            [(10, 5, guest.clone()), (NIGHT, -5, guest), (NIGHT, 5, Standing::Owner)]
+            [(10, 5, guest.clone()), (NIGHT, -5, guest), (NIGHT, 5, FolderRole::Owner)]
         {
             let mut folder = owned_by(&blue, seconds);
             folder.backups.push(backup(&green, taken_unix));
-            assert_eq!(folder.find_standing(&green, 0), wanted);
+            assert_eq!(folder.find_role(&green, 0), wanted);
         }
     }
 
