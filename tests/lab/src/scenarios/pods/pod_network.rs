@@ -135,10 +135,12 @@ while True:
     server.shell(ADVICE)?;
     await_cure(ctx, &hosts)?;
 
-    server.shell("cp /etc/resolv.conf /etc/pods-resolv.conf && echo search home.test >> /etc/resolv.conf")?;
+    server.shell(
+        "cp /etc/resolv.conf /etc/muster/pods-resolv.conf && echo search home.test >> /etc/resolv.conf",
+    )?;
     await_report(ctx, server, "search", &["search domain home.test", "resolv-conf"])?;
 
-    server.shell("muster config set k3s.server-config.resolv-conf /etc/pods-resolv.conf --yes")?;
+    server.shell("muster config set k3s.server-config.resolv-conf /etc/muster/pods-resolv.conf --yes")?;
     ctx.until("nothing is reported with the pods' own file", 40, || {
         let is_applied =
             server.shell("grep -r pods-resolv /var/lib/rancher/k3s/agent/etc/kubelet.conf.d").is_ok();
