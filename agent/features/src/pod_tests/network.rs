@@ -275,8 +275,9 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
                 .to_owned()
         }
         Target::SearchDomain(_) => {
-            return "remove that domain from this machine's search list. Or copy resolv.conf without it, and set \
-                    resolv-conf to that file in k3s.server-config and k3s.agent-config. Then restart the pods"
+            return "remove that domain from this machine's search list. Or, on a server, copy resolv.conf without it to \
+                    /etc/muster, and set resolv-conf to that file in k3s.server-config and k3s.agent-config. Then \
+                    restart the pods"
                 .to_owned();
         }
         Target::PortlessService(_) => {
