@@ -188,8 +188,8 @@ pub struct LiveFacts {
     pub metadata_block: Known<MetadataBlock>,
     /// The other nodes that flannel knows; absent for a captured machine.
     pub vxlan_peers: Known<Vec<IpAddr>>,
-    /// Whether the pods' bridge has lost the interface of a pod.
-    pub has_detached_pod: bool,
+    /// Whether another program has configured the interface of a pod.
+    pub is_pod_interface_taken: bool,
     /// The addresses from which the kernel would send to pods; empty for a captured machine.
     pub sources_toward_pods: Vec<IpAddr>,
     /// The routes of both families.

@@ -8,9 +8,9 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> 
     if !has_flannel(wanted) {
         return None;
     }
-    if live.has_detached_pod {
+    if live.is_pod_interface_taken {
         return Some(RowResult::missing(
-            "a network manager has taken pods' interfaces (veth*) off their bridge cni0",
+            "a network manager has taken over the interfaces of pods (veth*)",
             "exclude veth*, cni* and flannel* from it, then reboot. ConnMan: add veth,cni,flannel to \
              NetworkInterfaceBlacklist in /etc/connman/main.conf. systemd-networkd: add Name=!veth* cni* flannel* to \
              [Match] in the file that networkctl status cni0 shows",
@@ -52,15 +52,18 @@ mod tests {
     }
 
     #[test]
-    fn only_the_interface_of_a_running_pod_counts_as_detached() {
+    fn only_the_interface_of_a_running_pod_counts_as_taken() {
         const ATTACHMENT: &str = r#"{ "cniArgs": [["K8S_POD_NAME", "web"]],
             "result": { "interfaces": [{ "name": "cni0" }, { "name": "veth12ab34cd" }, { "name": "eth0" }] } }"#;
-        for (files, is_reported) in [
-            (&["veth12ab34cd/mtu", "veth56ef78ab/master"][..], true),
-            (&["veth12ab34cd/master", "veth56ef78ab/mtu"], false),
-            (&["cni0/mtu"], false),
+        for (files, uplink, is_reported) in [
+            (&["veth12ab34cd/mtu", "veth56ef78ab/master"][..], "eth0", true),
+            (&["veth12ab34cd/master"], "veth12ab34cd", true),
+            (&["veth12ab34cd/master", "veth56ef78ab/mtu"], "veth56ef78ab", false),
+            (&["cni0/mtu"], "eth0", false),
         ] {
             let tree = copy_of(VM);
+            let routes = format!("Iface\n{uplink} 00000000 00000000 0001 0 0 0 00000000 0 0 0\n");
+            put(tree.path(), "/proc/net/route", &routes);
             put(tree.path(), "/var/lib/cni/results/cbr0-1-eth0", ATTACHMENT);
             for file in files {
                 put(tree.path(), &format!("/sys/class/net/{file}"), "1450\n");

@@ -9,7 +9,7 @@ use muster_core::types::{Known, try_known, try_yes};
 use muster_k3s::Paths;
 use muster_k3s::config::config_file::musters_keys;
 use muster_k3s::service::host_ports::list_host_ports;
-use muster_k3s::service::pod_network::has_detached_pod;
+use muster_k3s::service::pod_network::is_pod_interface_taken;
 use muster_sys::edge::clock;
 use muster_sys::edge::fs::mounts::Mount;
 use muster_sys::edge::net::link::{LinkKind, kind_of};
@@ -56,6 +56,7 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
     }
     sysctls.insert(LiveFacts::RP_FILTER, sysctl_value(tree, LiveFacts::RP_FILTER));
     let (routes4, routes6) = (routes(tree, RouteTable::V4), routes(tree, RouteTable::V6));
+    let route4 = default_route(&routes4);
     let written = musters_keys(&Paths::under(tree.root())).unwrap_or_default();
     LiveFacts {
         container: container(tree),
@@ -82,9 +83,9 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         clock: Known::Yes(clock::wall_seconds()),
         cgroups: cgroups(tree),
         command_line_file: command_line_file(tree),
-        has_detached_pod: has_detached_pod(tree.root()),
+        is_pod_interface_taken: is_pod_interface_taken(tree.root(), route4.yes().map(String::as_str)),
         sources_toward_pods: sources_toward_pods(tree, &routes4),
-        route4: default_route(&routes4),
+        route4,
         route6: default_route(&routes6),
         routes: match (routes4, routes6) {
             (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) => Known::Unknown(unread),

@@ -159,9 +159,9 @@ pub fn find_namespace(root: &Path, pod_uid: &str) -> Option<String> {
     list_attachments(root).into_iter().find(is_wanted).map(|attachment| attachment.netns)
 }
 
-/// Whether the host's end of a pod's interface has left its bridge. The CNI library writes its file only after the
-/// plug-in has attached that interface.
-pub fn has_detached_pod(root: &Path) -> bool {
+/// Whether the host's end of a pod's interface has left its bridge, or has got the host's default route. The CNI
+/// library writes its file only after the plug-in has attached that interface.
+pub fn is_pod_interface_taken(root: &Path, default_interface: Option<&str>) -> bool {
     for attachment in list_attachments(root).iter().filter(|attachment| attachment.is_of_pod()) {
         // The plug-in lists the bridge, then the host's end. A pod's further networks may have no bridge.
         let interfaces = &attachment.result["interfaces"];
@@ -172,7 +172,9 @@ pub fn has_detached_pod(root: &Path) -> bool {
 
         // In this order, a pod that ends meanwhile does not count.
         let link = root.join("sys/class/net").join(name);
-        if fs::known_there(&link.join("master")).is_absent() && fs::known_there(&link).yes().is_some() {
+        let is_detached =
+            fs::known_there(&link.join("master")).is_absent() && fs::known_there(&link).yes().is_some();
+        if is_detached || default_interface == Some(name) {
             return true;
         }
     }
