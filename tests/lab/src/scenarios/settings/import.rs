@@ -41,8 +41,12 @@ fn follow_life(ctx: &mut Context) -> Result<()> {
     lab.start(std::slice::from_ref(&worker))?;
     wait_for(ctx, &worker, "muster health --ready", 120)?;
     worker.shell(&has_max_pods(50))?;
-    let why = ctx.says(&worker, "change-ignored", 30)?;
-    ensure!(why.detail.contains("labels.on-agents"), "{}", why.detail);
+    wait_for(
+        ctx,
+        &worker,
+        "muster health --all --output json | tr -d '\\n' | grep change-ignored | grep labels.on-agents",
+        30,
+    )?;
 
     replace_files(ctx, &servers, &worker)?;
     let description = prune(ctx, &servers[0], &lab.hosts)?;
