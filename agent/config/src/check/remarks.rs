@@ -174,7 +174,8 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
             "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
              k3s.allow-change, too"
         }
-        _ => {
+        None => return None,
+        Some(_) => {
             let switch = find_switch(merged, flag)?;
             return Some(format!("ignored while {switch}. Change that first, or remove the flag"));
         }
