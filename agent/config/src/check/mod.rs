@@ -244,7 +244,8 @@ impl<'a> Checker<'a> {
     }
 
     fn servers(&mut self) -> Option<usize> {
-        let votes = self.merged.get(Key::DatastoreKind).is_none();
+        // A worker is not told whether the cluster has an external database.
+        let votes = self.merged.get(Key::DatastoreKind).is_none() && !self.merged.never_serves();
         self.whole(Key::Servers, |servers| match servers {
             0 => bail!("at least 1 server is needed; valid values are odd numbers"),
             n if n % 2 == 0 && votes => bail!(
@@ -413,10 +414,13 @@ impl<'a> Checker<'a> {
         let datastore = self.datastore();
         let server_config = self.raw(Key::K3sServerConfig);
         let agent_config = self.raw(Key::K3sAgentConfig);
+        let is_worker = self.merged.never_serves();
         let allow_change = self.list(Key::K3sAllowChange, |text| {
             let names: Vec<&str> = procedures().map(|one| one.name()).collect();
             let mut flags = server_config.keys().chain(agent_config.keys());
-            let is_newer = whose(text).is_none() && flags.any(|flag| plain_key(flag) == text);
+            // A worker does not get the servers' flags.
+            let is_used = is_worker || flags.any(|flag| plain_key(flag) == text);
+            let is_newer = whose(text).is_none() && is_used;
             ensure!(is_newer || names.contains(&text), "valid values are {}", names.join(", "));
             Ok(text.to_owned())
         });

@@ -30,6 +30,14 @@ fn checked(text: &str) -> Result<Settings, Vec<String>> {
 }
 
 #[test]
+fn a_worker_accepts_its_part_of_settings_that_are_valid_as_a_whole() {
+    for line in ["servers = 2", "k3s.allow-change = ['flag-of-next-year']"] {
+        assert!(checked(line).is_err(), "{line}");
+        assert!(checked(&format!("role = 'agent'\n{line}")).is_ok(), "{line}");
+    }
+}
+
+#[test]
 fn a_release_and_a_role_are_read_as_commands_take_them() {
     for (typed, release) in
         [("v1.36.3", "v1.36.3+k3s1"), ("1.36.3", "v1.36.3+k3s1"), ("v1.36.3+k3s2", "v1.36.3+k3s2")]

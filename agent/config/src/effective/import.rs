@@ -19,8 +19,8 @@ use crate::keys::{Key, Scope};
 use crate::sources::revision::masked;
 
 /// These depend on a machine's hardware, addresses or job, so groups of machines may differ in them.
-const LOCAL: [&str; 6] =
-    ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices"];
+const LOCAL: [&str; 7] =
+    ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices", "backup.mode"];
 const DIGEST_LENGTH: usize = 8;
 
 pub(super) fn is_imported(key: Key) -> bool {
