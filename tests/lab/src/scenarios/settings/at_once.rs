@@ -47,9 +47,8 @@ fn reaches_all(ctx: &mut Context) -> Result<()> {
     config(ctx, &lab.hosts[0], "unchanged_seconds", "set healing.grace-s 700", true)?;
 
     for host in &lab.hosts {
-        let switches = host.journal(Some("muster"), &[])?.matches("need no restart").count();
-        let is_worker = host.index > 3;
-        ensure!(switches == 2 || is_worker, "{} has taken {switches} changes", host.name);
+        let has_switched = host.journal(Some("muster"), &[])?.contains("need no restart revision=2");
+        ensure!(has_switched, "{} does not run with the second change", host.name);
     }
     let diff = lab.hosts[0].shell("muster config diff")?;
     ensure!(diff.contains("No machine differs"), "{diff}");
