@@ -139,9 +139,11 @@ impl RealWorld {
         (&mut self.drivers, context)
     }
 
-    /// Whether this machine is a server or an agent, or is joining as one.
-    pub(crate) fn has_role(&self) -> bool {
-        lock(&self.ledger).record().role().is_some()
+    /// Whether Muster restarts without the service manager, which pauses first and starts nothing during a shutdown.
+    /// That is for a server or an agent, and for a new machine that has got the cluster's settings.
+    pub(crate) fn restarts_in_place(&self) -> bool {
+        let record = lock(&self.ledger).record().clone();
+        record.role().is_some() || record.certificate.is_some() && self.drivers.is_outdated()
     }
 
     /// The address of the gossip socket.

@@ -31,7 +31,9 @@ impl RealWorld {
 
     /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
     pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
-        if !self.peers.listener.has_traffic_left() {
+        // The clients of an only machine have nowhere else to go.
+        let is_alone = self.peers.view.borrow().peers.is_empty();
+        if !is_alone && !self.peers.listener.has_traffic_left() {
             return Ok(Outcome::Begun);
         }
         self.drivers.prepare_for_k3s_stop().await;

@@ -144,7 +144,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
     );
 
     // The installed Muster restarts the one on trial.
-    let stays = world.has_role() && !crate::cli::upgrade::trial::is_candidate();
+    let stays = world.restarts_in_place() && !crate::cli::upgrade::trial::is_candidate();
     Ok(if stays { Ending::RestartInPlace } else { Ending::Exit })
 }
 
