@@ -33,3 +33,29 @@ fn inherit<'a>(has_it: bool, is_settled: bool, founds: bool, peers: impl Iterato
     let servers = peers.filter(|claim| claim.role == Role::Server && claim.certificate.is_some());
     founds || servers.map(|server| server.reserves_memory).max().unwrap_or(has_it)
 }
+
+#[cfg(test)]
+mod tests {
+    use muster_core::decide::testing::{claim, server, settings};
+    use muster_core::founding::testing::certificate;
+
+    use super::*;
+
+    #[test]
+    fn a_new_machine_follows_the_servers_and_a_member_keeps_what_it_has() {
+        let ours = settings(&[]);
+        let serving = |reserves_memory| Claim { reserves_memory, ..server(2, &certificate(2), &ours) };
+        let newcomer = Claim { role: Role::Server, reserves_memory: true, ..claim(3, &ours) };
+
+        for (has_it, is_settled, founds, peer, reserves) in [
+            (false, true, false, serving(true), false),
+            (true, true, false, serving(false), true),
+            (false, false, false, serving(true), true),
+            (true, false, false, serving(false), false),
+            (false, false, false, newcomer.clone(), false),
+            (false, false, true, newcomer, true),
+        ] {
+            assert_eq!(inherit(has_it, is_settled, founds, [&peer].into_iter()), reserves, "{peer:?}");
+        }
+    }
+}

@@ -181,3 +181,36 @@ fn done<const N: usize>(orders: [Result<(), InitError>; N]) -> Outcome {
     let failed = orders.into_iter().find_map(Result::err);
     failed.map_or(Outcome::Done, |error| Outcome::Failed(chain(&error)))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::testing::{Idle, Machine};
+
+    fn count(machine: &Machine<Idle>, verb: &str) -> usize {
+        machine.effects().iter().filter(|call| call.starts_with(&format!("run systemctl {verb} "))).count()
+    }
+
+    #[test]
+    fn a_start_is_repeated_only_after_a_pause_or_a_stop() {
+        let machine = Machine::new(Idle(|_, _| None));
+        machine.call_engine(async |real, _| {
+            for (seconds, stops, starts) in [(0, false, 1), (1, false, 1), (1, false, 2), (0, true, 3)] {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                if stops {
+                    real.k3s.stop(K3sRole::Server).await;
+                }
+                real.k3s.start(K3sRole::Server).await;
+                assert_eq!(count(&machine, "start"), starts);
+            }
+        });
+    }
+
+    #[test]
+    fn a_k3s_that_cannot_be_disabled_is_still_stopped_and_the_failure_is_reported() {
+        let machine = Machine::new(Idle(|_, _| None));
+        let outcome = machine.call_engine(async |real, _| real.k3s.retire(K3sRole::Agent).await);
+        assert!(outcome.failure().is_some());
+        assert_eq!([count(&machine, "disable"), count(&machine, "stop")], [1, 1]);
+    }
+}

@@ -179,7 +179,67 @@ async fn holder(address: IpAddr, node: IpAddr) -> anyhow::Result<Option<MacAddre
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+    use tokio::time::sleep;
+
     use super::*;
+    use crate::engine::testing::{Idle, Machine, reply};
+
+    const SERVER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
+
+    fn start_server() -> Machine<Idle> {
+        let machine = Machine::new(Idle(|outside, request| {
+            let member = json!({ "ID": 2, "name": "node2-0123abcd", "peerURLs": ["https://10.0.0.2:2380"] });
+            Some(match request.uri().path() {
+                "/cacerts" => reply(200, outside.read("ca")?),
+                _ => reply(200, json!({ "members": [member] })),
+            })
+        }));
+        let ca = rcgen::generate_simple_self_signed([]).unwrap().cert.pem();
+        machine.with_story(|_, outside| outside.write("ca", ca));
+        machine
+    }
+
+    #[test]
+    fn a_servers_ca_counts_for_five_seconds_and_is_only_then_asked_for_again() {
+        let machine = start_server();
+        let count_requests = || machine.with_story(|_, outside| outside.requests.len());
+        machine.call_api(async |_| {
+            let mut supervisors = Supervisors::default();
+            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            let first = count_requests();
+
+            sleep(Duration::from_secs(4)).await;
+            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            let ca = supervisors.shown().next().unwrap().hash().clone();
+            assert_eq!(supervisors.checks(clock::now(), None), [(SERVER, Known::Yes(ca))].into());
+            assert_eq!(count_requests(), first);
+
+            sleep(Duration::from_secs(1)).await;
+            supervisors.check_again(SERVER, SERVER, clock::now()).await;
+            assert_eq!(count_requests(), 2 * first);
+            assert!(supervisors.checks(clock::now() + ANSWER_LIFETIME, None).is_empty());
+        });
+    }
+
+    #[test]
+    fn only_a_server_with_our_ca_gets_the_password_and_its_list_soon_expires() {
+        for is_ours in [true, false] {
+            let machine = start_server();
+            machine.call_api(async |_| {
+                let mut supervisors = Supervisors::default();
+                let members =
+                    supervisors.ask_members(SERVER, |_| is_ours, &Secret::new("secret".to_owned())).await;
+                assert_eq!(members.yes().map(|list| list[0].node.as_str()), is_ours.then_some("node2"));
+                assert_eq!([supervisors.take_fresh(), supervisors.take_fresh()], [true, false]);
+                assert_eq!(supervisors.members(clock::now()).yes().is_some(), is_ours);
+                assert!(supervisors.members(clock::now() + ANSWER_LIFETIME).yes().is_none());
+            });
+            let was_asked =
+                machine.with_story(|_, outside| outside.requests.iter().any(|call| call == "GET /db/info"));
+            assert_eq!(was_asked, is_ours);
+        }
+    }
 
     #[test]
     fn a_slow_server_is_asked_less_often_but_before_its_answer_expires() {

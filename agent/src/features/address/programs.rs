@@ -217,7 +217,7 @@ impl ProgramWorker {
             let next = "fix what is named; Muster tries again by itself";
             Why::new(Rule::BalancerProgramFailed, cause, next)
         };
-        let path = Path::new(file);
+        let path = &fs::on_host(file);
         let there = fs::read_text(path).map_err(|error| failed(chain(&error)))?.unwrap_or_default();
         if there == text {
             return Ok(());
@@ -232,7 +232,7 @@ impl ProgramWorker {
                 ),
             ));
         }
-        let new = format!("{file}.muster");
+        let new = format!("{}.muster", path.display());
         fs::write_atomic(Path::new(&new), text.as_bytes(), 0o644).map_err(|error| {
             let cause = chain(&error);
             failed(format!("{name} is not installed, or its directory cannot be written: {cause}"))
@@ -261,3 +261,6 @@ fn keepalived(
         Keepalived { floating, own, interface: &interface, others: &others, muster: muster.to_str()? }.text(),
     )
 }
+
+#[cfg(test)]
+mod tests;
