@@ -69,6 +69,7 @@ fn gather(tree: &Path, book: &Path) -> Result<Vec<PathBuf>> {
     })?;
     write(&source.join("SUMMARY.md"), summary)?;
     fs::copy("docs/book.toml", book.join("book.toml"))?;
+    fs::copy("docs/book.css", book.join("book.css"))?;
 
     for page in &pages {
         let text = rewrite_links(tree, page, |file| {
