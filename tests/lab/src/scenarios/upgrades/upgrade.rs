@@ -78,12 +78,14 @@ pub(crate) fn put_relabelled(host: &Host, version: &str, works: bool) -> Result<
         put(host, &format!("{release}{}", if works { "" } else { " hangs" }))?;
         return Ok(release);
     }
-    // The last three versions in the file are outside its archive. Another name makes k3s unpack that archive.
+    // The last versions in the file are outside its archive. Another name makes k3s unpack that archive.
     let damage = if works { "" } else { "put 20000000 'these bytes are no archive'" };
     host.shell(&format!(
         "set -e; rm -f {to}; mkdir {to}; cd {to}; cp {K3S_SOURCE}/{name} .; export LC_ALL=C
          put() {{ printf %s \"$2\" | dd of={name} bs=1 seek=$1 conv=notrunc status=none; }}
-         for at in $(grep -aboF {version} {name} | tail -n 3 | cut -d: -f1); do put $at {release}; done
+         for at in $(grep -aboF {version} {name} | cut -d: -f1 | tac); do
+           put $at {release}; if ./{name} --version | grep -qF {release}; then break; fi
+         done
          put $(grep -aboP '[0-9a-f]{{64}}[.]tar[.]zst' {name} | cut -d: -f1) x
          {damage}
          sha256sum {name} >{sums}"
