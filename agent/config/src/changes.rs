@@ -119,7 +119,7 @@ fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let next = match fixed.join(", ") {
         keys if keys.is_empty() => "run systemctl restart muster. k3s keeps running".to_owned(),
         keys => format!(
-            "put {keys} back: a cluster keeps that for life. Only a new cluster can have another \
+            "put {keys} back: that cannot be changed in an existing cluster. Only a new cluster can have another \
              value"
         ),
     };

@@ -198,7 +198,7 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     let mut text = String::new();
     let verdict = match diagnosis.fit {
         _ if diagnosis.is_open() => {
-            "An ordinary user cannot see whether this machine can run k3s. Run it as root: sudo muster doctor"
+            "An unprivileged user cannot check whether this machine can run k3s. Run it as root: sudo muster doctor"
         }
         SuitableRole::Neither if diagnosis.balances => {
             "This machine cannot be a balancer yet, for the reasons below."
@@ -216,8 +216,10 @@ pub fn render_diagnosis(diagnosis: &Diagnosis, verbose: bool) -> String {
     push_wrapped(&mut text, "", "", verdict);
     push_wrapped(&mut text, "Address: ", "  ", &diagnosis.address);
     if let Some(class) = diagnosis.class.filter(|_| verbose && !diagnosis.balances) {
-        let _ =
-            writeln!(text, "Fitness as a server: {class} (3 is best). Fitter machines become servers first.");
+        let _ = writeln!(
+            text,
+            "Server class: {class} (3 is best). Machines in a higher class become servers first."
+        );
     }
     for (index, finding) in diagnosis.findings.iter().enumerate() {
         text.push('\n');
@@ -400,10 +402,10 @@ mod tests {
         let wanted = HostWanted { unprivileged: true, ..HostWanted::default() };
         let diagnosis = diagnose(&facts, &wanted, String::new());
         let text = render_diagnosis(&diagnosis, false);
-        assert!(text.starts_with("An ordinary user cannot see"), "{text}");
+        assert!(text.starts_with("An unprivileged user cannot check"), "{text}");
         assert!(text.contains("port.6443") && !text.contains("stop it"), "{text}");
         let root = render_diagnosis(&diagnose(&facts, &HostWanted::default(), String::new()), false);
-        assert!(!root.contains("ordinary user"), "{root}");
+        assert!(!root.contains("unprivileged user"), "{root}");
         // A fact that needs no root gives a verdict.
         put(tree.path(), "/sys/fs/cgroup/cgroup.controllers", "cpu pids\n");
         let diagnosis = diagnose(&seen(tree.path()), &wanted, String::new());

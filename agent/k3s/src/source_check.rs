@@ -72,7 +72,7 @@ async fn read_release(source: &BinarySource, settings: &K3sSettings) -> Result<S
 }
 
 fn locate(source: &BinarySource, settings: &K3sSettings) -> Result<Download> {
-    let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+    let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
     let is_directory = match source {
         BinarySource::Path(path) => fs::known_directory(path).into_result()?.is_some(),
         BinarySource::Url(_) => false,

@@ -262,9 +262,9 @@ impl History {
         self.recoveries = recoveries.or(self.recoveries);
         if !self.lacks_quorum && status.why.iter().any(|why| why.rule == Rule::QuorumLost) {
             self.lacks_quorum = true;
-            note("cluster", "quorum-lost", format!("{} found no quorum", status.node.name));
+            note("cluster", "quorum-lost", format!("{} lost the quorum", status.node.name));
         } else if status.phase == Phase::Serving && std::mem::take(&mut self.lacks_quorum) {
-            note("cluster", "quorum-back", format!("{} found a quorum again", status.node.name));
+            note("cluster", "quorum-back", format!("{} regained the quorum", status.node.name));
         }
         if !status.k3s.voters.keys().eq(&self.voters) {
             let before = std::mem::replace(&mut self.voters, status.k3s.voters.keys().cloned().collect());

@@ -71,7 +71,7 @@ pub fn text(status: &Status) -> String {
         page.gauge("muster_backup_copies", "Machines that have it.", backup.on.len());
         let help = "When a backup was last tested in a sandbox, seconds since 1970; absent if none was.";
         page.known("muster_restore_drill_success_timestamp_seconds", help, backup.drilled_unix);
-        page.gauge("muster_backup_stored", "Whether it is in the store.", u8::from(backup.stored));
+        page.gauge("muster_backup_stored", "Whether it is in the bucket.", u8::from(backup.stored));
     }
     vitals(&mut page, &status.vitals);
     findings(&mut page, status);

@@ -62,7 +62,7 @@ impl HealthLevel {
     fn shown(self) -> (&'static str, &'static str, &'static str, &'static str) {
         match self {
             Self::Healthy => ("well", "✓", "Healthy", "%23226e49"),
-            Self::Fixed => ("coming", "…", "Muster is at work", "%238a5a00"),
+            Self::Fixed => ("coming", "…", "Muster is working on it", "%238a5a00"),
             Self::You => ("unwell", "!", "Needs you", "%23b3322a"),
         }
     }
@@ -74,10 +74,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
     let (class, sign, word, colour) = HealthLevel::of(status, findings, age).shown();
     let line = if age > OLD {
         let ago = span(age.unsigned_abs());
-        format!(
-            "Muster on {} hangs: it last knew something {ago} ago. This is what it knew then",
-            status.node.name
-        )
+        format!("Muster on {} is hung. This is its last status, from {ago} ago", status.node.name)
     } else {
         headline(status)
     };
@@ -130,7 +127,7 @@ pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64
                         "The same in a terminal: " code { "muster health --all" } ", " code { "muster status" } ", "
                         code { "muster why" } ", " code { "muster log" }
                     }
-                    p { "Muster " (name(&status.version)) ". This page loads itself again every " (RELOAD_SECONDS) "\u{a0}s." }
+                    p { "Muster " (name(&status.version)) ". This page reloads every " (RELOAD_SECONDS) "\u{a0}s." }
                 }
             }
         }
@@ -142,7 +139,7 @@ fn what_to_do(findings: &[Finding]) -> Markup {
     let by_rule = findings.chunk_by(|a, b| (a.fixed_by, &a.why.rule) == (b.fixed_by, &b.why.rule));
     let shown = |fixed_by| match fixed_by {
         FixedBy::You => ("unwell", "!", "For you"),
-        FixedBy::Muster => ("coming", "…", "Muster does it"),
+        FixedBy::Muster => ("coming", "…", "Muster is fixing it"),
         FixedBy::Nobody => ("unknown", "–", "Good to know"),
     };
     html! {
@@ -227,8 +224,8 @@ fn leader(status: &Status) -> Markup {
     let leader = status.vitals.etcd.as_ref().and_then(|etcd| etcd.leader.as_deref());
     let (lead, more) = match (leader, status.node.role) {
         (Some(leader), _) => (leader, "leads etcd"),
-        (None, Role::Server) => ("Not known", "no leader of etcd is known here"),
-        (None, _) => ("Not known here", "servers know who leads etcd"),
+        (None, Role::Server) => ("Not known", "etcd's leader is unknown here"),
+        (None, _) => ("Not known here", "only servers know etcd's leader"),
     };
     fact("Who leads", lead, more)
 }
@@ -242,10 +239,10 @@ fn address(status: &Status) -> Markup {
             }
             None => ("Not known", format!("no server is known to hold {}", floating.address)),
         },
-        (None, Role::Server) => ("No floating address", "each server answers at its own".to_owned()),
-        _ => ("Not known here", "servers know who holds it".to_owned()),
+        (None, Role::Server) => ("No floating address", "each server answers at its own address".to_owned()),
+        _ => ("Not known here", "only servers know its holder".to_owned()),
     };
-    fact("The API’s address", lead, &more)
+    fact("API address", lead, &more)
 }
 
 fn this_machine(status: &Status) -> Markup {
@@ -341,7 +338,7 @@ fn backup(status: &Status, now: i64) -> Markup {
                         @for (at, on) in backup.on.iter().take(MAX_HOLDERS).enumerate() { @if at > 0 { ", " } (name(on)) }
                         @if backup.on.is_empty() { "not known" } @else if backup.on.len() > MAX_HOLDERS { " and others" }
                     }
-                    dt { "In a store" } dd { @if backup.stored { "yes" } @else { "no" } }
+                    dt { "In a bucket" } dd { @if backup.stored { "yes" } @else { "no" } }
                     @if !files {
                         dt { "Restore tested" }
                         dd { @if let Some(at) = backup.drilled_unix { (ago(now, at)) " ago" } @else { "never" } }

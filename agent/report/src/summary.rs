@@ -72,7 +72,7 @@ fn table(status: &Status, machines: &[StatusPeer]) -> String {
         columns(&Vec::from_iter(rows.into_iter().map(without_pool)))
     };
     if !counted.is_empty() {
-        let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", counted.len());
     }
     text
 }
@@ -237,7 +237,7 @@ mod tests {
             (peer.phase, peer.ready, peer.voter) = (phases[digit(1)], facts[digit(2)], facts[digit(3)]);
             peer.live = digit(4) == 0;
             let all_ready = status.machines().iter().all(|machine| machine.state() == "Ready");
-            assert_eq!(headline(&status).contains("all Ready"), all_ready, "{}", summary(&status, 80));
+            assert_eq!(headline(&status).contains("all nodes Ready"), all_ready, "{}", summary(&status, 80));
         }
         let mut status = cluster();
         status.vitals.not_ready = vec![status.node.name.clone(), "forgotten".to_owned()];
@@ -283,7 +283,11 @@ mod tests {
     #[test]
     fn the_status_shows_a_pause_and_it_is_no_fault() {
         let status = paused();
-        assert!(headline(&status).ends_with("all Ready; paused for another 4 h"), "{}", headline(&status));
+        assert!(
+            headline(&status).ends_with("all nodes Ready; paused for another 4 h"),
+            "{}",
+            headline(&status)
+        );
         assert!(summary(&status, 80).contains("paused: muster pause ran on node2: new disks"));
         assert!(!needs_person(&status));
     }

@@ -67,7 +67,7 @@ pub fn status_table(status: &Status) -> String {
         text.push_str(&columns(&Vec::from_iter(rows.into_iter().map(without_pool))));
     }
     if !counted.is_empty() {
-        let _ = writeln!(text, "and {} agents that serve: --output json lists them", counted.len());
+        let _ = writeln!(text, "and {} healthy agents: --output json lists them", counted.len());
     }
     let machines = status.machines();
     text.push_str(&versions("k3s", &machines, |one| one.k3s_version.as_deref().filter(|_| one.runs_k3s())));
@@ -148,7 +148,7 @@ pub(super) fn datastore_line(status: &Status) -> Option<String> {
 
 pub(super) fn backup_line(status: &Status) -> Option<String> {
     let backup = status.backup.as_ref()?;
-    let store = if backup.stored { ", and in the store" } else { "" };
+    let store = if backup.stored { ", and in the bucket" } else { "" };
     let (what, drill) = match backup.drilled_unix {
         // Only files, because the database has the cluster.
         _ if status.vitals.datastore.is_some() => ("last backup of the configuration", String::new()),

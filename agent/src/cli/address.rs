@@ -22,9 +22,9 @@ const API_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Subcommand)]
 pub(super) enum AddressCommand {
-    /// Print the configuration of a load balancer, with the servers that the cluster has now.
+    /// Print a load balancer configuration with the cluster's current servers.
     ///
-    /// Run it again when servers come or go.
+    /// Run it again whenever the servers change.
     #[command(
         after_help = "Example:\n  muster address config haproxy > new.cfg && mv new.cfg /etc/haproxy/haproxy.cfg"
     )]
@@ -32,9 +32,10 @@ pub(super) enum AddressCommand {
         /// The load balancer.
         balancer: Balancer,
     },
-    /// For Keepalived: check whether this balancer may have the floating address.
+    /// Check whether this load balancer may hold the floating address. Use it as Keepalived's track script.
     ///
-    /// The exit code is 0 if port 6443 of this machine leads to the API and no other machine has the address, else 1.
+    /// The exit code is 0 if port 6443 of this machine leads to the API and no other machine holds the
+    /// address, and 1 otherwise.
     #[command(after_help = "Example:\n  muster address check")]
     Check,
 }

@@ -36,37 +36,38 @@ use crate::engine::k3s::fetch::stage_rehearsed;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum BackupCommand {
-    /// Make a backup now, on a server. Others copy it within seconds.
+    /// Make a backup now. Run it on a server; other machines copy the backup within seconds.
     #[command(after_help = "Example:\n  muster backup now")]
     Now,
     /// Save a backup as one encrypted file, to keep on another computer.
     ///
-    /// With that file and the token, muster recover --from FILE brings the cluster back on a new machine.
+    /// With that file and the token, muster recover --from FILE restores the cluster on a new machine.
     #[command(
         after_help = "Examples:\n  muster backup save --to cluster.backup\n  muster backup save --to /mnt/nas/backups --ssh root@10.0.0.11"
     )]
     Save {
-        /// Its name, or latest. Without one, a server makes a new backup.
+        /// The backup's name, or latest. If you omit it, a server makes a new backup.
         id: Option<String>,
-        /// The file, which replaces an earlier backup of this cluster. Or a directory, for one file per backup.
+        /// A file, which may hold an earlier backup of this cluster, or a directory, which gets one file per
+        /// backup.
         #[arg(long, value_name = "FILE")]
         to: PathBuf,
     },
-    /// Report that the external database was backed up. Run this at the end of the job that does it.
+    /// Record that the external database was backed up. Run this at the end of your backup job.
     #[command(after_help = "Example:\n  pg_dump ... && muster backup note")]
     Note,
-    /// List the backups on this machine and in the store, and who has the newest.
+    /// List the backups on this machine and in the bucket, and which machines have copies.
     #[command(after_help = "Example:\n  muster backup list")]
     List,
-    /// Check the store: write a small object, read it back, list it, and name what is missing.
+    /// Test the bucket by writing, reading and listing a small object, and report what does not work.
     #[command(
-        after_help = "Example:\n  muster backup check\n\nExit codes: 0 the store does what your settings need, 1 it does not."
+        after_help = "Example:\n  muster backup check\n\nExit codes: 0 the bucket supports what your settings need, 1 it does not."
     )]
     Check,
     /// Show what is in a backup.
     #[command(after_help = "Example:\n  muster backup show latest")]
     Show {
-        /// Its name, latest, or a saved file.
+        /// The backup's name, latest, or a saved file.
         id: String,
     },
     /// Check that a backup is complete and readable.
@@ -74,15 +75,15 @@ pub(super) enum BackupCommand {
         after_help = "Example:\n  muster backup verify latest\n\nExit codes: 0 it is intact, 1 it is not."
     )]
     Verify {
-        /// Its name, latest, or a saved file.
+        /// The backup's name, latest, or a saved file.
         id: String,
     },
-    /// Test a backup: restore it in a sandbox on this machine, and count its objects. Muster does so every week.
+    /// Test a backup by restoring it in a sandbox on this machine. Muster does this every week.
     #[command(
         after_help = "Example:\n  muster backup drill latest\n\nExit codes: 0 it can be restored, 1 it cannot."
     )]
     Drill {
-        /// Its name, or latest.
+        /// The backup's name, or latest.
         id: String,
     },
     /// Count the objects of the sandbox that this runs in.
@@ -91,12 +92,12 @@ pub(super) enum BackupCommand {
         /// The sandbox's directory.
         room: PathBuf,
     },
-    /// Unpack a backup into a directory: the database, the configuration and a list. These files are secrets.
+    /// Decrypt and unpack a backup into a directory. The files contain all of the cluster's secrets.
     #[command(after_help = "Example:\n  muster backup get latest --to ./backup")]
     Get {
-        /// Its name, latest, or a saved file.
+        /// The backup's name, latest, or a saved file.
         id: String,
-        /// A directory that is not there yet.
+        /// The directory to create.
         #[arg(long, value_name = "DIRECTORY")]
         to: PathBuf,
     },
@@ -157,7 +158,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
             let (about, manifest) = found.open(Some(&to))?;
             describe(&about, &manifest);
             paragraph!(
-                "It is in {}. It holds every secret of the cluster: delete it when you are done.",
+                "It is in {}. It contains all of the cluster's secrets, so delete it when you are done.",
                 to.display()
             );
             Ok(DONE)
@@ -174,7 +175,7 @@ pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
 }
 
 /// The message for backup commands on a machine with a worker token.
-pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot open backups. Run this on a machine with the cluster token";
+pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot decrypt backups. Run this on a machine with the cluster token";
 
 fn note(settings: &Settings) -> anyhow::Result<u8> {
     let Some(datastore) = &settings.k3s.datastore else {
@@ -242,7 +243,7 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         return Ok(DONE);
     }
     if settings.k3s.datastore.is_some() {
-        println!("Backup {} was made and checked. It holds the configuration alone.", about.id);
+        println!("Backup {} was made and checked. It contains only the configuration.", about.id);
         paragraph!(
             "The cluster is in the database. Back that up with its own tools, then: muster backup note"
         );
@@ -252,13 +253,13 @@ fn now(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     print_omitted(&manifest);
     let has_peers = ctx.status()?.peers.iter().any(|peer| peer.live);
     if settings.backups.on && settings.backups.copies > 0 && has_peers {
-        println!("Other machines copy it now. To see who has it: muster backup list");
+        println!("Other machines are copying it. To see the copies: muster backup list");
     } else if settings.backups.on && settings.backups.store.is_some() {
-        println!("Muster puts it into the store now. To check that: muster backup list");
+        println!("Muster is uploading it to the bucket. To check that: muster backup list");
     } else {
         println!("This is the only copy. To keep one elsewhere: muster backup save --to FILE");
     }
-    println!("Keep the cluster token in another place, too: no backup opens without it.");
+    println!("Also keep the cluster token outside the cluster: you need it to decrypt backups.");
     Ok(DONE)
 }
 
@@ -297,7 +298,10 @@ fn list(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
         print!("{}", columns(&std::iter::once(head).chain(cells).collect::<Vec<_>>()));
     }
     if !copies.unknown.is_empty() {
-        println!("These machines gave no list, and may have more copies: {}.", copies.unknown.join(", "));
+        println!(
+            "These machines did not report their backups, and may have more copies: {}.",
+            copies.unknown.join(", ")
+        );
     }
     if let Some(other) = newest.filter(|newest| rows.iter().all(|row| row.about.id != newest.id)) {
         println!("The newest is {}, on {}. muster backup get fetches it.", other.id, other.on.join(", "));
@@ -312,12 +316,12 @@ fn list_store(store: &Store) -> anyhow::Result<()> {
     let all = match runtime()?.block_on(store.list()) {
         Ok(all) => all,
         Err(error) => {
-            println!("The store cannot be listed: {error}.");
+            println!("The bucket cannot be listed: {error}.");
             return Ok(());
         }
     };
     if all.is_empty() {
-        println!("In the store: none");
+        println!("In the bucket: none");
         return Ok(());
     }
 
@@ -328,7 +332,7 @@ fn list_store(store: &Store) -> anyhow::Result<()> {
     };
     let is_foreign = |id: &str| contents.iter().flat_map(|all| &all.foreign).any(|backup| backup.id == id);
 
-    println!("In the store: {}", counted(all.len(), "backup"));
+    println!("In the bucket: {}", counted(all.len(), "backup"));
     for one in all.iter().rev() {
         let note = match &latest {
             Ok(Some(latest)) if latest.id == one.id => "  latest",
@@ -450,7 +454,7 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
         Ok(Some(cause)) => {
             bail!("the rehearsal has failed: {cause}. If only the sandbox is at fault, add --no-rehearsal")
         }
-        Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
+        Err(cause) => paragraph!("Continuing without a rehearsal: {cause:#}."),
     }
     Ok(())
 }
@@ -464,7 +468,7 @@ pub(super) fn rehearse_release(
     let fetched = || {
         let scratch = BackupDir::new(&settings.state_dir).scratch_dir()?;
         let (target, lock) = (scratch.path().join("k3s"), scratch.path().join("lock"));
-        let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+        let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
         let wanted = WantedBinary { settings: k3s, any_here: false, target: &target, lock: &lock, arch };
         let progress = tokio::sync::watch::Sender::new(Default::default());
         println!("Muster downloads k3s {} for a rehearsal.", k3s.version);
@@ -482,7 +486,7 @@ pub(super) fn rehearse_release(
                 paragraph!("The download was not kept, so a server repeats it: {cause:#}.");
             }
         }
-        Err(cause) => paragraph!("It goes on without a rehearsal: {cause:#}."),
+        Err(cause) => paragraph!("Continuing without a rehearsal: {cause:#}."),
     }
     Ok(())
 }
@@ -503,7 +507,7 @@ fn verify(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8>
         }
         Ok((about, manifest)) => {
             describe(about, manifest);
-            println!("It is intact, and it opens with this machine's token.");
+            println!("It is intact, and this machine's token decrypts it.");
         }
         Err(error) => println!("Backup {id} cannot be used: {error:#}."),
     }

@@ -29,7 +29,8 @@ const SCRIPT: &str = include_str!("invite.sh");
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct InviteArgs {
-    /// Give only the worker token. The machine never becomes a server, and cannot read the cluster's keys or backups.
+    /// Pass on only the worker token. The machine never becomes a server, and cannot read the cluster's keys
+    /// or backups.
     #[arg(long)]
     worker: bool,
     /// Print user-data for cloud-init instead of a script.
@@ -78,7 +79,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
         machines.iter().filter(|one| one.live && one.role == Role::Server).map(|one| one.address).collect();
     let mut files = files(Path::new("/"), &Env::of_process(), &ctx.flags, &servers, args.worker)?;
     files.push((TOKEN_FILE.into(), Zeroizing::new(token.to_owned())));
-    let program = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
+    let program = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
     let address = status.node.address.context("the address of this server is not known yet")?;
     let server = SocketAddr::new(address, own.gossip_port);
     let is_adopted = machines.iter().any(|one| one.adoption.is_some());

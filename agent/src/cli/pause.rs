@@ -30,7 +30,7 @@ pub(super) struct PauseArgs {
     /// How long, such as 30m, 4h or 2d. At most 30d.
     #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = seconds)]
     seconds: u64,
-    /// Why. Every muster status shows it.
+    /// The reason, which muster status shows on every machine.
     #[arg(long, value_name = "TEXT", value_parser = reason_text)]
     reason: Option<String>,
 }

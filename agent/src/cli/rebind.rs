@@ -25,7 +25,7 @@ pub(super) struct RebindArgs {
     /// An administrator's kubeconfig. An agent needs it, because it may not change volumes.
     #[arg(long, value_name = "FILE")]
     pub(super) kubeconfig: Option<PathBuf>,
-    /// Do it. Without --yes the command only says what it would do.
+    /// Carry it out. Without --yes, the command only shows what it would do.
     #[arg(long)]
     yes: bool,
 }

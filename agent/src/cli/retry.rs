@@ -21,7 +21,8 @@ pub(super) struct RetryArgs {
     /// Stop waiting for the workloads that have not run since k3s restarted here. Other machines may then restart.
     #[arg(long)]
     skip_workloads: bool,
-    /// Forget how often this machine was damaged and repaired, as after a change of its disk. It may then become a server again.
+    /// Reset this machine's count of repairs, for example after you have replaced its disk. It can then
+    /// become a server again.
     #[arg(long)]
     forget_repairs: bool,
 }

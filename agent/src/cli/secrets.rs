@@ -32,13 +32,13 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(1_800);
 
 #[derive(Debug, Clone, Copy, clap::Subcommand)]
 pub(super) enum SecretsCommand {
-    /// Replace the key with which k3s encrypts Secrets. Run it on a server, as root.
+    /// Rotate the key with which k3s encrypts Secrets. Run it on a server, as root.
     ///
     /// Each server restarts k3s three times, one server at a time. Secrets stay readable, and pods keep running. Ctrl-C does not stop it.
     #[command(after_help = "Example:\n  muster secrets rotate\n\n\
                             Exit codes: 0 every Secret has the new key, 1 it was refused, 3 it is not finished after 30 minutes.")]
     Rotate {
-        /// With one or two servers: do it, although the API is down during each restart.
+        /// With one or two servers: accept that the API is down during each restart.
         #[arg(long)]
         yes: bool,
         /// Stop the rotation that was started on this server. Secrets stay readable, and a later rotation continues from there.

@@ -59,8 +59,8 @@ mod tests {
         let mut record = Record::new("lab");
         assert_eq!(given(&record), None);
 
-        request_opening(directory.path(), 1, "the rack burnt", None).unwrap();
-        assert_eq!(given(&record).as_deref(), Some("the rack burnt"));
+        request_opening(directory.path(), 1, "the rack flooded", None).unwrap();
+        assert_eq!(given(&record).as_deref(), Some("the rack flooded"));
         let until = requests::read::<OpenRequest>(directory.path()).required("").unwrap().until_ms;
         let left = Instant::from_millis(until) - clock::now();
         assert!(REQUEST_LIFETIME / 2 < left && left <= REQUEST_LIFETIME, "{left:?}");

@@ -69,7 +69,7 @@ impl RealWorld {
         terms: RestoreTerms,
     ) -> anyhow::Result<Outcome> {
         let Some(finder) = self.backups.finder.clone() else {
-            return Ok(Outcome::Refused("a machine with a worker token cannot open backups".to_owned()));
+            return Ok(Outcome::Refused("a machine with a worker token cannot decrypt backups".to_owned()));
         };
         if self.reset.runs() {
             return Ok(Outcome::AlreadySo);
@@ -149,7 +149,7 @@ impl RealWorld {
 
 async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow::Result<()> {
     let Some(folder) = folder else { return Ok(()) };
-    match store.context("there is no store")?.seal(folder, node).await? {
+    match store.context("there is no bucket")?.seal(folder, node).await? {
         ClaimResult::Ours | ClaimResult::Unknown => Ok(()),
         ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),
     }
@@ -186,12 +186,12 @@ impl RestoreJob {
     async fn take_right(&self) -> anyhow::Result<()> {
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
         let Some(folder) = folder else { return Ok(()) };
-        let store = self.finder.store.as_ref().context("there is no store")?;
+        let store = self.finder.store.as_ref().context("there is no bucket")?;
         match store.claim(folder, restorer, heard, replaces.as_deref()).await? {
             ClaimResult::Ours => Ok(()),
             ClaimResult::Unknown if *is_ordered => Ok(store.claim_for_operator(folder, restorer).await?),
             ClaimResult::Unknown => bail!(
-                "this store cannot tell whether another machine does the same. Run muster recover --from \
+                "this bucket cannot tell whether another machine does the same. Run muster recover --from \
                  latest instead"
             ),
             ClaimResult::By(other) => bail!(RestoreClaimed(other.name)),

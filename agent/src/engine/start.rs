@@ -396,7 +396,7 @@ fn no_ledger(error: &LedgerError) -> Why {
         LedgerError::Damaged { newer: true, .. } => Why::new(
             Rule::LedgerNewer,
             cause,
-            "put the newer program back: it reads this file. Leave the state directory where it \
+            "put the newer binary back: it reads this file. Leave the state directory where it \
              is, because it records this machine's cluster. k3s keeps running",
         ),
         LedgerError::Damaged { .. } => ledger_damaged(cause),

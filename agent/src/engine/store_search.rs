@@ -56,12 +56,12 @@ impl BackupStore {
             return Known::Absent;
         }
         if let Some(cause) = &self.unfit {
-            return Known::unknown("the store", cause.clone());
+            return Known::unknown("the bucket", cause.clone());
         }
         if finder.store.is_none() {
             return Known::Absent;
         }
-        self.search.get(clock::now()).unwrap_or_else(|| Known::unknown("the store", "it is being asked"))
+        self.search.get(clock::now()).unwrap_or_else(|| Known::unknown("the bucket", "it is being asked"))
     }
 }
 
@@ -81,10 +81,10 @@ impl Sensor for Search {
         output.publish(Some(match self.store.read_contents(None, &mut self.cache).await {
             Ok(contents) => Known::Yes(contents.into()),
             Err(StoreError::Denied(cause)) => {
-                tracing::info!(cause, "this machine may not look for backups in the store");
+                tracing::info!(cause, "this machine may not look for backups in the bucket");
                 StoreContents::denied(self.restores, cause)
             }
-            Err(error) => Known::unknown("the store", error.to_string()),
+            Err(error) => Known::unknown("the bucket", error.to_string()),
         }));
         SEARCH_INTERVAL
     }

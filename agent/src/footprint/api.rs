@@ -45,7 +45,7 @@ const WRITES: &[Write] = &[
             patch("nodes/status", "*", &[Condition(CONDITION)]),
         ],
         purpose: Purpose {
-            why: "`kubectl` shows what Muster did, and whether it needs a person",
+            why: "`kubectl` shows what Muster did, and whether it needs an operator",
             stopped_by: "",
             undone: "Events expire. The condition goes with its Node",
         },

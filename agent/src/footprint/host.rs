@@ -39,7 +39,7 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
             ["[The host](host.md) is prepared. `muster plan` shows each change first", "`host.skip`", REVERT],
         ),
         row(
-            "The packet rules of pods' host ports, through k3s's plug-in `portmap`",
+            "The iptables rules of pods' host ports, through k3s's plug-in `portmap`",
             [
                 "They are [restored after a firewall has flushed them](host.md#while-k3s-runs)",
                 "",
@@ -108,13 +108,13 @@ pub(super) fn list_changes_of_a_machine() -> Vec<(String, Purpose)> {
         row(
             format!("{} and its services", quote([&paths.muster])),
             [
-                "`muster up` installs the program, and an upgrade replaces it",
+                "`muster up` installs the binary, and an upgrade replaces it",
                 "Only those commands write it",
                 UNINSTALL,
             ],
         ),
         row(
-            "An address on the machine's network card",
+            "An address on the machine's network interface",
             ["It is the floating address", "Off without `api.floating-address`", "Remove that setting"],
         ),
         row(

@@ -893,7 +893,7 @@ mod tests {
         let error = store.list().await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            "the credentials are not accepted; the store answers 403 SignatureDoesNotMatch: \"no\""
+            "the credentials are not accepted; the bucket answers 403 SignatureDoesNotMatch: \"no\""
         );
         assert_eq!(place.bucket.refused().len(), 1);
         place.write("keys", "nothing\n");

@@ -22,10 +22,10 @@ use super::user_data::UserDataArgs;
                   muster --ssh ubuntu@10.0.0.11 backup now"
 )]
 pub(super) struct Cli {
-    /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
+    /// Output format. MUSTER_OUTPUT sets it for all commands.
     #[arg(short, long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
-    /// Run the command on this machine, through ssh. The variable MUSTER_SSH sets it for all commands.
+    /// Run the command on this machine over SSH. MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
     _ssh: Option<String>,
     #[command(flatten)]
@@ -36,38 +36,41 @@ pub(super) struct Cli {
 
 #[derive(Subcommand)]
 pub(super) enum Command {
-    /// Print user-data with which new machines create a cluster by themselves.
+    /// Generate cloud-init user-data that bootstraps a cluster.
     ///
-    /// --token-file names the cluster token, and is created if it is missing. The user-data contains the token: treat it as a secret.
+    /// The cluster token is read from --token-file, which is created if it is missing. The user-data contains
+    /// the token, so treat it as a secret.
     UserData(UserDataArgs),
-    /// Print a kubeconfig that expires. It needs --server and --token-file.
+    /// Print a kubeconfig with an expiring certificate. Requires --server and --token-file.
     Kubeconfig(KubeconfigArgs),
-    /// Make a cluster token, or a token for workers.
+    /// Manage the cluster token and the worker token.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Show the state of the cluster. It needs --kubeconfig, or --server and --token-file.
+    /// Show the state of the cluster. Requires --kubeconfig, or --server and --token-file.
     Status(StatusArgs),
-    /// Show what a machine waits for. It needs --kubeconfig, or --server and --token-file.
+    /// Explain what a machine is waiting for. Requires --kubeconfig, or --server and --token-file.
     Why {
-        /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
+        /// Explain a rule, which is the name before the colon in a message. Without a name, list all rules
+        /// that need an operator.
         #[arg(long, value_name = "RULE")]
         explain: Option<Option<String>>,
         #[command(flatten)]
         server: ServerArg,
     },
-    /// Check the whole cluster. The result is the exit code. It needs --kubeconfig, or --server and --token-file.
+    /// Check the whole cluster, and report the result in the exit code. Requires --kubeconfig, or --server
+    /// and --token-file.
     Health {
-        /// List everything that is wrong, for how long, and what to do.
+        /// List every problem, how long it has lasted, and what to do.
         #[arg(long, required = true)]
         all: bool,
         #[command(flatten)]
         server: ServerArg,
     },
-    /// Show what happened to the cluster. It needs --kubeconfig.
+    /// Show the cluster's events. Requires --kubeconfig.
     Log(LogArgs),
-    /// Take a machine out of the cluster: move its pods away, stop k3s there, and delete its Node. It needs --kubeconfig.
+    /// Drain a machine, stop k3s on it, and delete its Node. Requires --kubeconfig.
     Remove(RemoveArgs),
-    /// Reboot machines one at a time, after their pods have moved away. It needs --kubeconfig.
+    /// Drain and reboot machines, one at a time. Requires --kubeconfig.
     Reboot(RebootArgs),
     /// Print the version.
     Version,
@@ -77,11 +80,11 @@ pub(super) enum Command {
 pub(super) enum TokenCommand {
     /// Print a new random cluster token.
     New {
-        /// For how many days after today it can create a cluster, such as 90d.
+        /// How many days from today the token can create a cluster, such as 90d.
         #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = muster_core::identity::birth::parse_days)]
         founds_for: u16,
     },
-    /// Print the worker token of the cluster token in --token-file.
+    /// Print the worker token that belongs to the cluster token in --token-file.
     Worker,
 }
 

@@ -48,9 +48,9 @@ pub const NEITHER: u8 = 6;
 /// How to print.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum OutputKind {
-    /// For people.
+    /// Human-readable text.
     Table,
-    /// For programs.
+    /// JSON, as described in docs/json.md.
     Json,
 }
 

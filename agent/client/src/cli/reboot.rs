@@ -27,16 +27,16 @@ const LIST_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RebootArgs {
-    /// The machines, as muster status names them.
+    /// The machines to reboot, by their names in muster status.
     #[arg(value_name = "NAME", required_unless_present_any = ["all", "cancel"])]
     names: Vec<String>,
     /// Reboot every machine, the servers first.
     #[arg(long, conflicts_with = "names")]
     all: bool,
-    /// Withdraw the reboots that have not begun: of the named machines, or of all.
+    /// Cancel pending reboots: those of the named machines, or all of them.
     #[arg(long)]
     cancel: bool,
-    /// Do it without asking.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

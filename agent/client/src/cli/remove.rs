@@ -35,13 +35,13 @@ use super::{DONE, FAILED, Invocation};
 pub struct RemoveArgs {
     /// The machine's name or address, as muster status shows it.
     name: String,
-    /// Continue although a disruption budget protects a pod there. That pod ends.
+    /// Continue even if a PodDisruptionBudget blocks the drain. The pod that it protects is stopped.
     #[arg(long)]
     pub ignore_budgets: bool,
-    /// Do it without asking.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub yes: bool,
-    /// Let a removed machine return. Then run muster leave --cancel there.
+    /// Allow a removed machine to rejoin. Then run muster leave --cancel on that machine.
     #[arg(long, conflicts_with = "ignore_budgets")]
     pub cancel: bool,
 }

@@ -40,7 +40,7 @@ pub(super) fn lay(merged: &mut Merged, flags: &PermanentFlags) -> Option<Why> {
 
     let detail = format!("the settings differ from this cluster: {}", found.join("; "));
     let next = format!(
-        "a cluster keeps this for life, so this machine keeps using what the cluster has. Put it back in Muster's \
+        "this cannot be changed in an existing cluster, so this machine keeps using what the cluster has. Put it back in Muster's \
          settings: {}",
         lines.join(", ")
     );

@@ -144,10 +144,10 @@ keys! {
     Servers "servers" Cluster Workers Whole whole(3),
         "How many servers the cluster should have: an odd number. Same on all machines.";
     Founders "founders" ForLife Workers WholeOrList None,
-        "The machines that create the cluster, by their addresses, such as `[\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]`. All others join it. They are also `seeds`. Or a number: [how many machines](create.md#which-machines-create-the-cluster) must agree. Same on all machines.",
+        "The addresses of the machines that bootstrap the cluster, such as `[\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]`. All others join it. They are also `seeds`. Or a number: [how many machines](create.md#which-machines-create-the-cluster) must agree. Same on all machines.",
         "as `servers`; more with `machines`";
     Machines "machines" ForLife Workers Whole None,
-        "The most machines that may boot before the cluster exists, if nobody knows their addresses beforehand. `founders` follows from it. Same on all machines.";
+        "The maximum number of machines that may boot before the cluster exists, if their addresses are not known in advance. `founders` is derived from it. Same on all machines.";
     Role "role" ["auto", "server", "agent", "balancer"] Machine Workers Text text("auto"),
         "What this machine may become: `auto`, `server` (preferred), `agent` or `worker` (never a server) or `balancer`, which only [forwards connections to the API](api-address.md#machines-that-only-balance).";
     Zone "zone" Machine Workers Text None,
@@ -161,7 +161,7 @@ keys! {
         "Last day, in UTC, on which this token can [create a cluster](create.md#how-long-a-token-creates-clusters), such as `2026-12-31`.",
         "the token's own last day";
     Seeds "seeds" Cluster Workers List list(&[]),
-        "Where to look for other machines: addresses or names, with or without `:port`. Machines that were met are remembered.";
+        "Where to look for other machines: addresses or names, with or without `:port`. Muster remembers the peers that it has found.";
     TokenFile "token-file" Machine Servers Text None,
         "File with the cluster token, or with the [worker token](create.md#workers-without-the-cluster-token) of a machine with `role = \"agent\"`. It contains only the token, on one line.";
     PreviousTokenFile "previous-token-file" Machine Servers Text None,
@@ -170,10 +170,10 @@ keys! {
         "Kubernetes name of this node: a-z, 0-9, `-` and `.`, up to 63 characters.",
         "the host name";
     NodeIp "node-ip" Machine Workers Text None,
-        "Address at which other nodes reach this one. For dual stack one of each family, with a comma, in the order of the pod networks.",
+        "IP address at which other nodes reach this one. For dual-stack, give one of each family, separated by a comma, in the order of the pod CIDRs.",
         "[chosen](host.md#the-nodes-address)";
     Interface "interface" Machine Workers Text None,
-        "Network interface whose address is taken, such as `eth1`.";
+        "Network interface that provides the node's address, such as `eth1`.";
     GossipPort "gossip-port" ForLife Workers Whole whole(7846),
         "UDP port on which the machines talk to each other. The same on every machine, unless `seeds` names ports.";
     MetricsListen "metrics-listen" ["off"] Cluster Workers Text text("127.0.0.1:7847"),
@@ -183,7 +183,7 @@ keys! {
     MonitorUrlFile "monitor-url-file" Cluster Servers Text None,
         "File with the URL of a [monitor](monitoring.md#alerts-without-prometheus), such as Healthchecks or Uptime Kuma. One server reports to it every minute.";
     StateDir "state-dir" Machine Workers Text text("/var/lib/muster"),
-        "Directory of the ledger, the decision log and the host journal. It cannot lie inside `k3s.data-dir`.";
+        "Directory of the ledger, the decision log and the host journal. It must not be inside `k3s.data-dir`.";
     RunDir "run-dir" Machine Workers Text text("/run/muster"),
         "Directory of the status file.";
     K3sVersion "k3s.version" Upgrade Workers Text text("v1.36.6+k3s1"),
@@ -198,20 +198,20 @@ keys! {
     K3sDataDir "k3s.data-dir" ForLife Workers Text text("/var/lib/rancher/k3s"),
         "Directory of k3s's data.";
     K3sClusterCidr "k3s.cluster-cidr" ForLife Workers Text text("10.42.0.0/16"),
-        "Network of the pods; for dual stack two, with a comma. Each node takes a /24 of it (IPv6: a /64). Same on all machines.";
+        "The pod CIDR. For dual-stack, give two, separated by a comma. Each node gets a /24 of it (IPv6: a /64). Same on all machines.";
     K3sServiceCidr "k3s.service-cidr" ForLife Workers Text text("10.43.0.0/16"),
-        "Network of the services, of the same families in the same order as the pods'. Same on all machines.";
+        "The service CIDR, with the same families in the same order as the pod CIDR. Same on all machines.";
     K3sClusterDns "k3s.cluster-dns" ForLife Workers Text None,
-        "Address of the cluster's DNS, inside the network of the services. Same on all machines.",
+        "IP address of the cluster's DNS Service, inside the service CIDR. Same on all machines.",
         "k3s's own";
     K3sClusterDomain "k3s.cluster-domain" ForLife Workers Text text("cluster.local"),
         "DNS domain of the cluster. Same on all machines.";
     K3sFlannelBackend "k3s.flannel-backend" ["vxlan", "host-gw", "wireguard-native", "tailscale", "none"] Cluster Workers Text text("vxlan"),
         "How pods reach each other: `vxlan`, `host-gw`, `wireguard-native`, `tailscale` or `none`. Same on all machines.";
     K3sDisable "k3s.disable" ["coredns", "servicelb", "traefik", "local-storage", "metrics-server", "runtimes"] Cluster Workers List list(&[]),
-        "Packaged components that k3s leaves out, such as `traefik`. Same on all machines.";
+        "Packaged components of k3s to disable, such as `traefik`. Same on all machines.";
     K3sTlsSan "k3s.tls-san" Cluster Workers List list(&[]),
-        "More names and addresses on the API's certificate.";
+        "Additional names and addresses (SANs) for the API's certificate.";
     K3sTokenFile "k3s.token-file" ForLife Servers Text None,
         "File with the server token of an existing k3s cluster, which is then used instead of a derived one.";
     K3sAgentTokenFile "k3s.agent-token-file" ForLife Workers Text None,
@@ -233,22 +233,22 @@ keys! {
     DatastoreTls "k3s.datastore.tls" ["on", "off"] Cluster Servers Text text("on"),
         "Whether the connection is encrypted and the server's certificate checked: `on` or `off`.";
     DatastoreCaFile "k3s.datastore.ca-file" Cluster Servers Text None,
-        "File with the authority that signed the server's certificate.",
-        "the system's authorities";
+        "File with the CA that signed the database's certificate.",
+        "the system's CAs";
     DatastoreCertFile "k3s.datastore.cert-file" Cluster Servers Text None,
-        "File with the certificate that this machine shows, where the server asks for one.";
+        "File with a client certificate, if the database requires one.";
     DatastoreKeyFile "k3s.datastore.key-file" Cluster Servers Text None,
         "File with the key of that certificate.";
     DatastoreBackupWithinH "k3s.datastore.backup-within-h" Cluster Servers Whole whole(48),
         "How old the last [backup of the database](databases.md#backups) may be, in hours, before `muster health --all` reports it. Use 0 if its provider makes the backups.";
     K3sServerConfig "k3s.server-config" Cluster Workers Table table(),
-        "More of k3s's flags for servers, as in its own `config.yaml`. Flags that Muster sets are refused, with the key to use instead.";
+        "Additional k3s flags for servers, as in its own `config.yaml`. Flags that Muster sets are refused, with the key to use instead.";
     K3sAgentConfig "k3s.agent-config" Cluster Workers Table table(),
-        "More of k3s's flags for agents.";
+        "Additional k3s flags for agents.";
     K3sAllowChange "k3s.allow-change" Cluster Workers List list(&[]),
         "Flags of k3s that Muster may change although that [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also flags of a newer k3s that Muster does not know.";
     HostSkip "host.skip" Cluster Workers List list(&[]),
-        "Rows of [host preparation](host.md) that Muster skips, by name.";
+        "[Host checks](host-rows.md) to skip, by name.";
     HostModules "host.modules" ["wireguard", "ip_vs"] Cluster Workers List list(&[]),
         "Kernel modules to load in addition to those that k3s always needs: `wireguard`, `ip_vs`.";
     HostPackages "host.packages" ["iscsi", "nfs"] Cluster Workers List list(&[]),
@@ -258,31 +258,31 @@ keys! {
     HostFirewall "host.firewall" ["report", "open"] Cluster Workers Text text("report"),
         "What to do about ufw or firewalld: `report`, or `open` the [ports](host.md#the-firewall) that k3s needs.";
     HostMemoryReserve "host.memory-reserve" ["auto", "on", "off"] Cluster Workers Text text("auto"),
-        "Whether the kubelet [keeps memory](host.md#memory) for k3s and the system. With `auto` a cluster keeps what it has, and a new one has the reserve.";
+        "Whether the kubelet [reserves memory](host.md#memory) for k3s and the system. With `auto`, a new cluster does, and an existing one stays as it is.";
     HostMaxFsyncMs "host.max-fsync-ms" Cluster Workers Whole whole(Limits::default().max_fsync_ms),
-        "Slowest disk of a good server: the 99th percentile of one `fdatasync`, 1 to 10,000 ms. Slower machines become servers only if no better one is there.";
+        "Maximum disk latency of a preferred server: the 99th percentile of one `fdatasync`, 1 to 10,000 ms. Slower machines become servers only if no better one is available.";
     HostMinMemoryMib "host.min-memory-mib" Cluster Workers Whole whole(Limits::default().min_memory_mib),
-        "Least memory of a server, 256 MiB or more. A machine with less becomes an agent.";
+        "Minimum memory of a server, 256 MiB or more. A machine with less becomes an agent.";
     HostMinDiskFreeMib "host.min-disk-free-mib" Cluster Workers Whole whole(Limits::default().min_disk_free_mib),
-        "Least free space of a good server in k3s's data directory, in MiB.";
+        "Minimum free space of a preferred server in k3s's data directory, in MiB.";
     HostMaxClockOffsetMs "host.max-clock-offset-ms" Cluster Workers Whole whole(Limits::default().max_clock_offset_ms),
-        "Largest clock error of a good server, 1 to 60,000 ms.";
+        "Maximum clock offset of a preferred server, 1 to 60,000 ms.";
     ApiAddresses "api.addresses" Cluster Workers List list(&[]),
         "URLs at which clients reach the API: a DNS name or a load balancer. Muster creates no cluster while one of them answers, or while it [cannot tell](api-address.md#a-load-balancer). Their hosts are added to the API's certificate.";
     ApiFloatingAddress "api.floating-address" Cluster Workers Text None,
-        "A free address in the network of the nodes, as a [floating address](api-address.md#a-floating-address) for the API. One server at a time holds it. Same on all machines.";
+        "A free IP address in the nodes' subnet, to use as the API's [floating address](api-address.md#a-floating-address) (virtual IP). One server at a time holds it. Same on all machines.";
     BalancerEngine "balancer.engine" ["muster", "haproxy", "haproxy-keepalived"] Cluster Workers Text text("muster"),
         "What forwards connections on a machine with `role = \"balancer\"`: `muster`, [`haproxy`, or `haproxy-keepalived`](api-address.md#machines-that-only-balance).";
     DiscoveryDnsNames "discovery.dns.names" Cluster Workers List list(&[]),
-        "DNS names whose A and AAAA records are other machines. A name that begins with `_` is looked up as SRV. Write whole names: no search domain is added.";
+        "DNS names whose A and AAAA records are other machines. A name that begins with `_` is looked up as SRV. Use fully qualified names, because no search domain is added.";
     DiscoveryDnsServers "discovery.dns.servers" Cluster Workers List list(&[]),
         "Name servers to ask: `address` or `address:port`.",
         "the machine's";
     DiscoverySweepNetworks "discovery.sweep.networks" ["local"] Cluster Workers List None,
-        "Networks whose addresses are all tried: `local`, or IPv4 networks up to a /16.",
+        "Networks to scan for peers: `local`, or IPv4 networks up to a /16.",
         "`[\"local\"]` where nothing else says where to look and the address is not a public IPv4 one, else `[]`";
     DiscoverySweepRate "discovery.sweep.rate" Cluster Workers Whole whole(450),
-        "How many addresses are tried in a second, 16 to 10,000.";
+        "How many addresses are scanned per second, 16 to 10,000.";
     DiscoveryMdns "discovery.mdns" ["on", "off"] Cluster Workers Text text("off"),
         "Whether this machine announces itself on its LAN and listens to others: `on` or `off`.";
     DiscoveryExecCommand "discovery.exec.command" Cluster Workers List list(&[]),
@@ -292,9 +292,9 @@ keys! {
     DiscoveryFile "discovery.file" Cluster Workers Text None,
         "File with addresses, one on each line.";
     DiscoveryAwsFind "discovery.aws.find" ["group", "none", "tag:"] Cluster Workers Text None,
-        "Which machines of AWS to ask for: `group` (its own autoscaling group), `tag:NAME=VALUE`, or `none`.";
+        "Which AWS instances are peers: `group` (its own autoscaling group), `tag:NAME=VALUE`, or `none`.";
     DiscoveryAwsRegion "discovery.aws.region" Cluster Workers Text None,
-        "Region whose API is asked.",
+        "Region whose API Muster calls.",
         "the machine's";
     DiscoveryAwsEndpoint "discovery.aws.endpoint" Cluster Workers Text None,
         "Base URL of the API of EC2 and autoscaling.",
@@ -303,7 +303,7 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     DiscoveryGcpFind "discovery.gcp.find" ["group", "none", "label:"] Cluster Workers Text None,
-        "Which machines of Google Cloud to ask for: `group` (its own instance group), `label:NAME=VALUE`, or `none`.";
+        "Which Google Cloud instances are peers: `group` (its own instance group), `label:NAME=VALUE`, or `none`.";
     DiscoveryGcpEndpoint "discovery.gcp.endpoint" Cluster Workers Text None,
         "Base URL of the API.",
         "`https://compute.googleapis.com`";
@@ -311,7 +311,7 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     DiscoveryAzureFind "discovery.azure.find" ["group", "none", "tag:"] Cluster Workers Text None,
-        "Which machines of Azure to ask for: `group` (its own scale set), `tag:NAME=VALUE`, or `none`.";
+        "Which Azure machines are peers: `group` (its own scale set), `tag:NAME=VALUE`, or `none`.";
     DiscoveryAzureEndpoint "discovery.azure.endpoint" Cluster Workers Text None,
         "Base URL of the API.",
         "`https://management.azure.com`";
@@ -319,9 +319,9 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     DiscoveryHetznerFind "discovery.hetzner.find" ["none", "label:"] Cluster Workers Text None,
-        "Which machines of Hetzner Cloud to ask for: `label:NAME=VALUE`, or `none`.";
+        "Which Hetzner Cloud servers are peers: `label:NAME=VALUE`, or `none`.";
     DiscoveryHetznerTokenFile "discovery.hetzner.token-file" Cluster Servers Text None,
-        "File with the token of the API.";
+        "File with the API token.";
     DiscoveryHetznerEndpoint "discovery.hetzner.endpoint" Cluster Workers Text None,
         "Base URL of the API.",
         "`https://api.hetzner.cloud`";
@@ -329,7 +329,7 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     DiscoveryOpenstackFind "discovery.openstack.find" ["none", "metadata:"] Cluster Workers Text None,
-        "Which machines of OpenStack to ask for: `metadata:NAME=VALUE`, or `none`.";
+        "Which OpenStack instances are peers: `metadata:NAME=VALUE`, or `none`.";
     DiscoveryOpenstackAuthUrl "discovery.openstack.auth-url" Cluster Workers Text None,
         "URL of Keystone with its version, such as `https://keystone.example.org/v3`.";
     DiscoveryOpenstackCredentialId "discovery.openstack.credential-id" Cluster Workers Text None,
@@ -343,9 +343,9 @@ keys! {
         "Base URL of the metadata service.",
         "`http://169.254.169.254`";
     DiscoveryDigitaloceanFind "discovery.digitalocean.find" ["none", "tag:"] Cluster Workers Text None,
-        "Which machines of DigitalOcean to ask for: `tag:NAME`, or `none`.";
+        "Which DigitalOcean droplets are peers: `tag:NAME`, or `none`.";
     DiscoveryDigitaloceanTokenFile "discovery.digitalocean.token-file" Cluster Servers Text None,
-        "File with the token of the API.";
+        "File with the API token.";
     DiscoveryDigitaloceanEndpoint "discovery.digitalocean.endpoint" Cluster Workers Text None,
         "Base URL of the API.",
         "`https://api.digitalocean.com`";
@@ -367,21 +367,21 @@ keys! {
     HealingMode "healing.mode" ["auto", "off"] Cluster Workers Text text("auto"),
         "Whether dead servers are [replaced](recovery.md): `auto`, or `off` to only report them.";
     HealingGraceS "healing.grace-s" Cluster Workers Whole whole(Healing::default().grace.as_secs()),
-        "How long a server must be silent and not Ready before it is replaced, 5 to 86,400 s. A machine that is known to be gone is replaced at once.";
+        "How long a server must be unreachable and not Ready before it is replaced, 5 to 86,400 s. A machine that is known to be gone is replaced at once.";
     HealingPatienceS "healing.patience-s" Cluster Workers Whole whole(Healing::default().patience.as_secs()),
         "How long a promoted machine may take to become a server before another one is tried, 30 to 3,600 s. Keep it below 270: otherwise a machine whose k3s cannot start blocks the next one for five more minutes.";
     HealingDrainS "healing.drain-s" Cluster Workers Whole whole(Healing::default().drain.as_secs()),
-        "How long the pods of a machine that reboots or leaves may take to move away, up to 3,600 s.";
+        "How long the drain may take before a machine reboots or leaves, up to 3,600 s.";
     HealingForgetAgentsS "healing.forget-agents-s" Cluster Workers Whole whole(0),
-        "After how much silence an agent without volumes counts as [gone](recovery.md#machines-that-are-gone), and its Node is deleted: at least 60 s, or 0 for never.";
+        "How long an agent without volumes must be unreachable before it counts as [gone](recovery.md#machines-that-are-gone), and its Node is deleted: at least 60 s, or 0 for never.";
     HealingNotices "healing.notices" ["leave", "ignore"] Cluster Workers Text text("leave"),
-        "What to do when the cloud says that it will terminate this machine: `leave` moves its pods and removes it from the cluster, `ignore` does nothing.";
+        "What to do when the cloud says that it will terminate this machine: `leave` drains it and removes it from the cluster, `ignore` does nothing.";
     HealingPodTest "healing.pod-test" ["auto", "off"] Cluster Workers Text text("auto"),
         "Whether a machine must [show that it runs a pod](maintenance.md#the-pod-test) after each start of k3s: `auto` or `off`.";
     HealingSpreadAddOns "healing.spread-add-ons" ["auto", "on", "off"] Cluster Workers Text text("auto"),
-        "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with Muster 0.5.0 or later.";
+        "Whether CoreDNS and Traefik get [two pods each](maintenance.md#dns-and-the-ingress): `on`, `off`, or `auto` for clusters that were created with this feature.";
     HealingFastFailover "healing.fast-failover" ["auto", "on", "off"] Cluster Workers Text text("auto"),
-        "Whether a dead machine's pods [leave their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, they do in clusters that were created with Muster 0.7.0 or later, unless healing is off.";
+        "Whether a dead machine's pods [leave their Services within seconds](healing.md#fast-failover): `on`, `off` or `auto`. With `auto`, they do in clusters that were created with this feature, unless healing is off.";
     BackupMode "backup.mode" ["auto", "off"] Cluster Servers Text text("auto"),
         "Whether this machine makes and keeps [backups](backups.md): `auto` or `off`.";
     BackupEveryMin "backup.every-min" Cluster Servers Whole whole(BackupSettings::default().every.as_secs() / 60),
@@ -391,13 +391,13 @@ keys! {
     BackupBucket "backup.bucket" Cluster Servers Text None,
         "A [bucket](backups.md#a-store) for copies of the backups, optionally with a folder: `bucket/folder` in S3, `gs://bucket/folder` at Google, `az://account/container/folder` at Azure.";
     BackupEndpoint "backup.endpoint" Cluster Servers Text None,
-        "URL of the service that the bucket is in. Without it, that of AWS, Google or Azure.";
+        "URL of the object storage service. The default is that of AWS, Google Cloud or Azure.";
     BackupRegion "backup.region" Cluster Servers Text None,
         "Region of a bucket in S3.";
     BackupCredentialsFile "backup.credentials-file" Cluster Servers Text None,
         "File with the access key of a bucket in S3. Without it, the machine's identity in its cloud.";
     BackupCaFile "backup.ca-file" Cluster Servers Text None,
-        "File with the authority that signed the service's certificate, where that is your own.";
+        "File with the CA that signed the service's certificate, if that is a private CA.";
     BackupRestore "backup.restore" ["ask", "latest"] Cluster Servers Text text("ask"),
         "What happens after the loss of the servers: `ask` waits for `muster recover`, `latest` [restores the newest backup, or recovers a lost quorum](backups.md#without-a-person).";
 }

@@ -13,7 +13,7 @@ use crate::keys::{Key, Value, ValueKind};
 #[command(next_help_heading = "Settings")]
 #[serde(rename_all = "kebab-case")]
 pub struct Flags {
-    /// Read muster.toml and conf.d from this directory alone.
+    /// Read muster.toml and conf.d only from this directory.
     #[arg(long, global = true, value_name = "DIR")]
     #[serde(skip)]
     pub config_dir: Option<PathBuf>,

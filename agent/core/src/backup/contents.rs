@@ -32,13 +32,13 @@ pub enum Ambiguity {
     )]
     Moved(String),
     #[error(
-        "the store has two histories. One ends with {}, the other with {}. Choose one: muster recover --from BACKUP",
+        "the bucket has two histories. One ends with {}, the other with {}. Choose one: muster recover --from BACKUP",
         describe(.own),
         describe(.other)
     )]
     TwoHistories { own: String, other: String },
     #[error(
-        "the cluster went back to {}, which is not in the store. Choose one from muster backup list: muster \
+        "the cluster went back to {}, which is not in the bucket. Choose one from muster backup list: muster \
          recover --from BACKUP",
         describe(.0)
     )]
@@ -145,7 +145,7 @@ impl StoreContents {
     /// The reading of a machine that the store denies. Write-only credentials are an option only without
     /// automatic restores; the token's expiry alone then prevents a new, empty cluster.
     pub fn denied(restores: bool, cause: String) -> Known<Arc<Self>> {
-        if restores { Known::unknown("the store", cause) } else { Known::Absent }
+        if restores { Known::unknown("the bucket", cause) } else { Known::Absent }
     }
 
     pub fn roster(&self) -> Option<&Roster> {

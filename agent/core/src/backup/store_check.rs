@@ -34,11 +34,11 @@ impl Ability {
     /// What does not work without it.
     pub fn consequence(self) -> &'static str {
         match self {
-            Self::Write => "no backup reaches the store",
-            Self::Read => "this machine cannot restore from the store",
+            Self::Write => "no backup reaches the bucket",
+            Self::Read => "this machine cannot restore from the bucket",
             Self::List => "new machines do not see the backups of a lost cluster",
-            Self::WriteConditionally => "only a person can restore a lost cluster",
-            Self::WriteInParts => "no backup above 16 MiB reaches the store",
+            Self::WriteConditionally => "only an operator can restore a lost cluster",
+            Self::WriteInParts => "no backup above 16 MiB reaches the bucket",
             Self::Delete => "old backups stay, unless a life-cycle rule deletes them",
         }
     }
@@ -127,11 +127,11 @@ impl StoreCheck {
 
         Some(match ability {
             Ability::Write => {
-                Why::new(Rule::BackupNotStored, format!("the store takes no backup: {cause}"), next)
+                Why::new(Rule::BackupNotStored, format!("the bucket takes no backup: {cause}"), next)
             }
             _ => {
                 let detail = format!(
-                    "Muster cannot {} in the store, so {}: {cause}",
+                    "Muster cannot {} in the bucket, so {}: {cause}",
                     ability.words(),
                     ability.consequence()
                 );
@@ -161,8 +161,8 @@ fn find_lack<'a>(
     };
     let advice = match ability {
         _ if is_denied => format!("grant {}", ability.permission(&store.service)),
-        Ability::WriteConditionally => "use another store, or set backup.restore = \"ask\"".to_owned(),
-        _ => "check the store, and the settings under [backup]".to_owned(),
+        Ability::WriteConditionally => "use another bucket, or set backup.restore = \"ask\"".to_owned(),
+        _ => "check the bucket, and the settings under [backup]".to_owned(),
     };
     Some(MissingAbility { ability, cause, advice, is_needed })
 }
@@ -184,7 +184,7 @@ mod tests {
         let why = warn(Ability::Write, &Outcome::Denied("403".into()), false).unwrap();
         assert_eq!(
             (why.rule == Rule::BackupNotStored, &*why.detail),
-            (true, "the store takes no backup: 403")
+            (true, "the bucket takes no backup: 403")
         );
         assert!(why.next.starts_with("grant s3:PutObject. "));
     }

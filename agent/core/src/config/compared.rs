@@ -133,7 +133,7 @@ fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<Str
         };
         Some(format!("put it back: {reason}. Or first run on a server: muster config set {command}"))
     };
-    let for_life = || Some("put it back: a cluster keeps this for life".to_owned());
+    let for_life = || Some("put it back: this cannot be changed in an existing cluster".to_owned());
     let lacks_service_lb = |disabled: &str| disabled.split(',').any(|name| name == "servicelb");
 
     match flag_of(key) {
@@ -195,7 +195,7 @@ mod tests {
     fn some_changes_are_a_conflict_in_only_one_direction_or_range() {
         let encryption = "k3s.server-config.secrets-encryption";
         assert_eq!(find_advice(encryption, Some("true"), None), None);
-        assert!(find_advice(encryption, None, Some("true")).unwrap().contains("for life"));
+        assert!(find_advice(encryption, None, Some("true")).unwrap().contains("cannot be changed"));
 
         assert_eq!(find_advice("servers", Some("5"), Some("3")), None);
         assert!(find_advice("servers", Some("3"), Some("1")).unwrap().ends_with("config set servers '3'"));

@@ -116,7 +116,7 @@ pub struct Change {
     pub lines: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone: Option<Failure>,
-    /// The keys and files that it changes. Muster 0.3.0 lists none.
+    /// The keys and files that it changes. Old entries list none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
     /// For an undo, the revision whose settings it brings back.

@@ -16,7 +16,7 @@ use crate::k3s::gate::{GateFacts, GateLedger};
 use crate::k3s::{ConfigFile, K3sRole, TokenForm};
 use crate::types::{CaHash, Datastore, Known, Rule, Unread, Why};
 
-const PARKED: &str = "nothing starts until a person has looked; see `muster why`";
+const PARKED: &str = "nothing starts until an operator has looked; see `muster why`";
 const UNRECORDED: &str = "if this machine is a member that ran without Muster, let it: systemctl edit k3s, with the lines [Service] and \
                           ExecCondition=, then systemctl start k3s. Never do so on a copy of another machine's disk";
 const LEDGER_NEEDED: &str = "no cluster is created or joined while the ledger cannot be read";

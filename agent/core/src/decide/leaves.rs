@@ -175,7 +175,7 @@ fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
     } else if own_list_counts(case) {
-        "continues when k3s serves here. Or switch the machine off: it is then replaced"
+        "continues when k3s serves here. Or power the machine off: it is then replaced"
     } else if case.seen.target(case.certificate).is_none() {
         "continues when a running server can confirm whether this member was removed"
     } else {

@@ -48,7 +48,7 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResul
     let old = Some(&seen.record.cluster).filter(|old| **old != settings.cluster)?;
     let detail =
         format!("this machine belongs to cluster {old:?}, and the configuration says {:?}", settings.cluster);
-    let next = "put the old name back, and restart muster: a cluster keeps its name for life. Only to move this \
+    let next = "put the old name back, and restart muster: a cluster cannot be renamed. Only to move this \
                 one machine to another cluster: muster reset";
     parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY_TICK)
 }

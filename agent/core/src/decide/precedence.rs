@@ -112,7 +112,7 @@ pub(super) fn warn(seen: &Observed, settings: &Settings) -> Option<Why> {
 
     if let Some(original) = seen.live().find(is_original) {
         let outcome = match compare(record, original) {
-            Precedence::Theirs => "The original gets the floating address and the store",
+            Precedence::Theirs => "The original gets the floating address and the bucket",
             _ => "This cluster keeps the floating address",
         };
         let name = &original.name;

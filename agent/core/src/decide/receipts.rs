@@ -44,7 +44,7 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
         return State::Done;
     }
     if super::features::have_stored_cluster(seen) {
-        let cause = "it is the last server, and the store has its final backup".to_owned();
+        let cause = "it is the last server, and the bucket has its final backup".to_owned();
         return State::Refused(Blocker::new(Cause::Machine, cause));
     }
 

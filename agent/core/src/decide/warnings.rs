@@ -44,8 +44,7 @@ pub(super) fn address_shared(seen: &Observed) -> Option<Why> {
         "{first}{more} and this machine have the same address, {}: only one of them can be reached there",
         seen.node.address
     );
-    let next =
-        "on every machine, set interface to the card by which they reach each other: interface = \"eth1\"";
+    let next = "on every machine, set interface to the one through which they reach each other: interface = \"eth1\"";
     Some(Why::new(Rule::AddressShared, detail, next))
 }
 

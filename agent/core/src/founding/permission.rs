@@ -173,32 +173,32 @@ impl Permission {
                          answers knows a cluster"
                     )
                 },
-                "switch on a machine of the old cluster: this one then joins it. Only if that cluster is \
+                "power on a machine of the old cluster: this one then joins it. Only if that cluster is \
                  destroyed, allow a new one: muster founding open",
             )),
             Self::Backups { id } => Some(Why::new(
                 Rule::BackupsFound,
                 format!(
-                    "the store has backups of this cluster, the newest is {id}, and no machine that answers knows it"
+                    "the bucket has backups of this cluster, the newest is {id}, and no machine that answers knows it"
                 ),
-                "switch on a machine of that cluster: this one then joins it. Only if they are all destroyed, \
+                "power on a machine of that cluster: this one then joins it. Only if they are all destroyed, \
                  restore it: muster recover --from latest",
             )),
             Self::ClusterInStore { cause } => Some(Why::new(
                 Rule::ClusterInStore,
-                format!("the store has the heartbeat of a cluster with this name and token, and {cause}"),
+                format!("the bucket has the heartbeat of a cluster with this name and token, and {cause}"),
                 "fix the network: this machine then joins it. A separate cluster needs its own name or token. \
                  Only if that cluster is destroyed: muster founding open",
             )),
             Self::BackupsUnknown { cause } => Some(Why::new(
                 Rule::BackupsUnknown,
-                format!("Muster cannot tell whether the store has backups of an older cluster: {cause}"),
+                format!("Muster cannot tell whether the bucket has backups of an older cluster: {cause}"),
                 "Muster retries. To create an empty cluster anyway: muster founding open",
             )),
             Self::Unknown { cause } => Some(Why::new(
                 Rule::FoundingDateUnknown,
                 format!("{cause}, so Muster cannot tell whether this token may still create a cluster"),
-                "set the clock, or switch on a machine of the cluster. Only if there is no cluster, allow \
+                "set the clock, or power on a machine of the cluster. Only if there is no cluster, allow \
                  one: muster founding open",
             )),
         }
@@ -250,7 +250,7 @@ mod tests {
         let found =
             Known::Yes(Arc::new(StoreContents { unreadable: ["one".into()].into(), ..Default::default() }));
         for (backups, rule) in
-            [(found, "backups-found"), (Known::unknown("the store", "503"), "backups-unknown")]
+            [(found, "backups-found"), (Known::unknown("the bucket", "503"), "backups-unknown")]
         {
             assert_eq!(of("2026-12-17", false, backups.clone()).why().unwrap().rule, rule);
             assert_eq!(of("2026-12-17", true, backups), Permission::Open);

@@ -49,7 +49,7 @@ mod tests {
             cluster: ClusterId::from_digest(&[7; 32]),
             survivor: key.id().clone(),
             name: "node1".into(),
-            reason: "rack burnt".into(),
+            reason: "rack flooded".into(),
             keeps: false,
             restores: None,
             signature: String::new(),
@@ -90,7 +90,10 @@ mod tests {
         let pair = Ed25519KeyPair::from_seed_unchecked(&[1; 32]).unwrap();
         let signer = Signer::new(pair);
         let mut one = Recovery { survivor: signer.node_id().clone(), ..decision(&NodeKey::for_tests()) };
-        assert_eq!(one.statement(), format!("1 {} {} resets 5 node1 rack burnt", one.cluster, one.survivor));
+        assert_eq!(
+            one.statement(),
+            format!("1 {} {} resets 5 node1 rack flooded", one.cluster, one.survivor)
+        );
         sign_with(&mut one, "lab", &signer);
         assert_eq!(one.signature.len(), 43 + 1 + 86);
         assert!(is_signed(&one, "lab"));

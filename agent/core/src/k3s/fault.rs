@@ -51,8 +51,8 @@ impl K3sFault {
                 "remove these keys: Muster sets them",
             ),
             Self::NoNetworkPlugin => (
-                "k3s runs, and its network plug-in is missing: k3s.flannel-backend is \"none\"".to_owned(),
-                "install your network plug-in now, such as Cilium or Calico: kubectl works on every server. The \
+                "k3s runs, and its CNI plugin is missing: k3s.flannel-backend is \"none\"".to_owned(),
+                "install your CNI plugin now, such as Cilium or Calico: kubectl works on every server. The \
                  rest happens by itself",
             ),
         };
@@ -91,7 +91,7 @@ impl StartHazard {
             Self::FileContradicts { path, key } => Why::new(
                 self.rule(),
                 format!(
-                    "{} sets {key}, and this cluster has another value, which it keeps for life",
+                    "{} sets {key}, and this cluster has another value, which cannot be changed",
                     path.display()
                 ),
                 "take the key out of that file now: k3s would read it at its next start, and the cluster would break",

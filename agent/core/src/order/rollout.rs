@@ -138,7 +138,7 @@ pub fn read_muster_upgrade(status: &Status, order: &MusterRelease) -> Receipt {
     let failed = list_at_stage(&machines, order, MusterStage::Failed);
     if let Some(first) = failed.first() {
         let detail = format!(
-            "Muster {} failed on {}. The old program runs there again, and the upgrade has stopped",
+            "Muster {} failed on {}. The old binary runs there again, and the upgrade has stopped",
             order.version,
             listed(&failed)
         );

@@ -276,7 +276,7 @@ pub const ROWS: &[Row] = &[
         check(NetworkOverlap),
         K3s,
         Everything,
-        "k3s routes the pod and service networks to itself, and a cluster keeps them for life",
+        "k3s routes the pod and service networks to itself, and they cannot be changed in an existing cluster",
     ),
     recommended(
         "network.routes",
@@ -380,7 +380,7 @@ pub const ROWS: &[Row] = &[
         check(ShadowedPorts),
         K3s,
         Everything,
-        "ServiceLB and other host ports redirect connections by packet rules, so a program that listens there loses its clients without an error",
+        "ServiceLB and other host ports redirect connections with iptables rules, so a process that listens there loses its clients without an error",
     ),
     needed("port.gossip", check(GossipPort), Muster, Everything, "Muster's own gossip"),
     recommended(
@@ -483,7 +483,7 @@ pub const ROWS: &[Row] = &[
         check(Executable),
         K3s,
         Everything,
-        "k3s unpacks its programs into its data directory and runs them there",
+        "k3s unpacks its binaries into its data directory and runs them there",
     ),
     needed(
         "disk.snapshotter",
@@ -504,7 +504,7 @@ pub const ROWS: &[Row] = &[
         check(Programs),
         K3s,
         Everything,
-        "k3s's program needs a writable directory; k3s's own installer uses the same two",
+        "k3s's binary needs a writable directory; k3s's own installer uses the same two",
     ),
     needed(
         "kmsg",
@@ -523,7 +523,7 @@ pub const ROWS: &[Row] = &[
         "disk.discarded",
         check(Discarded),
         Muster,
-        "data that Muster moved aside waits for a person if it may be the only copy; reported if it is more than 1 GiB, and more than the database in use",
+        "data that Muster moved aside waits for an operator if it may be the only copy; reported if it is more than 1 GiB, and more than the database in use",
     ),
     recommended(
         "time.sync",

@@ -200,10 +200,12 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
                 let next = "if it is down, the servers replace it. For details, on a server: muster status";
                 (FixedBy::Muster, next.to_owned())
             }
-            Some(left) if left > 0 => (FixedBy::Muster, format!("it is replaced in {} or later", span(left))),
+            Some(left) if left > 0 => {
+                (FixedBy::Muster, format!("it will be replaced in {} at the earliest", span(left)))
+            }
             _ => (
                 FixedBy::Muster,
-                "it is replaced once Kubernetes, too, has missed it for healing.grace-s".to_owned(),
+                "it will be replaced once its Node has also been NotReady for healing.grace-s".to_owned(),
             ),
         };
         let why = Why::new(Rule::ServerSilent, format!("{name} does not answer"), next).about(name);
@@ -226,7 +228,7 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     }
     for (name, takes) in &context.takes_requests {
         if !takes {
-            let detail = format!("the API server of {name} takes no requests");
+            let detail = format!("the API server of {name} is not accepting requests");
             let others =
                 if context.takes_requests.values().any(|takes| *takes) { "the others answer; " } else { "" };
             let next = format!("{others}if it lasts, run muster why on {name}");
@@ -272,7 +274,7 @@ fn may_be_reloading(status: &Status, seconds: Option<u64>) -> bool {
 }
 
 fn reloading(rule: Rule, (name, seconds): Silent<'_>) -> Finding {
-    let next = "Muster restarts there with the new settings. Look again in a minute";
+    let next = "Muster restarts there with the new settings. Check again in a minute";
     finding(FixedBy::Muster, seconds, Why::new(rule, format!("{name} does not answer"), next).about(name))
 }
 
@@ -329,7 +331,7 @@ fn away((name, seconds): Silent<'_>) -> Finding {
 /// Gossip from the servers names an agent before that agent is heard itself.
 fn unheard(name: &str) -> Finding {
     let detail = format!("Muster has just started here, and has not heard from {name} yet");
-    finding(FixedBy::Muster, None, Why::new(Rule::AgentSilent, detail, "look again in half a minute"))
+    finding(FixedBy::Muster, None, Why::new(Rule::AgentSilent, detail, "check again in half a minute"))
 }
 
 /// The number of servers, and their zones.
@@ -349,7 +351,7 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
     // Servers with an external database need no quorum: one of two is enough.
     if wanted > 0 && wanted.is_multiple_of(2) && status.vitals.datastore.is_none() {
         let detail =
-            format!("{wanted} servers are wanted: they survive no more failures than {}", wanted - 1);
+            format!("{wanted} servers are configured, which tolerate no more failures than {}", wanted - 1);
         let next = format!("on a server: muster up --servers {}", wanted + 1);
         found.push(finding(FixedBy::You, None, Why::new(Rule::ServersEven, detail, next)));
     }
@@ -414,7 +416,7 @@ fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         return;
     }
     let detail = old.map_or_else(
-        || "nobody has reported a backup of the database".to_owned(),
+        || "no backup of the database has been reported".to_owned(),
         |old| format!("the last backup of the database was reported {} ago", span(old)),
     );
     let next = "back it up with its own tools, and run muster backup note after that";
@@ -429,7 +431,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
     }
     let served = Duration::from_secs(status.since_seconds.max(0.0) as u64);
     let late = every * LATE_BACKUP_INTERVALS;
-    let next = "run muster backup now on a server; it names the cause";
+    let next = "run muster backup now on a server to see the cause";
     let Some(backup) = &status.backup else {
         if served > late {
             let detail = "no backup of this cluster is known";
@@ -449,7 +451,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
     if others && !backup.stored && backup.on.len() < 2 && taken > every / 2 {
         let detail =
             format!("only {} has the newest backup", backup.on.first().map_or("one machine", |on| on));
-        let next = "open TCP 7846 between the machines, or keep backups in a store";
+        let next = "open TCP 7846 between the machines, or keep backups in a bucket";
         let why = Why::new(Rule::BackupOnOneMachine, detail, next);
         found.push(finding(FixedBy::You, Some(taken.as_secs()), why));
     }

@@ -10,7 +10,7 @@ use crate::types::{MAX_NAMED_NODES, Phase, Rule, Why, counted, listed, span};
 pub fn headline(status: &Status) -> String {
     let mut line = state(status);
     if find_store_failure(status).is_some() {
-        line.push_str("; backups do not reach the store");
+        line.push_str("; backups do not reach the bucket");
     }
     if let Some(pause) = status.paused() {
         line.push_str(&format!("; paused {}", pause.length()));
@@ -31,20 +31,20 @@ fn state(status: &Status) -> String {
     let name = &status.node.name;
     if *rule == Rule::QuorumLost {
         // The other servers may have a quorum behind a broken network.
-        return format!("{name} finds no quorum: {detail}");
+        return format!("{name} has no quorum: {detail}");
     }
     if *rule == Rule::NoServerLive && status.phase == Phase::Degraded {
         return detail.replacen("no server", "No server", 1);
     }
     match status.phase {
         Phase::Parked if *rule == Rule::LeftCluster => format!("{name} has left the cluster: {detail}"),
-        Phase::Parked => format!("{name} waits until you act: {detail}"),
+        Phase::Parked => format!("{name} is waiting for you: {detail}"),
         Phase::Unknown | Phase::Serving | Phase::Degraded => {
             let cluster = Cluster::of(status);
             let silent = cluster.silent_servers();
             match (status.phase, silent) {
                 (_, Some(silent)) => silent,
-                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} lacks something: {detail}"),
+                (Phase::Degraded, None) if !detail.is_empty() => format!("{name} is degraded: {detail}"),
                 _ => match status.why.iter().find(|why| why.rule == Rule::PodsDoNotStart) {
                     Some(why) => {
                         format!(
@@ -61,7 +61,7 @@ fn state(status: &Status) -> String {
             format!("There is no cluster here yet: {}", awaited_founders(status).as_deref().unwrap_or(detail))
         }
         Phase::Founding => format!("The cluster is starting: {detail}"),
-        _ => format!("{name} is on its way into the cluster: {detail}"),
+        _ => format!("{name} is joining the cluster: {detail}"),
     }
 }
 
@@ -196,8 +196,10 @@ impl<'a> Cluster<'a> {
             _ if self.status.paused().is_some() => who,
             _ if wanted.spares == 0 => format!("{who}, and no machine can take over: start one"),
             _ if self.status.node.role != Role::Server => who,
-            Some(left) if left > 0 => format!("{who}; {it} {is} replaced in {} or later", span(left)),
-            _ => format!("{who}; {it} {is} replaced once Kubernetes agrees"),
+            Some(left) if left > 0 => {
+                format!("{who}; {it} will be replaced in {} at the earliest", span(left))
+            }
+            _ => format!("{who}; {it} {is} replaced once Kubernetes reports the same"),
         })
     }
 
@@ -207,15 +209,10 @@ impl<'a> Cluster<'a> {
             return format!("Muster watches {seen} of {voters} servers; invite the others");
         }
         let wanted = self.status.wanted.servers.max(self.vote);
-        let alone = wanted == 1 && self.status.peers.is_empty();
-        let does = serves_how(self.status, self.vote);
-        let mut text = match (alone, self.vote) {
-            (true, 1) => format!("The only server {does}"),
-            (_, vote) => format!("{vote} of {wanted} servers {does}"),
-        };
+        let mut text = format!("Control plane: {} of {wanted} up", self.vote);
         for (count, what) in [(self.agents, "agent"), (self.balancers, "balancer")] {
             if count > 0 {
-                text.push_str(&format!(", {}", counted(count, what)));
+                text.push_str(&format!("; {}", counted(count, what)));
             }
         }
         let mut members = self.status.machines();
@@ -229,13 +226,12 @@ impl<'a> Cluster<'a> {
         members.retain(StatusPeer::runs_k3s);
         let all_ready =
             self.joining.is_empty() && removed.is_empty() && members.iter().all(|one| one.state() == "Ready");
-        text.push_str(&match (&*not_ready, alone) {
-            ([], true) if all_ready => " and is Ready".to_owned(),
-            ([], false) if all_ready => ", all Ready".to_owned(),
-            ([], _) => String::new(),
-            ([one], _) => format!("; {one} is not Ready"),
-            (several, _) => format!("; not Ready: {}", listed(several)),
-        });
+        match not_ready[..] {
+            [] if all_ready => text.push_str("; all nodes Ready"),
+            [] => {}
+            [one] => text.push_str(&format!("; {one} is not Ready")),
+            ref several => text.push_str(&format!("; not Ready: {}", listed(several))),
+        }
         let is_named = |name: &str| self.not_ready.contains(&name) || self.voteless.contains(&name);
         let degraded = members.iter().filter(|one| one.state() == "degraded" && !is_named(&one.name));
         match degraded.map(|one| &*one.name).collect::<Vec<_>>()[..] {
@@ -248,8 +244,7 @@ impl<'a> Cluster<'a> {
         }
         if self.vote < wanted && !self.voteless.is_empty() {
             let (who, is) = (self.voteless.join(", "), if self.voteless.len() == 1 { "is" } else { "are" });
-            let what = if self.status.vitals.datastore.is_some() { "serve" } else { "vote" };
-            text.push_str(&format!("; {who} {is} not known to {what} at the moment"));
+            text.push_str(&format!("; {who} {is} not confirmed to be up"));
         }
         match &*self.joining {
             [] if self.vote + self.voteless.len() >= wanted => {}

@@ -143,7 +143,7 @@ mod tests {
 
         assert_eq!(status.machines()[1].state(), "other cluster");
         let headline = crate::status::headline::headline(&status);
-        assert!(headline.starts_with("1 of 3 servers"), "{headline}");
+        assert!(headline.starts_with("Control plane: 1 of 3 up"), "{headline}");
     }
 
     #[test]

@@ -75,7 +75,8 @@ impl FindingAges {
 }
 
 fn describe(status: &Status, reasons: &[&Why]) -> String {
-    let mut message = format!("Cluster {} needs a person, as seen by {}.", status.cluster, status.node.name);
+    let mut message =
+        format!("Cluster {} needs an operator, as seen by {}.", status.cluster, status.node.name);
     for why in reasons.iter().take(MAX_FINDINGS) {
         message += &format!("\n{}: {}. Next: {}", why.rule, brief(&why.detail), brief(&why.next));
     }

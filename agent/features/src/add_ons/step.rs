@@ -40,7 +40,7 @@ const SECOND_POD: Write = Write {
 const OLD_VALUES: Write = Write {
     requests: &[whole(&[Delete], "helmchartconfigs", "kube-system/traefik")],
     purpose: Purpose {
-        why: "Muster 0.5.0 kept its values in the place for yours",
+        why: "Older releases kept Muster's values there",
         stopped_by: "Any change that you have made to it",
         undone: "The values move to the Secret above",
     },

@@ -115,7 +115,7 @@ pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
         return plan_step(seen, progress, Some(FinalStep::StoreDatabase));
     }
 
-    let detail = "this is the last server; k3s is stopped, and the store has its final backup";
+    let detail = "this is the last server; k3s is stopped, and the bucket has its final backup";
     let next = "the machine may end. If it starts again, the cluster continues here";
     Some(Hold::new(Phase::Degraded, Why::new(Rule::FinalBackupStored, detail, next), None, WAITING_TICK))
 }
@@ -127,7 +127,7 @@ fn plan_step(
 ) -> Option<Hold<BackupStep>> {
     let next = match &progress.failure {
         Some(failure) => format!("its final backup has failed, and is tried again: {}", failure.cause),
-        None => "it stops k3s, and puts a final backup into the store".to_owned(),
+        None => "it stops k3s, and puts a final backup into the bucket".to_owned(),
     };
     let why =
         Why::new(Rule::FinalBackup, "this is the last server, and its machine is being terminated", next);

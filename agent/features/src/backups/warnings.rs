@@ -12,7 +12,7 @@ use super::facts::{Backups, BackupsSeen};
 const RETRY_MARGIN: Duration = Duration::from_secs(30);
 
 pub fn not_stored(cause: &str, next: &'static str) -> Why {
-    Why::new(Rule::BackupNotStored, format!("the store does not have the newest backup: {cause}"), next)
+    Why::new(Rule::BackupNotStored, format!("the bucket does not have the newest backup: {cause}"), next)
 }
 
 /// One warning for each kind of backup step that has failed and is still needed here.

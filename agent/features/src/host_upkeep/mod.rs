@@ -42,7 +42,7 @@ pub enum CorrectHost {
 impl Step for CorrectHost {
     fn declare(&self) -> Declaration {
         let detail =
-            "restore the packet rules of the pods' host ports, which a firewall's reload has flushed";
+            "restore the iptables rules of the pods' host ports, which a firewall's reload has flushed";
         Declaration {
             admission: None,
             // Pods need their network even if the ledger cannot be written.

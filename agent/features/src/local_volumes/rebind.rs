@@ -39,7 +39,7 @@ impl OldNode<'_> {
                 "{name} runs, but its kubelet does not report, so a pod there may still write. See muster why on {name}"
             )),
             NodeState::Silent => Some(format!(
-                "{name} does not answer, so a pod there may still write. If it is destroyed or switched off, first run \
+                "{name} does not answer, so a pod there may still write. If it is destroyed or powered off, first run \
                  on a server: muster recover --destroyed {name}"
             )),
             NodeState::Destroyed | NodeState::Deleted => None,

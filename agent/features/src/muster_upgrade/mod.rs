@@ -217,10 +217,12 @@ pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Opt
     let (stage, cause) = match installed {
         _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
         Installed::Already => (MusterStage::Done, ""),
-        Installed::OtherProcessor => (MusterStage::Skipped, "the command named no file for this processor"),
-        Installed::ByPackage => (MusterStage::Skipped, "a package owns the program"),
-        Installed::ReadOnly => (MusterStage::Skipped, "the program is in a read-only image"),
-        Installed::ByHand => (MusterStage::Skipped, "muster up did not install the program"),
+        Installed::OtherProcessor => {
+            (MusterStage::Skipped, "the command named no file for this CPU architecture")
+        }
+        Installed::ByPackage => (MusterStage::Skipped, "a package owns the binary"),
+        Installed::ReadOnly => (MusterStage::Skipped, "the binary is in a read-only image"),
+        Installed::ByHand => (MusterStage::Skipped, "muster up did not install the binary"),
         Installed::ByUp => failure.map_or((MusterStage::Ready, ""), |cause| (MusterStage::Fetching, cause)),
     };
     release.at(stage, cause)
@@ -234,7 +236,7 @@ fn report(own: &MusterProgress) -> Option<Why> {
         MusterStage::Trial => (Rule::MusterUpgrade, "it is installed when it has served for a while"),
         MusterStage::Failed => (
             Rule::MusterUpgradeHalted,
-            "the old program runs again. Find the cause: journalctl -u muster. Then, on a server: muster upgrade muster FILE",
+            "the old binary runs again. Find the cause: journalctl -u muster. Then, on a server: muster upgrade muster FILE",
         ),
         MusterStage::Skipped => (Rule::MusterUpgradeSkipped, "upgrade this machine as you installed it"),
         MusterStage::Ready | MusterStage::Done | MusterStage::Unknown => return None,

@@ -189,7 +189,7 @@ fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot
         operation: Operation::Reboot,
         rule: Rule::RebootDue,
         detail: "this machine needs a reboot".to_owned(),
-        fix: "its pods were moved away, and it reboots now",
+        fix: "it was drained, and it reboots now",
         hold: objection(seen, role).or(match seen.own.order {
             RebootOrder::Since(_) => None,
             RebootOrder::Expired(_) => Some(MISSED_DEADLINE.into()),
@@ -283,7 +283,7 @@ fn gives_turn(seen: View<'_, Reboots>, name: &str, healer: HealerSeen<'_>) -> Ad
             Advice::wait(Why::new(Rule::RebootDue, detail, format!("waits until {server} is healthy")))
         }
         None => Advice::act(
-            Why::new(Rule::Rebooting, detail, "its pods are moved away first"),
+            Why::new(Rule::Rebooting, detail, "it is drained first"),
             Remedy::Reboot { name: name.to_owned(), forced: is_forced(seen, name) },
         ),
     }

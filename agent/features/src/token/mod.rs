@@ -239,7 +239,7 @@ pub fn progress(seen: View<'_, Token>) -> Option<Why> {
     };
     let does = if next.stage == Stage::Known { "distributed" } else { "put to use" };
     let after =
-        "continues by itself. If a machine is listed for minutes, upgrade Muster there or switch it off";
+        "continues by itself. If a machine is listed for minutes, upgrade Muster there or power it off";
     Some(Why::new(Rule::TokenChanging, format!("the new token is being {does}; {waits}"), after))
 }
 

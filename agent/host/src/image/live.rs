@@ -65,7 +65,7 @@ pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> O
     }
     (!this_machine).then(|| {
         "this is the running machine's root; add --this-machine to turn it into an image: its identity, logs and \
-         keys are removed at once, and you must switch it off afterwards. Nothing was changed"
+         keys are removed at once, and you must power it off afterwards. Nothing was changed"
             .to_owned()
     })
 }

@@ -330,7 +330,7 @@ impl PathPattern {
             }
             K3sSettings(path) => format!(
                 "what is in `{path}`, except `registries.yaml` and, unless they contain a secret, `config.yaml` and \
-                 `config.user.yaml` that a person wrote, what is in `config.yaml.d`, and files that the image's `muster.toml` names"
+                 `config.user.yaml` that an operator wrote, what is in `config.yaml.d`, and files that the image's `muster.toml` names"
             ),
             NoLogin(path) => format!("`{path}`, if it holds a name or password for a registry"),
             ConfiguredTokens => "the files that the image's configuration names as `token-file`, `previous-token-file`, \

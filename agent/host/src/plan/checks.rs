@@ -132,7 +132,7 @@ fn other_k3s(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 
 fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     let place = wanted.data_dir.as_deref().unwrap_or(Path::new(USUAL_DATA_DIR)).display();
-    let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its programs") };
+    let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its binaries") };
     let remount = format!("mount {mount} without noexec (/etc/fstab)");
     // A member's data stays where it is.
     let next = match wanted.k3s_runs {
@@ -142,7 +142,7 @@ fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
         }
     };
     RowResult::missing(
-        format!("{mount} is mounted with noexec, and k3s runs its programs from {place}"),
+        format!("{mount} is mounted with noexec, and k3s runs its binaries from {place}"),
         next,
     )
 }
@@ -153,7 +153,7 @@ fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     Some(if *writable {
         RowResult::ok(format!("/usr/local/bin is read-only: k3s is put into {directory}"))
     } else {
-        let detail = format!("k3s's program has no place: /usr/local/bin and {directory} are read-only");
+        let detail = format!("k3s's binary has no place: /usr/local/bin and {directory} are read-only");
         RowResult::missing(detail, format!("mount a writable directory at {directory}"))
     })
 }
@@ -292,16 +292,16 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
     match &listener.owner {
         Some(owner) => RowResult::missing(
             format!("{taken} by `{owner}`"),
-            "move that program to another port, or stop it if nothing depends on it; Muster looks again by itself",
+            "move that process to another port, or stop it if nothing depends on it; Muster looks again by itself",
         ),
         // An ordinary user cannot see which process it is. It may be k3s itself.
         None if wanted.unprivileged => {
-            let detail = format!("{taken}, and an ordinary user cannot see by which program");
+            let detail = format!("{taken}, and an unprivileged user cannot see by which process");
             RowResult::with_finding(HostVerdict::Unknown, detail, AS_ROOT)
         }
         None => RowResult::missing(
-            format!("{taken} by another program"),
-            "muster doctor names the program. Move it to another port, or stop it if nothing depends on it; Muster looks again by itself",
+            format!("{taken} by another process"),
+            "muster doctor shows the process. Move it to another port, or stop it if nothing depends on it; Muster looks again by itself",
         ),
     }
 }

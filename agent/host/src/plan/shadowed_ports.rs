@@ -37,7 +37,7 @@ pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> 
         if ingress_is_coming && listener.protocol == Protocol::Tcp && INGRESS_PORTS.contains(&listener.port) {
             return Some(RowResult::missing(
                 format!("k3s's ingress, Traefik, would take {victim}"),
-                "stop that program or move it to another port. To keep it, set k3s.disable = [\"traefik\"] for the \
+                "stop that process or move it to another port. To keep it, set k3s.disable = [\"traefik\"] for the \
                  cluster. If your ingress uses other ports or machines, add \"port.shadowed\" to host.skip",
             ));
         }

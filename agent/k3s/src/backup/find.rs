@@ -64,7 +64,7 @@ impl Finder {
         let Some(store) = &self.store else { return Err(failed) };
         let stored = store.list().await?;
         let stored = stored.into_iter().rev().find(|one| one.id == id);
-        let stored = stored.with_context(|| format!("{failed:#}, and it is not in the store"))?;
+        let stored = stored.with_context(|| format!("{failed:#}, and it is not in the bucket"))?;
         self.backup_dir.has_room(stored.bytes)?;
         fs::remove(&file)?;
         let mut to = fs::create_new(&file)?;

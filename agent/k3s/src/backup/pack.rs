@@ -113,7 +113,7 @@ impl About {
                 "it needs another token, which muster token rotate has made"
             }
             Some(_) => "the token is right, but the file is damaged or cut off",
-            None => "it does not open with this cluster's token, or it is damaged",
+            None => "it cannot be decrypted with this cluster's token, or it is damaged",
         }
     }
 
@@ -171,7 +171,7 @@ pub enum PackError {
     #[error("a newer version of Muster wrote it: {0}")]
     Newer(String),
     /// No key fits, or the file was modified.
-    #[error("it does not open with this cluster's token, or it is damaged")]
+    #[error("it cannot be decrypted with this cluster's token, or it is damaged")]
     Sealed,
     /// It ends too early, or a file in it has changed.
     #[error("it is damaged: {0}")]

@@ -260,7 +260,7 @@ impl Store {
             lineage.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
         {
             match self.bucket.delete(&self.place(one)).await {
-                Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the store"),
+                Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the bucket"),
                 Err(StoreError::Denied(_)) => return Ok(()),
                 Err(error) => return Err(error),
             }
@@ -317,7 +317,7 @@ impl Store {
             return Ok(None);
         };
         let (Some(now), Some(modified)) = (reply.read, reply.written) else {
-            return Err(failed("the store does not say what time it is"));
+            return Err(failed("the bucket does not say what time it is"));
         };
 
         // A heartbeat without a readable roster proves nothing, and the next one replaces it.

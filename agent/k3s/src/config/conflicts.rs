@@ -180,7 +180,7 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
         format!("{} sets {}", path.display(), Vec::from_iter(keys.iter().cloned()).join(", "))
     });
     let detail = format!("{}, which Muster cannot take from there", Vec::from_iter(sets).join("; "));
-    let reason = if are_permanent { ", because a cluster keeps this for life" } else { "" };
+    let reason = if are_permanent { ", because this cannot be changed in an existing cluster" } else { "" };
     let next = format!("{}. Until then no cluster is created{reason}", fixes.join("; "));
     Some(Why::new(Rule::K3sConfigConflict, detail, next))
 }
@@ -342,7 +342,7 @@ mod tests {
             warning.next.contains("move node-name from") && !warning.next.contains("kubelet-arg"),
             "{warning:?}"
         );
-        assert!(!warning.next.contains("for life"), "{warning:?}");
+        assert!(!warning.next.contains("cannot be changed"), "{warning:?}");
         write(&paths, drop_in, "kubelet-arg+: [max-pods=200]\n");
         write(&paths, "etc/rancher/k3s/config.yaml", "node-name: k3s-m1\n");
         assert_eq!(reason(None, &settings(), &paths, &|_| true), None);

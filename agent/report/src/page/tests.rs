@@ -84,13 +84,13 @@ fn it_answers_what_an_operator_asks_in_that_order() {
         &text,
         &[
             "Healthy",
-            "3 of 3 servers vote, 1 agent, all Ready",
+            "Control plane: 3 of 3 up; 1 agent; all nodes Ready",
             "Machines 3 servers, 1 agent",
             "Zone a",
             "node3 server, votes serving",
             "Who votes 3 of 3",
             "Who leads node3 leads etcd",
-            "The API’s address node2 holds 10.0.0.100, for 60 s",
+            "API address node2 holds 10.0.0.100, for 60 s",
             "This machine Serving for 2 h",
             "Changed in the last hour 03:31:50 node3 votes again",
             "Newest backup 10 min ago On node1, node3",
@@ -107,10 +107,10 @@ fn what_is_wrong_comes_with_what_to_do() {
     assert_contains(
         &words(&shown(&status, &[])),
         &[
-            "Muster is at work",
-            "node2 has not answered for 75 s; it is replaced in 3 min 45 s or later",
+            "Muster is working on it",
+            "node2 has not answered for 75 s; it will be replaced in 3 min 45 s at the earliest",
             "What is wrong, and what to do",
-            "Muster does it node2 does not answer for 75 s it is replaced in",
+            "Muster is fixing it node2 does not answer for 75 s it will be replaced in",
             "node2 server silent for 75 s",
             "Who votes 2 of 3",
             "node2 silent",
@@ -120,7 +120,7 @@ fn what_is_wrong_comes_with_what_to_do() {
     status.written_unix = NOW - 100;
     assert_contains(
         &words(&shown(&status, &[])),
-        &["Needs you", "Muster on node1 hangs: it last knew something 100 s ago"],
+        &["Needs you", "Muster on node1 is hung. This is its last status, from 100 s ago"],
     );
 }
 
@@ -142,11 +142,11 @@ fn a_database_outside_has_its_own_words_and_no_etcd() {
     assert_contains(
         &text,
         &[
-            "Healthy 2 of 2 servers serve, 2 agents, all Ready",
+            "Healthy Control plane: 2 of 2 up; 2 agents; all nodes Ready",
             "node1 server serving",
             "Who serves 2 of 2",
             "The database Answers Kind PostgreSQL 15.8 Host db.example.org:5432 Name k3s Backed up 2 h ago",
-            "Newest backup of the configuration 10 min ago On node1, node3 In a store no",
+            "Newest backup of the configuration 10 min ago On node1, node3 In a bucket no",
         ],
     );
     assert!(!text.contains("etcd") && !text.contains("vote"), "{text}");
@@ -175,13 +175,13 @@ fn what_is_not_known_is_shown_as_not_known() {
     assert_contains(
         &words(&shown(&status, &[])),
         &[
-            "Needs you node1 waits until you act: a cause",
+            "Needs you node1 is waiting for you: a cause",
             "For you a cause",
             "do this",
             "1 machine without a role",
             "Who votes Not known",
             "Who leads Not known",
-            "The API’s address Not known",
+            "API address Not known",
             "address not known",
             "Node is Ready not known",
             "Changed in the last hour Not known",

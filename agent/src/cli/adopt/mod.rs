@@ -13,16 +13,17 @@ const FIRST_SERVER_LEASE: &str = "muster-adoption";
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct AdoptArgs {
-    /// Start Muster here, as a member of the running cluster: backups, health and status. k3s is not restarted.
+    /// Start Muster on this node, to back up and monitor the running cluster. k3s is not restarted.
     #[arg(long)]
     yes: bool,
-    /// Replace k3s's unit and settings with Muster's on every machine. k3s restarts once on each, in turns.
+    /// Replace k3s's unit and settings with Muster's on every machine. k3s restarts once on each, one at a
+    /// time.
     #[arg(long)]
     take_over: bool,
-    /// Allow a restart that stops the API for some seconds: on sqlite, or with fewer than three servers.
+    /// Allow a restart that takes the API down for a few seconds, as with SQLite or fewer than three servers.
     #[arg(long)]
     accept_outage: bool,
-    /// Remove Muster from this machine, and put k3s's files back as they were. k3s keeps running.
+    /// Remove Muster from this machine, and restore k3s's original files. k3s keeps running.
     #[arg(long, conflicts_with_all = ["take_over", "accept_outage"])]
     undo: bool,
     /// With --undo: also delete this machine's backups, and its copy of the token that decrypts them.

@@ -35,16 +35,17 @@ use super::{invite, support, uninstall};
                   muster up --servers 1                  make this machine a cluster\n  \
                   muster invite | ssh root@ADDRESS sh    add a machine\n  \
                   muster status                          is the cluster healthy?\n\n\
-                  Exit codes: 0 done, 1 failed, 2 wrong command line, 3 waiting,\n\
-                  4 a person must act. Some commands have more: see their own help."
+                  Exit codes: 0 done, 1 failed, 2 invalid command line, 3 waiting,\n\
+                  4 needs an operator. Some commands have more: see their own help."
 )]
 pub(super) struct Cli {
     #[command(flatten)]
     pub(super) settings: Flags,
-    /// How to print: for people or for programs. The variable MUSTER_OUTPUT sets it for all commands.
+    /// Output format. MUSTER_OUTPUT sets it for all commands.
     #[arg(short, long, global = true, value_enum, ignore_case = true)]
     pub(super) output: Option<OutputKind>,
-    /// Run the command on this machine, through ssh, such as ubuntu@10.0.0.11. Files in the command are those of this computer. The variable MUSTER_SSH sets it for all commands.
+    /// Run the command on this machine over SSH, such as ubuntu@10.0.0.11. File arguments refer to your own
+    /// computer. MUSTER_SSH sets it for all commands.
     #[arg(long = "ssh", global = true, value_name = "DESTINATION")]
     pub(super) _ssh: Option<String>,
     /// The flags that `remote::add_flags` gives to some commands.
@@ -58,13 +59,14 @@ pub(super) struct Cli {
 pub(super) enum Command {
     /// Run Muster in the foreground. The service runs this. To start Muster, use muster up.
     Run,
-    /// Create or join a cluster: install Muster as a service on this machine, start it, and show what happens until k3s serves.
+    /// Create or join a cluster. This installs Muster as a service, starts it, and shows the progress until
+    /// k3s is ready.
     ///
-    /// The settings of this command line are added to /etc/muster/conf.d/50-up.toml, and stay in force after a reboot.
+    /// Settings on this command line are saved in /etc/muster/conf.d/50-up.toml, so they survive a reboot.
     #[command(
         after_help = "Examples:\n  muster up --servers 1                                     a cluster of this machine alone\n  \
                       muster up --founders 10.0.0.11,10.0.0.12,10.0.0.13 --token-file /etc/muster/token\n\n\
-                      Exit codes: 0 it serves, 1 failed, 3 it waits, 4 a person must act."
+                      Exit codes: 0 serving, 1 failed, 3 waiting, 4 needs an operator."
     )]
     Up {
         #[command(flatten)]
@@ -75,30 +77,32 @@ pub(super) enum Command {
         /// Lower the number of servers without asking.
         #[arg(long)]
         yes: bool,
-        /// The cluster's description, as for muster config apply. The files that it names are installed, too.
+        /// A cluster description, as for muster config apply. Files that it refers to are installed, too.
         #[arg(long, value_name = "FILE")]
         settings: Option<std::path::PathBuf>,
     },
-    /// Print user-data with which new machines create a cluster by themselves. Run it on any machine, without root.
+    /// Generate cloud-init user-data that bootstraps a cluster. Run it anywhere, without root.
     ///
-    /// --token-file names the cluster token here, and is created if it is missing. Settings such as --servers, --founders and --machines
-    /// go into the user-data. It contains the token: treat it as a secret.
+    /// The cluster token is read from --token-file, which is created if it is missing. Settings such as
+    /// --servers, --founders and --machines go into the user-data. It also contains the token, so treat it as
+    /// a secret.
     #[command(after_help = "Examples:\n  \
         muster user-data --token-file token --from https://example.com/VERSION/muster \\\n      --floating-address 10.0.0.100 > user-data.yaml\n  \
         muster user-data --token-file token --cloud aws --worker > workers.yaml")]
     UserData(user_data::UserDataArgs),
-    /// Print a script that makes a bare machine a member of this cluster. Run it on a server, as root.
+    /// Print a script that joins a new machine to this cluster. Run it on a server, as root.
     ///
-    /// The script downloads Muster from this server, checks it, writes the settings and the token, and runs muster up. It contains the
-    /// token: treat it as a secret.
+    /// The script downloads Muster from this server, verifies it, writes the settings and the token, and runs
+    /// muster up. It contains the token, so treat it as a secret.
     #[command(
         after_help = "Examples:\n  muster invite | ssh root@10.0.0.12 sh\n  muster invite --worker | ssh admin@10.0.0.14 sudo sh\n  \
                             muster invite --cloud-init > user-data"
     )]
     Invite(invite::InviteArgs),
-    /// Check a k3s cluster that another tool has installed, and let Muster look after it. Run it on a server, as root.
+    /// Check a k3s cluster that another tool has installed, and let Muster manage it. Run it on a server, as
+    /// root.
     ///
-    /// Without a flag it shows what puts the cluster at risk, and changes nothing.
+    /// Without a flag, it lists the cluster's risks and changes nothing.
     #[command(after_help = "Examples:
   muster adopt                check the cluster
   \
@@ -108,7 +112,7 @@ pub(super) enum Command {
 
 \
         Exit codes: 0 done, or no risk; 1 failed or refused; 3 a check could not be made;
-4 there is a risk, or a person must act.")]
+4 there is a risk, or an operator must act.")]
     Adopt(super::adopt::AdoptArgs),
     /// Show what muster apply would change on this host. Changes nothing.
     #[command(after_help = "Example:\n  muster plan")]
@@ -118,22 +122,24 @@ pub(super) enum Command {
         after_help = "Examples:\n  muster apply\n  muster apply --root /mnt/image\n\nExit codes: 0 done, 1 this host cannot run k3s, or a step failed."
     )]
     Apply(HostArgs),
-    /// Undo what Muster changed on this host. Refused while k3s runs here: its pods need it.
+    /// Undo Muster's changes to this host. Refused while k3s is running, because its pods depend on them.
     #[command(after_help = "Example:\n  muster revert")]
     Revert {
         #[command(flatten)]
         host: HostArgs,
-        /// Do it although this machine is a member of a cluster, and k3s will start here again without these settings.
+        /// Revert even though this machine is in a cluster, and k3s will start again without these settings.
         #[arg(long)]
         yes: bool,
     },
-    /// Check whether this machine can run k3s, as a server or as an agent, and say what to fix first. Run it as root.
+    /// Check whether this machine can run k3s as a server or an agent, and show what to fix first. Run it as
+    /// root.
     ///
-    /// It changes nothing. To measure the disk it writes a few kilobytes where etcd will live, and removes them.
+    /// It changes nothing. To measure disk latency, it briefly writes a few kilobytes where etcd will keep
+    /// its data.
     #[command(after_help = "Example:\n  muster doctor --peer 10.0.0.12 --peer 10.0.0.13:6443\n\n\
                       Exit codes: 0 it can do what it is configured for, 5 it can be an agent only, 6 neither.")]
     Doctor {
-        /// Also test whether the ports of this other machine can be reached: 6443, 2379, 2380 and 10250, or the one given.
+        /// Also test another machine's ports: 6443, 2379, 2380 and 10250, or the one that you give.
         #[arg(long = "peer", value_name = "ADDR[:PORT]", value_delimiter = ',')]
         peers: Vec<muster_host::ProbeTarget>,
         /// Also list the checks that passed.
@@ -143,35 +149,37 @@ pub(super) enum Command {
     /// Show the state of the cluster and of this machine.
     #[command(after_help = "Examples:\n  muster status\n  muster status --watch\n  muster status -o json")]
     Status(status::StatusArgs),
-    /// Show what this machine waits for, what Muster does about it, and what you can do.
+    /// Explain what this machine is waiting for, what Muster is doing about it, and what you can do.
     #[command(
-        after_help = "Examples:\n  muster why\n  muster why --server 10.0.0.11 --token-file token\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs a person\n\n\
-                      Exit codes: 0 it serves, 1 Muster does not run, 3 it waits, 4 a person must act."
+        after_help = "Examples:\n  muster why\n  muster why --server 10.0.0.11 --token-file token\n  muster why --explain founder-silent\n  muster why --explain                  every rule that needs an operator\n\n\
+                      Exit codes: 0 serving, 1 Muster is not running, 3 waiting, 4 needs an operator."
     )]
     Why {
-        /// Explain a rule: the word before the colon. Without a name: list all rules that need a person.
+        /// Explain a rule, which is the name before the colon in a message. Without a name, list all rules
+        /// that need an operator.
         #[arg(long, value_name = "RULE")]
         explain: Option<Option<String>>,
         #[command(flatten)]
         server: status::by_token::ServerArg,
     },
-    /// Take this machine out of its cluster. Its pods move to other machines first, and its data is moved aside.
+    /// Drain this machine, and take it out of its cluster. Its k3s data is moved aside.
     ///
-    /// It stays out, even after a reboot, until muster leave --cancel. If the cluster would lose its quorum, the machine remains a member.
+    /// It stays out, even after a reboot, until you run muster leave --cancel. It does not leave while that
+    /// would cost the cluster its quorum.
     #[command(
-        after_help = "Examples:\n  muster leave --reason \"goes to the workshop\" --yes\n  muster leave --cancel"
+        after_help = "Examples:\n  muster leave --reason \"hardware repair\" --yes\n  muster leave --cancel"
     )]
     Leave {
-        /// Why, for the log.
+        /// The reason, for the log.
         #[arg(long, default_value = "muster leave")]
         reason: String,
-        /// Do it. Without --yes the command only says what it would do.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
-        /// Continue although a disruption budget protects a pod here. That pod ends.
+        /// Continue even if a PodDisruptionBudget blocks the drain. The pod that it protects is stopped.
         #[arg(long, conflicts_with = "cancel")]
         ignore_budgets: bool,
-        /// Take the request back: the machine stays, or joins again.
+        /// Cancel the request, so that the machine stays or rejoins.
         #[arg(long, conflicts_with = "yes")]
         cancel: bool,
         /// For muster-leave.service: leave if the machine is being powered off, and do nothing if it reboots.
@@ -180,97 +188,111 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Take any machine out of the cluster: move its pods away, stop k3s there, and delete its Node. Run it on a server as root, or with --kubeconfig.
+    /// Drain a machine, stop k3s on it, and delete its Node. Run it on a server as root, or with
+    /// --kubeconfig.
     ///
-    /// Its identity is revoked, so it gets no new token, backup, setting or file, and stays out until you run this with --cancel. If the
-    /// cluster would lose its quorum, it waits as a member.
+    /// The machine's identity is revoked, so it gets no new tokens, backups, settings or files, and stays out
+    /// until you run this with --cancel. It is not removed while that would cost the cluster its quorum.
     #[command(after_help = "Examples:\n  muster remove node4\n  muster remove node4 --cancel")]
     Remove(muster_client::cli::remove::RemoveArgs),
-    /// Remove Muster and k3s from this machine: leave the cluster, stop the pods, undo the changes to the host, and delete the files.
+    /// Remove Muster and k3s from this machine. It leaves the cluster, stops its pods, reverts the host's
+    /// changes, and deletes the files.
     ///
-    /// k3s's data is deleted. Local volumes, backups, the token and data that was moved aside stay. Refused where this machine may have
-    /// the only copy of the cluster's data, or the other servers need it.
+    /// k3s's data is deleted. Local volumes, backups, the token and data that was moved aside are kept.
+    /// Refused if this machine may have the only copy of the cluster's data, or if the other servers need it.
     #[command(
         after_help = "Examples:\n  muster uninstall\n  muster uninstall --give-up-cluster    on the last server"
     )]
     Uninstall(uninstall::UninstallArgs),
-    /// Write one archive for a bug report, with known secrets masked. Run it as root.
+    /// Create a support bundle for a bug report, with known secrets masked. Run it as root.
     ///
-    /// It has the status, the settings, the decision log, the host checks, and the end of the journals of Muster and k3s. A journal
-    /// can hold anything, even an application's password: read the archive before you share it.
+    /// The bundle contains the status, the settings, the decision log, the host checks, and the end of
+    /// Muster's journal. A journal can contain anything, even an application's password, so read the bundle
+    /// before you share it.
     #[command(after_help = "Examples:\n  muster support\n  muster support --k3s-journal")]
     Support(support::SupportArgs),
-    /// Show what happened to the cluster, and what this machine decided. Needs root.
+    /// Show the cluster's events, and this machine's decisions. Run it as root.
     ///
-    /// The short form has the events of the cluster. The long form has every decision, too.
-    /// For the messages of the service: journalctl -u muster
+    /// The summary shows the cluster's events, and --verbose adds every decision. For the service's own log,
+    /// run journalctl -u muster.
     #[command(
         after_help = "Examples:\n  muster log --since 22:00\n  muster log -v --since 2h\n  muster log --kind remedy,refusal\n  muster log --verify"
     )]
     Log(log::LogArgs),
-    /// List data that was moved aside on this machine, and delete it when you say so.
+    /// List or delete k3s data that Muster has moved aside on this machine.
     #[command(after_help = "Examples:\n  muster discarded\n  muster discarded --remove --yes")]
     Discarded(discarded::DiscardedArgs),
-    /// Show which other machines answer, and how they are found. It works without the service, and changes nothing.
+    /// Show which peers respond, and how each was discovered. It works without the service, and changes
+    /// nothing.
     #[command(
         after_help = "Exit codes: 0 some were found, 3 none.\n\nExample:\n  muster discover --output json"
     )]
     Discover,
-    /// Check this machine, or with --all the whole cluster. The result is the exit code, for load balancers and scripts.
+    /// Check this machine, or the whole cluster with --all. The exit code reports the result, for scripts and
+    /// load balancers.
     #[command(
-        after_help = "Exit codes: 0 healthy; 1 Muster does not run, or hangs; 3 with --ready: it waits, or something is missing;\n\
-                      4 a person must act. With --all: 3 Muster fixes what is wrong; 4 a person must.\n\n\
+        after_help = "Exit codes: 0 healthy; 1 Muster is stopped or hung; 3 with --ready: waiting or degraded;\n4 needs an operator. \
+                      With --all: 3 Muster is fixing a problem; 4 you must fix one.\n\n\
                       Examples:\n  muster health --ready --wait 600\n  muster health --all"
     )]
     Health {
-        /// Require that it serves. Without this, a machine that waits or is degraded counts as healthy.
+        /// Require the machine to be serving. Without this flag, one that is waiting or degraded counts as
+        /// healthy.
         #[arg(long)]
         ready: bool,
-        /// Wait up to this many seconds until it is healthy. Ends early if the machine has needed a person for 15 seconds.
+        /// Wait up to this many seconds for the machine to become healthy. Gives up early once it has needed
+        /// an operator for 15 seconds.
         #[arg(long, value_name = "SECONDS")]
         wait: Option<u64>,
-        /// Check the whole cluster: list everything that is wrong, for how long, and what to do. It works while the API is down.
+        /// Check the whole cluster, and list every problem, how long it has lasted, and what to do. This
+        /// works while the API is down.
         #[arg(long, conflicts_with_all = ["ready", "wait"])]
         all: bool,
         #[command(flatten)]
         server: status::by_token::ServerArg,
     },
-    /// Recover from a lost quorum: keep this server's data; the others rejoin empty.
+    /// Recover from a lost etcd quorum, or restore a backup.
     ///
-    /// Data that only the lost servers had is gone. Refused if it is enough to start the missing servers.
+    /// After a lost quorum, this server keeps its data, and the others rejoin empty. Writes that only the
+    /// lost servers had are lost. Refused if starting the missing servers would be enough.
     ///
-    /// With --from, restore a backup instead. That also works on a new machine, after the loss of all servers.
+    /// With --from, it restores a backup instead. That also works on a new machine, after all servers are
+    /// lost.
     ///
-    /// While the cluster has its quorum, --destroyed alone lets the pods of dead machines start elsewhere, with their volumes.
+    /// While the cluster has its quorum, --destroyed on its own lets the pods of dead machines start
+    /// elsewhere, with their volumes.
     #[command(
-        after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack burnt\" --yes\n  \
+        after_help = "Examples:\n  muster recover\n  muster recover --destroyed node2,node3 --survivor node1 --reason \"rack flooded\" --yes\n  \
                       muster recover --destroyed node4 --yes\n  \
                       muster recover --from cluster.backup --token-file token --yes"
     )]
     Recover(RecoverArgs),
-    /// Repair a split cluster: move this machine into the other half. Data that only this half has is lost.
+    /// Repair a split cluster by moving this machine into the other half. Data that only this half has is
+    /// lost.
     #[command(after_help = "Example:\n  muster fold --into node2 --yes")]
     Fold {
-        /// Node name or address of a server of the cluster that stays.
+        /// The node name or address of a server in the half that you keep.
         #[arg(long, value_name = "NODE")]
         into: String,
-        /// Do it. Without --yes the command only says what it would do.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Bind a claim to the copy of its local volume on this machine. Run it as root, after you have copied the directory here.
+    /// Bind a PersistentVolumeClaim to a copy of its local volume on this machine. Run it as root, after you
+    /// have copied the directory here.
     ///
     /// The directory must have the same path as on the old node. Refused while a pod there may still write. No data is copied or deleted.
     #[command(
         after_help = "Examples:\n  muster rebind shop/data --yes\n  muster rebind shop/data --kubeconfig admin.yaml --yes    on an agent"
     )]
     Rebind(RebindArgs),
-    /// Make this machine a new node: it forgets which node it was, and joins the cluster again.
+    /// Give this machine a new identity, and rejoin the cluster as a new node.
     ///
-    /// For a copied disk, a damaged ledger, or data of another cluster. What it gives up is moved aside, not deleted. Refused where this
-    /// machine may have the only copy of the cluster's data, or the other servers need it.
+    /// Use it for a cloned disk, a damaged ledger, or data of another cluster. The old data is moved aside,
+    /// not deleted. Refused if this machine may have the only copy of the cluster's data, or if the other
+    /// servers need it.
     #[command(
         after_help = "Examples:\n  muster reset          shows what would happen\n  muster reset --yes"
     )]
@@ -280,19 +302,20 @@ pub(super) enum Command {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Make, list and check backups of the cluster. Muster makes one every hour.
+    /// Create, list and test etcd backups. Muster makes one every hour.
     #[command(subcommand)]
     Backup(BackupCommand),
-    /// Replace the key with which k3s encrypts Secrets.
+    /// Rotate or repair the Secrets encryption key.
     #[command(subcommand)]
     Secrets(SecretsCommand),
-    /// Upgrade k3s or Muster in the whole cluster. Without a release: show what runs, what is wanted, and what it waits for.
+    /// Upgrade k3s or Muster across the cluster. Without a subcommand, show each machine's version and the
+    /// upgrade's progress.
     #[command(after_help = "Examples:\n  muster upgrade\n  muster upgrade k3s v1.37.2")]
     Upgrade {
         #[command(subcommand)]
         command: Option<UpgradeCommand>,
     },
-    /// Stop all replacements, planned restarts and reboots in the cluster for some time. Run it on a server, as root.
+    /// Suspend replacements, planned restarts and reboots across the cluster. Run it on a server, as root.
     ///
     /// Backups and the floating address continue. The pause survives restarts, and every muster status shows it.
     #[command(after_help = "Example:\n  muster pause --for 4h --reason \"new disks in rack 2\"\n\n\
@@ -301,27 +324,29 @@ pub(super) enum Command {
     /// End a pause. Run it on a server, as root.
     #[command(after_help = "Example:\n  muster resume")]
     Resume,
-    /// Reboot machines one at a time, after their pods have moved away. Run it on a server as root, or with --kubeconfig.
+    /// Drain and reboot machines, one at a time. Run it on a server as root, or with --kubeconfig.
     #[command(
         after_help = "Examples:\n  muster reboot node2\n  muster reboot --all\n  muster reboot --cancel"
     )]
     Reboot(reboot::RebootArgs),
-    /// Try again what this machine has given up: settings that failed, or a reboot above the daily limit. Needs root.
+    /// Retry what this machine has given up on, such as settings that failed, or a reboot beyond the daily
+    /// limit. Run it as root.
     #[command(after_help = "Examples:\n  muster retry\n  muster retry --skip-workloads")]
     Retry(super::retry::RetryArgs),
     /// Simulate a failure, and measure what clients notice. Muster undoes it afterwards.
     #[command(subcommand)]
     Drill(DrillCommand),
-    /// Show who created the cluster, or start again when the machine that was creating it is destroyed.
+    /// Inspect the cluster's bootstrap, or restart it after its founder was destroyed.
     #[command(subcommand)]
     Founding(FoundingCommand),
     /// Show or check the settings, or change them for the whole cluster.
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Make a cluster token, or a token for workers.
+    /// Manage the cluster token and the worker token.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Print a kubeconfig that expires. Run this on a server as root, or anywhere with --server and --token-file.
+    /// Print a kubeconfig with an expiring certificate. Run it on a server as root, or anywhere with --server
+    /// and --token-file.
     #[command(
         after_help = "Examples:\n  muster kubeconfig --server https://10.0.0.100:6443 --token-file token > admin.yaml\n  muster kubeconfig > admin.yaml\n  muster kubeconfig --user ci --group deployers --days 7 > ci.yaml\n\n\
                       Exit codes: 0 done, 1 failed or refused, 3 no server has answered in time."
@@ -377,10 +402,10 @@ pub(super) enum Command {
         #[arg(long)]
         probes: String,
     },
-    /// Prepare or check a machine image before it is copied.
+    /// Seal or verify a machine image before you clone it.
     #[command(subcommand)]
     Image(ImageCommand),
-    /// Print the completions of the commands and flags for a shell.
+    /// Generate shell completions.
     #[command(after_help = "Example:\n  muster completion bash > /etc/bash_completion.d/muster")]
     Completion {
         /// The shell.
@@ -392,7 +417,8 @@ pub(super) enum Command {
 
 #[derive(Subcommand)]
 pub(super) enum ImageCommand {
-    /// Remove identity, tokens, k3s's data and traces from an image, and say what is left. It can be run again at any time.
+    /// Remove identities, tokens, k3s's data and logs from an image, and report what remains. It is safe to
+    /// repeat.
     #[command(
         after_help = "Exit codes: 0 the image may be copied, 1 something is left or it could not be sealed.\n\n\
                             Example:\n  muster image seal --root /mnt/image"
@@ -400,11 +426,11 @@ pub(super) enum ImageCommand {
     Seal {
         #[command(flatten)]
         image: ImageArgs,
-        /// With --root /: this machine becomes the image. Refused while k3s or Muster runs.
+        /// With --root /: seal the running machine itself. Refused while k3s or Muster is running.
         #[arg(long)]
         this_machine: bool,
     },
-    /// Refuse an image that carries a token, an identity or k3s's data. Changes nothing.
+    /// Check that an image contains no token, identity or k3s data. Changes nothing.
     #[command(
         after_help = "Exit codes: 0 the image may be copied, 1 it is refused, or could not be read.\n\n\
                             Example:\n  muster image verify --root /mnt/image --secret-file ~/cluster-token"
@@ -420,7 +446,7 @@ pub(super) struct ImageArgs {
     /// The root of the image: a directory, or where its file system is mounted.
     #[arg(long, value_name = "DIR")]
     pub(super) root: PathBuf,
-    /// Leave this row alone. Only for rows of the kind trace: see docs/images.md. May be given several times.
+    /// Keep this item, if it is of the kind trace in docs/images.md. Can be repeated.
     #[arg(long, value_name = "ROW")]
     pub(super) keep: Vec<String>,
     /// File with a secret that must not be in the image, such as the token. Every file is searched for it.
@@ -437,9 +463,10 @@ pub(super) struct HostArgs {
 
 #[derive(Subcommand)]
 pub(super) enum FoundingCommand {
-    /// Show who created the cluster, and what this machine approved.
+    /// Show which machine created the cluster, and what this machine voted for.
     Show,
-    /// Create a new, empty cluster with an expired token. Only when every server of the old cluster is destroyed.
+    /// Allow an expired token to create a new, empty cluster. Use it only if every server of the old cluster
+    /// is destroyed.
     #[command(
         after_help = "Example:\n  muster founding open --reason \"all old servers were deleted\" --yes"
     )]
@@ -447,22 +474,23 @@ pub(super) enum FoundingCommand {
         /// The reason, shown by muster why.
         #[arg(long, default_value = "muster founding open")]
         reason: String,
-        /// Do it. Without --yes the command only says what it would allow.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Start again when the machine that was creating the cluster was destroyed before another one joined. The others create a new one.
-    #[command(after_help = "Example:\n  muster founding annul --reason \"node2 burnt\" --yes")]
+    /// Restart the bootstrap after the founder was destroyed before any other machine had joined. The others
+    /// then create a new cluster.
+    #[command(after_help = "Example:\n  muster founding annul --reason \"node2 was deleted\" --yes")]
     Annul {
         /// The reason. All machines keep it in their log.
         #[arg(long, default_value = "muster founding annul")]
         reason: String,
-        /// Silent machines that will never start again with their disks.
+        /// Unreachable machines that will never boot from their disks again.
         #[arg(long, value_name = "NAME", value_delimiter = ',')]
         destroyed: Vec<String>,
-        /// Do it. Without --yes the command only says what it would end.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
         #[command(flatten)]
@@ -472,12 +500,12 @@ pub(super) enum FoundingCommand {
 
 #[derive(Subcommand)]
 pub(super) enum ConfigCommand {
-    /// Show the settings, and who set them. Secrets are masked.
+    /// Show the effective settings, and where each one comes from. Secrets are masked.
     #[command(after_help = "Example:\n  muster config show", after_long_help = muster_config::all_keys())]
     Show(Detail),
-    /// Check the settings and the token without starting anything.
+    /// Validate the settings and the token, without starting anything.
     #[command(
-        after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 Muster would take them, 1 it would not."
+        after_help = "Example:\n  muster config check --config-dir ./conf\n\nExit codes: 0 valid, 1 invalid."
     )]
     Check,
     #[command(flatten)]
@@ -488,18 +516,19 @@ pub(super) enum ConfigCommand {
 pub(super) enum TokenCommand {
     /// Print a new random cluster token. Give the same one to every machine.
     ///
-    /// It can create a cluster only in its first days. Machines can join with it at any time.
+    /// A token can create a cluster only during its first days. Machines can join with it at any time.
     #[command(after_help = "Examples:\n  mkdir -p /etc/muster && muster token new > /etc/muster/token\n  \
-                      muster token new --founds-for 90d     for images that are switched on later")]
+                      muster token new --founds-for 90d     for images that are booted later")]
     New {
-        /// For how many days after today it can create a cluster, such as 90d.
+        /// How many days from today the token can create a cluster, such as 90d.
         #[arg(long, value_name = "DAYS", default_value = "3d", value_parser = muster_core::identity::birth::parse_days)]
         founds_for: u16,
     },
-    /// Give the cluster a new token, and print it at once. Run it on a server, as root.
+    /// Rotate the cluster token, and print the new one. Run it on a server, as root.
     ///
-    /// It also changes k3s's passwords and the worker token, so the servers restart k3s one at a time. Administrators' kubeconfigs lose
-    /// their rights. Every machine gets its new token by itself, and one that is off gets it within 30 days. New machines need the new one.
+    /// This also changes k3s's passwords and the worker token, so the servers restart k3s one at a time.
+    /// Administrators' kubeconfigs stop working. Every machine fetches the new token automatically, including
+    /// one that is powered on within 30 days. New machines need the new token.
     #[command(after_help = "Example:\n  muster token rotate > new-token\n\n\
                             Exit codes: 0 every machine that runs has it, 1 it was refused, or some do not have it yet.")]
     Rotate(super::token::RotateArgs),

@@ -52,7 +52,7 @@ const KNOWN: [(&[&str], &str); 17] = [
     (&["kubectl", "get"], "On a server: k3s kubectl get nodes. The kubeconfig is /etc/rancher/k3s/k3s.yaml"),
     (
         &["drain"],
-        "To move the pods off a node: kubectl drain NODE --ignore-daemonsets. To take it out of the cluster for good: muster remove NODE",
+        "To drain a node: kubectl drain NODE --ignore-daemonsets. To take it out of the cluster for good: muster remove NODE",
     ),
 ];
 

@@ -11,7 +11,7 @@ use super::{WORKS_ONLY, store};
 
 pub(super) fn check(ctx: &Invocation, settings: &Settings) -> anyhow::Result<u8> {
     let wanted = settings.backups.store.as_ref();
-    let wanted = wanted.context("no store is configured. Set backup.bucket: see docs/backups.md")?;
+    let wanted = wanted.context("no bucket is configured. Set backup.bucket: see docs/backups.md")?;
     let store = store(settings)?.context(WORKS_ONLY)?;
 
     let check = runtime()?.block_on(store.check());
@@ -46,14 +46,14 @@ fn print_check(check: &StoreCheck, wanted: &StoreSettings) {
     }
 
     if lacks.is_empty() {
-        println!("The store does everything that Muster needs.");
+        println!("The bucket supports everything that Muster needs.");
     } else if check.remark(wanted).is_some() {
-        println!("Backups reach the store, but a restore with these credentials would fail.");
+        println!("Backups reach the bucket, but a restore with these credentials would fail.");
     } else if lacks.iter().all(|lack| !lack.is_needed) {
-        println!("Backups reach the store, with these limits.");
+        println!("Backups reach the bucket, with these limits.");
     } else if check.can_write() {
-        println!("Backups reach the store, but do not rely on a restore from it.");
+        println!("Backups reach the bucket, but do not rely on a restore from it.");
     } else {
-        println!("Backups do not reach the store.");
+        println!("Backups do not reach the bucket.");
     }
 }

@@ -105,11 +105,11 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
     }
 
     let store = store(settings)?.context(
-        "there is no backup yet on a machine that answers, and backup.bucket names no store. If you have saved a \
-         file, name that. To make a backup on a server: muster backup now",
+        "there is no backup yet on a machine that answers, and backup.bucket is not set. If you have saved a \
+         backup file, pass its path. To make a backup on a server: muster backup now",
     )?;
     let contents = read_contents(&store, None)?;
-    Ok(contents.find_latest()?.context("there is no backup yet, and none in the store")?.id.clone())
+    Ok(contents.find_latest()?.context("there is no backup yet, and none in the bucket")?.id.clone())
 }
 
 /// The status learns of a backup some seconds after `muster backup now` has made it. `here` has its latest last.

@@ -38,6 +38,6 @@ pub(super) fn save(
     }
     describe(&about, &manifest);
     println!("It is saved in {}.", file.display());
-    println!("Keep it on another computer. It opens only with the cluster token.");
+    println!("Keep it on another computer. You need the cluster token to decrypt it.");
     Ok(DONE)
 }

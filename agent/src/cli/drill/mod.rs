@@ -50,33 +50,34 @@ const BASELINE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub(super) enum DrillCommand {
-    /// Stop k3s on this server for a while, as if it had died. Run it on a server.
+    /// Simulate a server failure by stopping k3s here for a while. Run it on a server.
     #[command(after_help = "Examples:\n  muster drill server\n  muster drill server --seconds 30 --yes\n\n\
-                            Exit codes: 0 the cluster came through, 1 it did not, or the drill was refused.")]
+                            Exit codes: 0 the cluster survived, 1 it did not, or the drill was refused.")]
     Server {
-        /// For how many seconds. The longest is half of healing.grace-s, and 150.
+        /// The outage in seconds: at most half of healing.grace-s, and at most 150.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Do it. Without --yes the command only says what it would do.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
     },
-    /// Let another server take the floating address of the API. Run it on the server that holds it.
+    /// Fail the floating address over to another server. Run it on the server that holds the address.
     #[command(after_help = "Example:\n  muster drill balancer --yes\n\n\
                             Exit codes: 0 another server took it, 1 none did, or the drill was refused.")]
     Balancer {
-        /// Do it. Without --yes the command only says what it would do.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
     },
-    /// Stop k3s on most servers for a while. The API is down until they are back. Run it on as many servers as it names.
+    /// Simulate a lost quorum by stopping k3s on a majority of the servers. The API is down until they are
+    /// back. The command says on how many servers to run it.
     #[command(after_help = "Example:\n  muster drill quorum --seconds 30 --yes\n\n\
-                            Exit codes: 0 the cluster came through, 1 it did not, or the drill was refused.")]
+                            Exit codes: 0 the cluster survived, 1 it did not, or the drill was refused.")]
     Quorum {
-        /// For how many seconds. The longest is half of healing.grace-s, and 150.
+        /// The outage in seconds: at most half of healing.grace-s, and at most 150.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Do it. Without --yes the command only says what it would do.
+        /// Carry it out. Without --yes, the command only shows what it would do.
         #[arg(long)]
         yes: bool,
     },

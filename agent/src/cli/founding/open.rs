@@ -23,7 +23,7 @@ use crate::engine::start::node_name;
 /// Why this machine creates no cluster without a person.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
     let contents = match store(settings)? {
-        Some(store) => Known::of_result("the store", read_contents(&store, None).map(Arc::new)),
+        Some(store) => Known::of_result("the bucket", read_contents(&store, None).map(Arc::new)),
         None => Known::Absent,
     };
     let permission = match Permission::of(settings.founds, &today(), false, &contents) {
@@ -87,7 +87,7 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
             "This would allow these machines to create a new, empty cluster in the next {minutes} minutes."
         );
         println!(
-            "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
+            "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
              lost. Continue only if all of them are destroyed. If one returns later, there are two clusters."
         );
         println!("Nothing was changed. To allow it, add --yes.");

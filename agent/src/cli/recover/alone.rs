@@ -244,7 +244,7 @@ fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedR
     let contents = match read_contents(&store, Some(&about.id)) {
         Ok(contents) => contents,
         Err(cause) => {
-            paragraph!("The restore continues without the store, which cannot be read: {cause:#}.");
+            paragraph!("The restore continues without the bucket, which cannot be read: {cause:#}.");
             return Ok((restore, 0));
         }
     };

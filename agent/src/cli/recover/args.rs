@@ -7,23 +7,24 @@ pub(in crate::cli) struct RecoverArgs {
     /// This server's node name, as a confirmation.
     #[arg(long, value_name = "NAME")]
     pub(super) survivor: Option<String>,
-    /// Machines that will never start again with their disks.
+    /// Machines that will never boot from their disks again.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     pub(super) destroyed: Vec<String>,
-    /// Continue although silent servers may still have their disks. Danger: if most of them start without reaching this server,
-    /// you have two clusters.
+    /// Continue even though unreachable servers may still have their disks. Danger: if a majority of them
+    /// start without reaching this server, you have two clusters.
     #[arg(long = "although-they-may-return")]
     pub(super) may_return: bool,
     /// The reason. All machines keep it in their log.
     #[arg(long, default_value = "muster recover")]
     pub(super) reason: String,
-    /// Restore a backup: latest, its name, or a file of muster backup save. Everything written after it is lost.
+    /// Restore a backup: latest, a backup's name, or a file from muster backup save. Everything written since
+    /// that backup is lost.
     #[arg(long, value_name = "BACKUP", conflicts_with_all = ["destroyed", "may_return"])]
     pub(in crate::cli) from: Option<String>,
-    /// With --from: move this machine's own cluster aside for the backup's, although it is not empty.
+    /// With --from: replace the cluster on this machine even though it is not empty. Its data is moved aside.
     #[arg(long, requires = "from")]
     pub(super) give_up_cluster: bool,
-    /// Do it. Without --yes the command only says what it would do.
+    /// Carry it out. Without --yes, the command only shows what it would do.
     #[arg(long)]
     pub(super) yes: bool,
     #[command(flatten)]

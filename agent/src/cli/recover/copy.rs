@@ -12,7 +12,7 @@ pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Resul
     let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
         "The cluster still runs"
     } else if runtime()?.block_on(store.check()).denies_marker() {
-        "These credentials may not change the store"
+        "These credentials cannot write to the bucket"
     } else {
         return Ok(false);
     };

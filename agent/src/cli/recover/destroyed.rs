@@ -62,7 +62,7 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         };
         if let Some(cause) = sign_of_life(&node.ready, live) {
             bail!(
-                "{name} is there: {cause}. Nothing was changed. To take it out of the cluster: muster remove {name}"
+                "{name} is still running: {cause}. Nothing was changed. To take it out of the cluster: muster remove {name}"
             );
         }
         let silent =
@@ -75,10 +75,10 @@ async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> any
         "Its pods are deleted and its volumes freed, so that the pods start on other machines. A server is replaced at once."
     );
     paragraph!(
-        "Danger: if it still runs, cut off from the others, two pods write to one volume and damage its data."
+        "Danger: if it is only cut off from the others and still running, two pods will write to one volume and corrupt its data."
     );
     if !args.yes {
-        println!("\nNothing was done. If it is destroyed, or switched off for good: add --yes.");
+        println!("\nNothing was done. If it is destroyed, or powered off for good: add --yes.");
         return Ok(false);
     }
     for node in &nodes {

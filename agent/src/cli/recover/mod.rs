@@ -146,7 +146,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
         asked_unix: clock::wall_seconds(),
     };
     requests::submit(&ctx.state_dir(), &request)?;
-    println!("\nMuster carries it out, and refuses if a server serves again.");
+    println!("\nMuster is starting the recovery, and cancels it if a server becomes healthy again.");
     follow_recovery(ctx, args, request.after)
 }
 
@@ -159,7 +159,8 @@ fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::
         let is_requested = !requests::read::<RecoverRequest>(&state_dir).is_absent();
         read_recovery(status, record(&state_dir).ok().as_ref(), after, is_requested)
     })?;
-    Ok(answer.conclude("Done: the cluster serves. To check it: muster status", "To follow it: muster why"))
+    Ok(answer
+        .conclude("Done: the cluster is available. To check it: muster status", "To follow it: muster why"))
 }
 
 /// The full command that carries out the plan shown.
@@ -192,7 +193,7 @@ fn explain(outlook: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String
     println!(
         "  2  the snapshots are copied aside; k3s server --cluster-reset makes etcd a cluster of this server alone"
     );
-    println!("  3  k3s starts; when it serves, the others join one at a time");
+    println!("  3  k3s starts; once it is ready, the others join one at a time");
     println!("Agents and their pods keep running.");
     if silent.iter().any(|name| !destroyed.contains(name)) {
         paragraph!(

@@ -63,14 +63,14 @@ pub(super) fn living(
          deleted. A claim that was deleted since may return without its data."
     );
     paragraph!(
-        "What stays: the settings and files of muster config. k3s applies their manifests again. To take a change \
-         back, too: muster config undo"
+        "What stays: the settings and files of muster config. k3s applies their manifests again. To undo a settings \
+         change, too: muster config undo"
     );
     println!("The current data is moved aside on every server, not deleted.");
     println!("What happens, in this order:");
     println!("  1  the other servers are informed and move their data aside; k3s stops here");
     println!("  2  k3s restores the backup on this server alone");
-    println!("  3  k3s starts; when it serves, the others join one at a time");
+    println!("  3  k3s starts; once it is ready, the others join one at a time");
     println!("The API is down for a minute or two. Agents and their pods keep running.");
     if !args.yes {
         if names_file(id) {
@@ -115,7 +115,7 @@ fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreCon
     match LocalBackup::get(ctx, settings, &id).and_then(|copy| copy.open(None)) {
         Ok((about, _)) => Some(about.info()).filter(|copy| Some(&copy.ca) == contents.ca()),
         Err(cause) => {
-            paragraph!("Backup {id} is not in the store, and cannot be used: {cause:#}.");
+            paragraph!("Backup {id} is not in the bucket, and cannot be used: {cause:#}.");
             None
         }
     }
@@ -142,7 +142,7 @@ pub(super) fn all_lost(
         Ok(contents) => contents,
         Err(_) if named.is_some() => return restore_alone(id),
         Err(cause) => bail!(
-            "{cause:#}. To restore without the store, name a saved file, or a backup from muster backup list"
+            "{cause:#}. To restore without the bucket, pass a saved file, or a name from muster backup list"
         ),
     };
     let latest = contents.find_latest();
@@ -167,7 +167,7 @@ pub(super) fn all_lost(
             "the cluster that ran last has no backup. To restore another one: muster recover --from {}",
             other.id
         ),
-        None => "there is no such backup of this cluster in the store: see muster backup list".to_owned(),
+        None => "there is no such backup of this cluster in the bucket: see muster backup list".to_owned(),
     })?;
     // An agent would wait for new machines that may never come.
     if record.is_member() || record.restores_alone() {
@@ -175,14 +175,14 @@ pub(super) fn all_lost(
     }
     paragraph!("Backup {} of cluster {}: made {} ago.", about.id, settings.cluster, age(about.taken_unix));
     if let Some(newer) = newest.filter(|newest| newest.id != about.id) {
-        println!("A newer one is there: {}.", newer.id);
+        println!("There is a newer one: {}.", newer.id);
     }
     if let Err(ambiguity) = &latest {
         paragraph!("Note that {ambiguity}");
     }
     if let Some(other) = contents.foreign.iter().rfind(|other| other.ca != about.ca) {
         paragraph!(
-            "The store also has backups of another cluster with this name. Its last one is {}.",
+            "The bucket also has backups of another cluster with this name. Its last one is {}.",
             other.id
         );
     }
@@ -200,14 +200,14 @@ pub(super) fn all_lost(
     volumes::print_loss_with_machines();
     println!("The waiting machines restore the cluster from it, and join one at a time.");
     paragraph!(
-        "First try to switch on a server of the old cluster: this machine then joins it, and nothing is \
+        "First try to power on a server of the old cluster: this machine then joins it, and nothing is \
          lost. If one returns later, there are two clusters."
     );
     let fresh = contents.heartbeat.as_ref().filter(|last| last.age < HEARTBEAT_SILENCE);
     if let Some(last) = fresh {
         paragraph!(
-            "A server wrote to the store {} s ago. If its cluster still runs, this restores a copy, which writes \
-             nothing to the store.",
+            "A server wrote to the bucket {} s ago. If its cluster is still running, this restores a copy, which \
+             never writes to the bucket.",
             last.age.as_secs()
         );
     }

@@ -15,13 +15,13 @@ use muster_sys::edge::fs::mounts::Mounts;
 
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub(crate) struct DiscardedArgs {
-    /// Delete it for good, except the newest.
+    /// Permanently delete the data, except the newest copy.
     #[arg(long)]
     remove: bool,
-    /// With --remove: delete the newest, too.
+    /// With --remove: delete the newest copy, too.
     #[arg(long, requires = "remove")]
     all: bool,
-    /// Do it. Without --yes the command only says what it would delete.
+    /// Carry it out. Without --yes, the command only shows what it would do.
     #[arg(long, requires = "remove")]
     yes: bool,
 }

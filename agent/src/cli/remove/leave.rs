@@ -106,21 +106,19 @@ pub(crate) fn leave(
             match record.voters.len().saturating_sub(1) {
                 _ if outside => {
                     println!("This machine is a server.");
-                    println!("Its pods are moved away, its Node is removed, then k3s is stopped here.");
+                    println!("It is drained, its Node is removed, then k3s is stopped here.");
                     println!("It stays if there is no other server. To see that: muster why.");
                 }
                 0 => println!("This machine is the only server. It stays until another server has joined."),
                 others => {
                     println!("This machine is one of {} servers; {others} would be left.", others + 1);
-                    println!(
-                        "Its pods are moved away, its etcd member is removed, then k3s is stopped here."
-                    );
+                    println!("It is drained, its etcd member is removed, then k3s is stopped here.");
                     println!("It stays if the cluster would lose its quorum. To see that: muster why.");
                 }
             }
         }
         Data::Member { .. } => {
-            println!("This machine is an agent. Its pods are moved away, then k3s is stopped here.")
+            println!("This machine is an agent. It is drained, then k3s is stopped here.")
         }
         _ => println!("This machine is in no cluster now; it will not join one."),
     }

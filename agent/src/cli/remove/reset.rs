@@ -40,10 +40,11 @@ const IDENTITY: &str = "ledger.json";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct ResetArgs {
-    /// Do it although this machine may have the only copy of its cluster's data. Only if nobody needs that cluster any more.
+    /// Continue even though this machine may have the only copy of its cluster's data. Use it only if nobody
+    /// needs that cluster any more.
     #[arg(long)]
     give_up_cluster: bool,
-    /// Do it. Without --yes the command only says what it would do.
+    /// Carry it out. Without --yes, the command only shows what it would do.
     #[arg(long)]
     yes: bool,
 }

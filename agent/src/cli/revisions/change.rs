@@ -34,10 +34,10 @@ const NO_CHANGE: &str = "The cluster has these settings already.";
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(in crate::cli) struct ChangeArgs {
-    /// Do it without asking.
+    /// Do not ask for confirmation.
     #[arg(long)]
     pub(super) yes: bool,
-    /// Return when the change has passed its checks and begins. It continues without this command.
+    /// Return once the change has passed its checks. The rollout continues in the background.
     #[arg(long)]
     pub(super) no_wait: bool,
     /// Do not try the change in a sandbox first.

@@ -19,12 +19,12 @@ use crate::revisions::named_files::{is_carried, list_named};
 
 #[derive(Debug, Default, clap::Args)]
 pub(in crate::cli) struct PutArgs {
-    /// A text file of at most 1 MiB. Its place or its content decides where it goes.
+    /// A text file of at most 1 MiB. Muster infers its kind from its path or its content.
     pub(in crate::cli) file: PathBuf,
-    /// What the file is, where that is unclear.
+    /// The kind of file, if Muster cannot infer it.
     #[arg(long = "as", value_name = "KIND")]
     kind: Option<FileKind>,
-    /// Its name in the cluster, if that is not the file's own.
+    /// Its name in the cluster, if that differs from the file's name.
     #[arg(long)]
     name: Option<String>,
 }

@@ -27,13 +27,13 @@ use self::state::read_overview;
 
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum RevisionCommand {
-    /// Print the value that a key has on this machine. Secrets are masked.
+    /// Print a setting's value on this machine. Secrets are masked.
     #[command(after_help = "Example:\n  muster config get healing.grace-s")]
     Get {
         /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config.
         key: String,
     },
-    /// Set a key for the whole cluster. Run this on a server.
+    /// Change a setting for the whole cluster. Run it on a server.
     #[command(after_help = "Example:\n  muster config set k3s.agent-config.kubelet-arg max-pods=200")]
     Set {
         /// A key as muster config show prints it, or one flag of k3s.server-config or k3s.agent-config. With + at the end, a list keeps its other items.
@@ -46,7 +46,7 @@ pub(super) enum RevisionCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Remove a key or a file from the cluster's settings. Each machine uses its own again.
+    /// Remove a key or a file from the cluster's settings. Each machine falls back to its own value.
     #[command(after_help = "Example:\n  muster config unset registries.yaml")]
     Unset {
         /// A key or a file, as muster config diff lists it.
@@ -54,19 +54,20 @@ pub(super) enum RevisionCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Apply a description as one change: the keys of a TOML file, and the files next to it that it names.
+    /// Apply a cluster description: the settings in a TOML file, and the files that it refers to.
     #[command(after_help = "Examples:\n  muster config apply cluster.toml --prune --dry-run\n  \
                             muster config apply cluster.toml --prune --yes")]
     Apply {
-        /// A file in the form of muster.toml, as for muster user-data --settings.
+        /// A file in the format of muster.toml, as for muster user-data --settings.
         file: PathBuf,
-        /// Also remove the keys and files that the description does not have.
+        /// Also remove the keys and files that are not in the description.
         #[arg(long)]
         prune: bool,
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Give the cluster a file, such as registries.yaml, a manifest, or a file that a setting names.
+    /// Distribute a file to the cluster, such as registries.yaml, a manifest, or a file that a setting refers
+    /// to.
     #[command(after_help = "Example:\n  muster config put registries.yaml")]
     Put {
         #[command(flatten)]
@@ -74,7 +75,7 @@ pub(super) enum RevisionCommand {
         #[command(flatten)]
         args: ChangeArgs,
     },
-    /// Take the last change back. Repeat it to go further back.
+    /// Undo the last change. Repeat it to go further back.
     #[command(after_help = "Example:\n  muster config undo")]
     Undo(ChangeArgs),
     /// Compare the cluster with a description. Without one, show which machines differ from the cluster's settings.
@@ -91,7 +92,7 @@ pub(super) enum RevisionCommand {
         #[arg(long, value_name = "DIR")]
         to: Option<PathBuf>,
     },
-    /// List the changes of the cluster's settings. Secrets are masked.
+    /// List past changes to the cluster's settings. Secrets are masked.
     #[command(after_help = "Example:\n  muster config history")]
     History,
 }

@@ -20,7 +20,7 @@ pub(super) fn warn_of_unusable_store(before: &Loaded, after: &Loaded) {
     }
 
     let fault =
-        find_fault(after).unwrap_or_else(|cause| Some(format!("Muster cannot check the store: {cause:#}")));
+        find_fault(after).unwrap_or_else(|cause| Some(format!("Muster cannot check the bucket: {cause:#}")));
     if let Some(fault) = fault {
         paragraph!("Warning: {fault}. The change continues. Afterwards, run: muster backup check");
     }

@@ -34,13 +34,13 @@ const JOURNAL_LINES: usize = 3_000;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SupportArgs {
-    /// Where to write the archive. Without this: muster-support-TIME.tar.gz in the current directory.
+    /// Where to write the bundle. The default is muster-support-TIME.tar.gz in the current directory.
     #[arg(long, value_name = "FILE")]
     pub(super) to: Option<PathBuf>,
-    /// Add the journal of k3s. It can contain an application's secrets, which Muster cannot recognise.
+    /// Include k3s's journal. It can contain an application's secrets, which Muster cannot recognise.
     #[arg(long, conflicts_with = "no_journals")]
     k3s_journal: bool,
-    /// Leave Muster's own journal out, too.
+    /// Omit Muster's own journal, too.
     #[arg(long)]
     no_journals: bool,
 }
@@ -88,7 +88,7 @@ pub(super) fn name_archive() -> String {
 }
 
 async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
-    let program = std::env::current_exe().context("cannot find this program")?.display().to_string();
+    let program = std::env::current_exe().context("cannot find this binary")?.display().to_string();
     let config_dir = ctx.flags.config_dir.as_ref().map(|path| path.display().to_string());
     let places = [
         ("--config-dir", &config_dir),

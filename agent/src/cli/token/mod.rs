@@ -40,16 +40,18 @@ const WORKERS_AFTER_A_LEAK: &str =
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct RotateArgs {
-    /// Somebody else has the token: give the new one to no machine that is off and to no worker, and list who gets it.
+    /// The token has leaked: withhold the new one from workers and from machines that are off, and list the
+    /// machines that get it.
     #[arg(long)]
     leaked: bool,
-    /// Keep k3s's passwords and the worker token, so that k3s is not restarted. The old token then still opens k3s.
+    /// Keep k3s's passwords and the worker token, so that k3s is not restarted. The old token then still
+    /// gives access to k3s.
     #[arg(long, conflicts_with_all = ["leaked", "passwords"])]
     keep_passwords: bool,
     /// Change k3s's passwords even while a server is not upgraded. With --leaked, fail if they cannot be changed.
     #[arg(long)]
     passwords: bool,
-    /// Stay until k3s's passwords are changed. This is the default on a terminal.
+    /// Wait until k3s's passwords are changed. This is the default on a terminal.
     #[arg(long)]
     wait: bool,
 }
@@ -142,7 +144,7 @@ fn refuse_unfinished_removal(server: &ServingServer<'_>) -> anyhow::Result<()> {
             let name = machine.name;
             bail!(
                 "{name} was removed, and has not left yet. Nothing was changed. To finish that: muster remove {name}. \
-                 If it does not obey, switch it off, or add --leaked"
+                 If it does not obey, power it off, or add --leaked"
             );
         }
     }
@@ -184,7 +186,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
     if backup::outside(&settings).is_none() {
         match backup::taken(ctx, &settings) {
-            Ok(about) => eprintln!("Backup {} was made. It opens with the new token alone.", about.id),
+            Ok(about) => eprintln!("Backup {} was made. Only the new token decrypts it.", about.id),
             Err(error) => eprintln!("No backup was made: {error:#}. Run: muster backup now"),
         }
     }
@@ -219,7 +221,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
     let done = next_token_file::FILE.read(state_dir).required("the new token is not saved")?;
     if done.leaked {
         let given = |id: &str| id.parse().is_ok_and(|id| done.members.contains(&id));
-        eprintln!("\nThese other machines get it. If one is not yours, switch it off, and run this again:");
+        eprintln!("\nThese other machines get it. If one is not yours, power it off, and run this again:");
         for peer in server.status.peers.iter().filter(|peer| given(&peer.id)) {
             eprintln!("  {}  {}", peer.name, peer.address);
         }

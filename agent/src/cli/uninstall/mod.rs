@@ -58,10 +58,10 @@ pub(super) struct UninstallArgs {
     /// Also delete this machine's backups, its copy of the cluster token, and the data that was moved aside.
     #[arg(long)]
     purge: bool,
-    /// Continue although a disruption budget protects a pod here. That pod ends.
+    /// Continue even if a PodDisruptionBudget blocks the drain. The pod that it protects is stopped.
     #[arg(long)]
     ignore_budgets: bool,
-    /// Do it without asking.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
 }

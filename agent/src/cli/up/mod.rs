@@ -35,7 +35,7 @@ const OPENRC_SCRIPT: &str = include_str!("../../../../images/openrc/muster");
 const BINARY: &str = "/usr/local/bin/muster";
 /// Where the settings of the command line are kept for the service.
 const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
-const SAVE_TOKEN: &str = "Save the token outside the cluster. No backup can be restored without it.\n\
+const SAVE_TOKEN: &str = "Save the token outside the cluster, because you need it to restore a backup.\n\
                           To print it: muster token show";
 
 /// The service runs in another directory, so it needs the full path of `--token-file`.
@@ -80,7 +80,7 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     }
 
     let code = if detail.is_verbose() {
-        println!("Muster runs as a service. This shows what it does; Ctrl-C does not stop it");
+        println!("Muster is running as a service. Its progress follows; Ctrl-C does not stop it");
         reasons::follow_reasons(&status_file)?
     } else {
         arrival::follow_until_ready(ctx)?
@@ -136,11 +136,11 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
         return Ok(());
     }
     let own = PathBuf::from("/proc/self/exe");
-    let bytes = fs::read(&own)?.context("this program cannot be read")?;
+    let bytes = fs::read(&own)?.context("this binary cannot be read")?;
     if let Some(theirs) = packaged_program()? {
         if fs::read(&theirs)?.as_deref() != Some(bytes.as_slice()) {
             println!(
-                "the service runs {}, which its package installed, and not this program. To upgrade Muster here, install the new package",
+                "the service runs {}, which its package installed, and not this binary. To upgrade Muster here, install the new package",
                 theirs.display()
             );
         }
@@ -162,7 +162,7 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
 
 /// A program that was moved into place keeps its old mode and SELinux label. `muster-checks` does not run as root.
 fn make_runnable(program: &Path) -> anyhow::Result<()> {
-    let mode = fs::known_metadata(program).required("the program is gone")?.mode();
+    let mode = fs::known_metadata(program).required("the binary is gone")?.mode();
     if mode & 0o777 != 0o755 && !muster_k3s::is_read_only(program) {
         fs::set_mode(program, 0o755)?;
     }

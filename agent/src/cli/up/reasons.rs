@@ -34,9 +34,7 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
     })?;
 
     if answer.code == PARKED {
-        eprintln!(
-            "muster: this machine waits until you act. The service keeps looking; muster why says more"
-        );
+        eprintln!("muster: this machine is waiting for you. The service keeps retrying; see muster why");
     } else if let (FAILED, Some(blocker)) = (answer.code, answer.receipt.state.blocker()) {
         eprintln!("muster: {}", describe(blocker));
     }

@@ -31,7 +31,7 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     if let (Ok(Some(instead)), Some(own)) = (&muster, &own) {
         requests::submit(&settings.state_dir, instead)?;
         paragraph!(
-            "The upgrade to Muster {} is cancelled. Machines that have the new program, or are trying it, keep it.",
+            "The upgrade to Muster {} is cancelled. Machines that have the new binary, or are trying it, keep it.",
             own.release.version
         );
     }

@@ -32,8 +32,8 @@ use crate::engine::requests;
 pub(super) enum UpgradeCommand {
     /// Upgrade k3s on every machine: the servers one at a time, then the agents. Run it on a server, as root.
     ///
-    /// Every server downloads the release first. A server that does not become ready with it goes back to the previous release, and no
-    /// other one begins.
+    /// Every server downloads the release first. If a server does not become ready with it, that server rolls
+    /// back and the upgrade stops.
     #[command(
         after_help = "Example:\n  muster upgrade k3s v1.37.2\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
     )]
@@ -41,10 +41,11 @@ pub(super) enum UpgradeCommand {
         /// The release, such as v1.37.2 or v1.37.2+k3s1.
         #[arg(value_name = "RELEASE", value_parser = k3s_version)]
         release: String,
-        /// With one or two servers: do it, although the API is down for a few seconds.
+        /// With one or two servers: accept that the API is down for a few seconds.
         #[arg(long)]
         yes: bool,
-        /// The SHA-256 of the release's binary, in place of any checksum file. For another processor than this one: arm64=SUM.
+        /// The SHA-256 of the release's binary, instead of a checksum file. For another CPU architecture,
+        /// write arm64=SUM.
         #[arg(long, value_name = "SUM", value_parser = sum)]
         sha256: Vec<(String, String)>,
         /// Do not try the release in a sandbox first.
@@ -55,21 +56,23 @@ pub(super) enum UpgradeCommand {
     },
     /// Upgrade Muster on every machine: the servers one at a time, then the agents. Run it on a server, as root.
     ///
-    /// The machines fetch the program from the servers. Each one keeps its old program until the new one has served, and the first failure
-    /// stops the others. k3s keeps running. A program that belongs to a package or a read-only image is left alone.
+    /// The machines download the binary from the servers. Each keeps its old binary until the new one is
+    /// healthy, and the first failure stops the upgrade. k3s keeps running. A binary that belongs to a
+    /// package or a read-only image is skipped.
     #[command(
-        after_help = "Example:\n  muster upgrade muster ./muster-0.5.0-linux-amd64\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
+        after_help = "Example:\n  muster upgrade muster ./muster-new\n\nExit codes: 0 it is done, or without waiting has begun; 1 it was refused, or has stopped."
     )]
     Muster {
-        /// The new program. Name two files if the cluster has both x86-64 and arm64 machines.
+        /// The new binary. Pass two files if the cluster has both x86-64 and arm64 machines.
         #[arg(value_name = "FILE", required = true)]
         files: Vec<std::path::PathBuf>,
         #[command(flatten)]
         wait: Wait,
     },
-    /// Withdraw the upgrade that is under way. Run it on a server, as root.
+    /// Cancel the upgrade in progress. Run it on a server, as root.
     ///
-    /// An upgrade of k3s can be withdrawn until a server runs the new release. Machines that have a new Muster keep it.
+    /// A k3s upgrade can be cancelled until the first server runs the new release. Machines that already have
+    /// a new Muster keep it.
     #[command(long_flag = "cancel", after_help = "Example:\n  muster upgrade --cancel")]
     Cancel,
 }
@@ -79,7 +82,7 @@ fn sum(text: &str) -> anyhow::Result<(String, String)> {
     let here = Arch::here().map(|arch| arch.to_string()).unwrap_or_default();
     let (arch, sum) = text.split_once('=').unwrap_or((&here, text));
     if ![Arch::Amd64, Arch::Arm64, Arch::Arm].iter().any(|known| known.to_string() == arch) {
-        bail!("the processor before = must be amd64, arm64 or arm");
+        bail!("the architecture before = must be amd64, arm64 or arm");
     }
     let sum = Sha256::parse(sum).context("a SHA-256 has 64 hexadecimal digits")?;
     Ok((arch.to_owned(), sum.to_string()))

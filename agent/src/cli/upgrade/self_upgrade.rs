@@ -65,7 +65,7 @@ fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &st
     if let Some(last) = last.map(|last| last.release).filter(|last| !last.is_cancellation()) {
         requests::submit(state_dir, &last.cancellation().at(MusterStage::Done, ""))?;
         text += &format!(
-            ". New machines no longer fetch Muster {} from the servers. To undo that, run this command with that program",
+            ". New machines no longer fetch Muster {} from the servers. To undo that, run this command with that binary",
             last.version
         );
     }
@@ -90,7 +90,7 @@ fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<Must
     }
     let mut release = MusterRelease {
         number: before.as_ref().map_or(0, |before| before.release.number).saturating_add(1),
-        version: version.context("one of the files must be for the processor of this machine")?,
+        version: version.context("one of the files must be for this machine's CPU architecture")?,
         cluster: server.cluster.clone(),
         sums: BTreeMap::new(),
     };
@@ -115,7 +115,7 @@ fn read(file: &Path) -> anyhow::Result<(Arch, Vec<u8>)> {
     let bytes = fs::read(file)?.unwrap_or_default();
     let arch = [Arch::Amd64, Arch::Arm64].into_iter().find(|arch| check_elf(&bytes, *arch).is_ok());
     let other =
-        "this is not a program for x86-64 or arm64. Name the program itself, not an archive or a package";
+        "this is not a binary for x86-64 or arm64. Pass the binary itself, not an archive or a package";
     Ok((arch.context(other)?, bytes))
 }
 

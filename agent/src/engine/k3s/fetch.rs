@@ -259,7 +259,7 @@ impl Fetch {
                 tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
                 return Ok(Some(k3s.version));
             }
-            let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+            let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
             let wanted = WantedBinary { settings: &k3s, any_here, target: &target, lock: &held, arch };
             let is_broken = !staged
                 && fs::known_there(&target).assume_absent("it then counts as no repair").is_some()
@@ -306,7 +306,7 @@ pub(crate) async fn stage_rehearsed(
         any_here: false,
         target: &kept::path(&paths.binary, &settings.version),
         lock: &paths.state_dir.join(INSTALL_LOCK),
-        arch: Arch::here().context("k3s is not released for this machine's processor")?,
+        arch: Arch::here().context("k3s has no release for this machine's CPU architecture")?,
     };
 
     fetch::install(&wanted, &RunBinary, &watch::Sender::default()).await?;

@@ -127,7 +127,7 @@ fn event_object(event: &Event, own: &str) -> Value {
 fn condition_patch(why: Option<&Why>, unix: i64) -> Value {
     let (status, reason, message) = match why {
         Some(why) => ("True", &*why.rule, format!("{}. Next: {}", why.detail, why.next)),
-        None => ("False", "NothingToDo", "Muster needs no person on this machine".to_owned()),
+        None => ("False", "NothingToDo", "Muster needs no operator on this machine".to_owned()),
     };
     let now = timestamp(unix);
     json!({ "status": { "conditions": [{

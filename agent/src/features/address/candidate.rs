@@ -123,7 +123,7 @@ impl Candidate {
                     Err(error) => Why::new(
                         Rule::FloatingAddressFailed,
                         format!("cannot ask the network who has {address}: {error}"),
-                        "check that the network card is up. If the operation is not permitted, run muster \
+                        "check that the network interface is up. If the operation is not permitted, run muster \
                          up: it installs this version's unit",
                     ),
                 },

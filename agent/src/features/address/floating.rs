@@ -231,7 +231,7 @@ impl Floating {
     pub(crate) fn why(&self) -> Option<Why> {
         let own = match &self.own {
             Some(LocalProxy::Muster(proxy)) => proxy.failure().map(|cause| {
-                let next = "stop the program that has the port: ss -ltnp 'sport = :6443'";
+                let next = "stop the process that has the port: ss -ltnp 'sport = :6443'";
                 Why::new(Rule::BalancerPortTaken, cause, next)
             }),
             Some(LocalProxy::Others(programs)) => lock(&programs.fault()).clone(),

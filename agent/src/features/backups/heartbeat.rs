@@ -110,7 +110,7 @@ fn describe_copy(by: &str) -> Why {
         Rule::TwoClusters,
         format!(
             "{by} restored a copy while this cluster was silent. This cluster has taken the \
-             store back"
+             bucket back"
         ),
         "keep one of the two: docs/backups.md#if-the-original-returns. Then end this \
          warning: systemctl restart muster",
@@ -121,9 +121,9 @@ fn describe_owner(owner: &ClusterId, is_copy: bool, heartbeat: &str) -> Why {
     let result = if is_copy {
         "this cluster is a copy of it, and stores no backups"
     } else {
-        "this cluster is not restored without a person"
+        "this cluster is not restored without an operator"
     };
-    let detail = format!("the folder in the store belongs to cluster {}, so {result}", owner.short());
+    let detail = format!("the folder in the bucket belongs to cluster {}, so {result}", owner.short());
     let next = format!(
         "set another folder in backup.bucket. Only if the other cluster is destroyed, give \
          this one the folder: delete {heartbeat} in the bucket"
@@ -160,7 +160,7 @@ impl Sensor for HeartbeatWriter {
             Err(cause) if self.restores => {
                 let why = Why::new(
                     Rule::BackupNotStored,
-                    format!("this server could not write to the store that the cluster runs: {cause}"),
+                    format!("this server could not write to the bucket that the cluster runs: {cause}"),
                     "fix the cause soon: new machines that reach no server restore the cluster next to \
                      this one after 5 minutes without such a mark; tried again every 5 seconds",
                 );

@@ -154,7 +154,7 @@ impl Worker {
         keep: Option<&str>,
     ) -> anyhow::Result<()> {
         self.store_backup(id, own, recovery).await?;
-        let store = self.finder.store.as_ref().context("there is no store")?;
+        let store = self.finder.store.as_ref().context("there is no bucket")?;
         Ok(store.prune(&own.ca_hash, clock::wall_seconds(), keep).await?)
     }
 
@@ -164,7 +164,7 @@ impl Worker {
         own: &Certificate,
         recovery: u64,
     ) -> anyhow::Result<()> {
-        let store = self.finder.store.as_ref().context("there is no store")?;
+        let store = self.finder.store.as_ref().context("there is no bucket")?;
         let folder = store.read_folder(&own.cluster_id, &mut Default::default()).await?;
         if let FolderRole::Copy { owner } = folder.find_role(own, recovery) {
             bail!("the folder belongs to cluster {}", owner.short());
@@ -173,7 +173,7 @@ impl Worker {
         let path = self.finder.backup_dir.path(id).context("it has no name")?;
         store.keep(&pack::about(&path)?, &path).await?;
         self.finder.backup_dir.note_stored(id)?;
-        tracing::info!(id, "backup put into the store");
+        tracing::info!(id, "backup put into the bucket");
         Ok(())
     }
 }

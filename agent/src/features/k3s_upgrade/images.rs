@@ -84,7 +84,7 @@ pub(super) async fn stage_archive(
     binary: PathBuf,
     runs: String,
 ) -> anyhow::Result<()> {
-    let arch = Arch::here().context("k3s is not released for this machine's processor")?;
+    let arch = Arch::here().context("k3s has no release for this machine's CPU architecture")?;
     if muster_sys::edge::fs::known_metadata(&binary).into_result()?.is_none() {
         let lock = paths.state_dir.join(INSTALL_LOCK);
         let wanted =

@@ -112,7 +112,7 @@ fn the_driver_survives_every_fault() {
 fn an_inhibitor_that_comes_after_the_decision_still_prevents_the_reboot() {
     let mut machine = Machine::new(World { is_inhibited_late: true, ..World::default() });
     machine.run_until("it decides to reboot", |machine| machine.has_tried("reboots: Reboot"));
-    machine.run_until("the status names the program", |machine| machine.shows("pg_dump"));
+    machine.run_until("the status shows the process", |machine| machine.shows("pg_dump"));
     machine.with_story(|world, outside| {
         assert_eq!(world.reboots, []);
         world.is_inhibited_late = false;

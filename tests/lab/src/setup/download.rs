@@ -48,7 +48,7 @@ pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
     if !images::next_to(program)?.is_empty() {
         return Ok(());
     }
-    let arch = Arch::here().context("k3s has no release for this processor")?;
+    let arch = Arch::here().context("k3s has no release for this CPU architecture")?;
     let directory = program.parent().context("the program's directory")?;
     // Muster stages an archive in a data directory of k3s.
     let (staged, sums) = (directory.join("agent/images"), directory.join("checksums.txt"));
@@ -72,7 +72,7 @@ pub fn fetch_images(settings: &K3sSettings, program: &Path) -> Result<()> {
 /// A source delivered something other than the release, or the cache cannot be written.
 pub fn fetch(settings: &K3sSettings, cache: &Path) -> Result<Downloaded> {
     let Some(arch) = Arch::here() else {
-        return Ok(Downloaded::Unavailable("k3s has no release for this processor".to_owned()));
+        return Ok(Downloaded::Unavailable("k3s has no release for this CPU architecture".to_owned()));
     };
     let directory = cache.join(format!("k3s-{}", settings.version));
     let (target, lock) = (directory.join("k3s"), directory.join("lock"));

@@ -45,22 +45,24 @@ const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s resta
 
 #[derive(Args)]
 pub struct KubeconfigArgs {
-    /// User name in the certificate. Without it: an administrator, who has all rights until the token is rotated.
+    /// User name in the certificate. The default is an administrator, who has all rights until the token is
+    /// rotated.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// A group of that user. Rights come from your own role bindings.
+    /// That user's group. Grant rights with your own RBAC bindings.
     #[arg(long, value_name = "GROUP", requires = "user")]
     group: Option<String>,
-    /// For how many days it is valid.
+    /// How many days the certificate is valid.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=3650))]
     days: u16,
-    /// The API's address. Without it: the first of api.addresses that the API's certificate names, else this server.
+    /// The API server's URL. The default is the first of api.addresses that is in the API's certificate, or
+    /// else this server.
     #[arg(long, value_name = "URL")]
     server: Option<String>,
     /// With --server and --token-file: how long to wait for a cluster that is still forming.
     #[arg(long, value_name = "SECONDS", default_value_t = 900)]
     wait: u32,
-    /// While it waits, show what these machines wait for. It asks the one at --server, too.
+    /// While waiting, show what these machines are waiting for, in addition to the one at --server.
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', requires = "server")]
     ask: Vec<String>,
 }
@@ -175,7 +177,7 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
 fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) -> anyhow::Result<u8> {
     if let Some(cause) = &authority.store_failure {
         let advice = "To see what is missing, run this on a server: muster backup check";
-        eprintln!("muster: backups do not reach the store; {}. {advice}", muster_core::types::brief(cause));
+        eprintln!("muster: backups do not reach the bucket; {}. {advice}", muster_core::types::brief(cause));
     }
 
     let (user, group) = match &args.user {

@@ -22,7 +22,8 @@ const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ServerArg {
-    /// Ask the machine at this address, with the cluster token in --token-file. It works without the API.
+    /// Query the machine at this address, using the cluster token in --token-file. This works while the API
+    /// is down.
     #[arg(long, value_name = "ADDRESS")]
     server: Option<String>,
 }
@@ -74,11 +75,11 @@ impl AskedMachine {
 fn advise(error: &StatusError) -> &'static str {
     match error {
         StatusError::Refused => {
-            "Muster does not run there, or has refused its settings. The machine's console has the cause"
+            "Muster does not run there, or has refused its settings. The machine's console shows the cause"
         }
         StatusError::Unreachable(_) => {
             "Use a machine's own address, not the floating address or a balancer, and open that TCP port for this \
-             computer. The machine's console has its reason, too"
+             computer. The machine's console also shows what it is waiting for"
         }
         StatusError::NotOffered(_) => "Muster has just started there",
         StatusError::OtherToken => "It belongs to another cluster, or the token was rotated",

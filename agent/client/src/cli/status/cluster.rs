@@ -107,7 +107,7 @@ fn text(found: &[Finding]) -> String {
         let since = since.map_or_else(String::new, |seconds| format!(" (for {})", span(seconds)));
         let who = match fixed_by {
             FixedBy::You => "what to do",
-            FixedBy::Muster => "by itself",
+            FixedBy::Muster => "automatic",
             FixedBy::Nobody => "good to know",
         };
         let _ = writeln!(text, "  {}: {}{since}\n      {who}: {}", why.rule, why.detail, why.next);

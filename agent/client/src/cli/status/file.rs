@@ -18,7 +18,7 @@ pub fn read_at(path: &Path) -> anyhow::Result<Status> {
             path.parent().unwrap_or(Path::new("/")).display()
         ),
         Some(summary) => format!(
-            "{}: {}. The service runs Muster {}. This program is {}, and cannot read the rest of {}: use the version of the service, or restart it",
+            "{}: {}. The service runs Muster {}. This binary is {}, and cannot read the rest of {}: use the version of the service, or restart it",
             summary.name,
             summary.phase_name,
             summary.version,

@@ -172,7 +172,7 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
     };
     // A running agent writes every few seconds, even after the clock was set back.
     if age.abs() > OLD {
-        let line = format!("{name}: Muster wrote its last status {age} s ago: it does not run, or hangs");
+        let line = format!("{name}: Muster wrote its last status {age} s ago: it is stopped or hung");
         return Health { code: FAILED, line };
     }
     let code = if ready || phase == Phase::Parked { code(phase) } else { DONE };

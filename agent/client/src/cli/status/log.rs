@@ -21,16 +21,16 @@ use crate::cli::{DONE, FAILED, Invocation, print_json, runtime};
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct LogArgs {
-    /// Only decisions of this kind. Several with commas.
+    /// Show only decisions of these kinds, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     kind: Vec<Kind>,
-    /// Only decisions of the last 90s, 30m, 2h or 7d, or since 22:00, today or yesterday (UTC).
+    /// Show only decisions of the last 90s, 30m, 2h or 7d, or since 22:00, today or yesterday (UTC).
     #[arg(long, value_name = "TIME", value_parser = |text: &str| start(text, clock::wall_milliseconds()))]
     since: Option<i64>,
-    /// Only the last COUNT decisions.
+    /// Show only the last COUNT decisions.
     #[arg(short = 'n', long, value_name = "COUNT")]
     lines: Option<usize>,
-    /// Print new decisions as they come, until Ctrl-C.
+    /// Keep printing new decisions, until Ctrl-C.
     #[arg(short, long)]
     follow: bool,
     /// Check whether entries were changed or are missing.
@@ -65,7 +65,7 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
     let (shown, walked) = select(older, newer, 0, wanted);
     print_entries(args, ctx.json, running.as_ref().map_or("this machine", |status| &status.node.name), shown);
     if let Some(fault) = walked.faults.first() {
-        eprintln!("muster: the log is not whole: {fault}; muster log --verify names everything");
+        eprintln!("muster: the log is damaged: {fault}; muster log --verify lists all faults");
     }
     if args.follow {
         return runtime()?.block_on(follow(&directory, walked.head.n, wanted, args.form(ctx.json)));
@@ -194,7 +194,7 @@ fn read_files(directory: &Path) -> anyhow::Result<[Option<Vec<u8>>; 2]> {
     let newer = directory.join(files::NEWER);
     match lines::read_pair(&directory.join(files::OLDER), &newer) {
         Err(error) if error.io().kind() == std::io::ErrorKind::PermissionDenied => {
-            bail!("{} is for root alone: run muster log as root", newer.display());
+            bail!("{} is readable only by root: run muster log as root", newer.display());
         }
         other => Ok(other?),
     }

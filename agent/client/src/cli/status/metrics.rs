@@ -18,7 +18,7 @@ pub enum MetricsCommand {
         after_help = "Example:\n  muster metrics show --to /var/lib/prometheus/node-exporter/muster.prom"
     )]
     Show {
-        /// Write them to this file. Its name must end in .prom, or node_exporter does not read it.
+        /// Write to this file. Its name must end in .prom, or node_exporter ignores it.
         #[arg(long, value_name = "FILE")]
         to: Option<PathBuf>,
     },
@@ -27,7 +27,7 @@ pub enum MetricsCommand {
         after_help = "Examples:\n  muster metrics rules >/etc/prometheus/muster.yml\n  muster metrics rules --kubernetes | kubectl apply -f -"
     )]
     Rules {
-        /// As a PrometheusRule, for the Prometheus Operator.
+        /// Print them as a PrometheusRule, for the Prometheus Operator.
         #[arg(long)]
         kubernetes: bool,
     },

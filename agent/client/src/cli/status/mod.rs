@@ -30,7 +30,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct StatusArgs {
-    /// Show the status again whenever it changes, until Ctrl-C.
+    /// Refresh the status whenever it changes, until Ctrl-C.
     #[arg(short, long)]
     watch: bool,
     #[command(flatten)]
@@ -54,7 +54,7 @@ struct StatusJson<'a> {
 fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
     is_old(status).then(|| match ctx.remote {
         None => silent(status, age(status)),
-        Some(_) => format!("{}\nThis is what it said then:", describe_staleness(status)),
+        Some(_) => format!("{}\nIts last status was:", describe_staleness(status)),
     })
 }
 
@@ -191,8 +191,8 @@ pub fn warn_if_old(status: &Status) -> bool {
 
 fn silent(status: &Status, age: i64) -> String {
     format!(
-        "Muster on {} does not run, or hangs: it last wrote its status {} ago. Look at: systemctl status muster\n\
-         This is what it said then:",
+        "Muster on {} is stopped or hung: it last wrote its status {} ago. Check: systemctl status muster\n\
+         Its last status was:",
         status.node.name,
         span(age.unsigned_abs())
     )

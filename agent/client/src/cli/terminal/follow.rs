@@ -19,10 +19,11 @@ const MOST_STEPS: usize = 12;
 /// Whether a command stays until its work has ended.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Wait {
-    /// Show the progress, and exit with the result. This is the default on a terminal. Ctrl-C stops only the watching.
+    /// Show the progress, and exit with the result. This is the default on a terminal. Ctrl-C does not cancel
+    /// the operation.
     #[arg(long)]
     wait: bool,
-    /// Return as soon as the work is requested, also on a terminal.
+    /// Return as soon as the operation is requested, even on a terminal.
     #[arg(long, conflicts_with = "wait")]
     no_wait: bool,
 }

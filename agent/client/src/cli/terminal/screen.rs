@@ -12,10 +12,10 @@ const WIDEST: usize = 100;
 /// How much a command prints. Without a flag a terminal gets the short form, and a script the long one.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct Detail {
-    /// Print the long form. This is the default where the output is not a terminal.
+    /// Print all details. This is the default when the output is not a terminal.
     #[arg(short, long)]
     verbose: bool,
-    /// Print the short form, also where the output is not a terminal.
+    /// Print a summary, even when the output is not a terminal.
     #[arg(long, conflicts_with = "verbose")]
     brief: bool,
 }

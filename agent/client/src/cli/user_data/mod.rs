@@ -45,40 +45,43 @@ use super::{DONE, Invocation, output};
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct UserDataArgs {
-    /// Where the machines download Muster: the program or its archive. Without it: the image's Muster, or else this program's release.
+    /// The URL from which the machines download Muster, as a binary or an archive. By default they use the
+    /// Muster in their image, or else this binary's release.
     #[arg(long, value_name = "URL")]
     from: Option<String>,
-    /// The checksum of that file. Without it: that of this program.
+    /// The SHA-256 of that file. The default is the checksum of this binary.
     #[arg(long, value_name = "SUM", requires = "from", value_parser = parse_sha256)]
     sha256: Option<Sha256>,
-    /// A free address in the machines' network, at which the API will answer.
+    /// A free IP address in the machines' subnet, to use as the virtual IP of the API.
     #[arg(long, value_name = "ADDRESS")]
     floating_address: Option<IpAddr>,
     /// The name or address of your load balancer for the API.
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     api_name: Vec<String>,
-    /// More settings, written as in muster.toml. The files that they name are included.
+    /// Additional settings, in the format of muster.toml. Files that they refer to are included.
     #[arg(long, value_name = "FILE")]
     settings: Option<PathBuf>,
-    /// A public key with which you can log in to the machines, as the image's usual user. Commands with --ssh need it.
+    /// An SSH public key for the image's default user. Commands with --ssh need it.
     #[arg(long, value_name = "FILE")]
     ssh_key: Vec<PathBuf>,
-    /// Include a text file, such as registries.yaml. Without PATH, it goes where a flag of k3s names it, or else to /etc/rancher/k3s. A manifest goes where k3s applies it.
+    /// Include a text file, such as registries.yaml. Without PATH, it goes to the path in the k3s flag that
+    /// refers to it, or else to /etc/rancher/k3s. A manifest goes to k3s's manifests directory.
     #[arg(long, value_name = "[PATH=]FILE")]
     file: Vec<String>,
-    /// Write the file for workers. They get only the worker token, and never become servers.
+    /// Generate user-data for workers. They get only the worker token, and never become servers.
     #[arg(long)]
     worker: bool,
-    /// Let a machine leave the cluster when it is powered off. A server first waits for its successor. Always on with --cloud aws, gcp or azure.
+    /// Make a machine leave the cluster when it is powered off. A server first waits for its replacement.
+    /// Always on with --cloud aws, gcp or azure.
     #[arg(long)]
     leave_on_poweroff: bool,
     /// Keep k3s's storage class local-path on machines that leave at power-off, although its volumes are lost with them.
     #[arg(long)]
     local_path: bool,
-    /// Find the other machines through this cloud, and keep to its size limit.
+    /// Discover peers through this cloud's API, and stay within its size limit for user-data.
     #[arg(long, value_enum, ignore_case = true)]
     cloud: Option<Cloud>,
-    /// Leave the token out: the machines read it from this secret of AWS, Google or Azure.
+    /// Omit the token. The machines read it from this secret in AWS, Google Cloud or Azure.
     #[arg(long, value_name = "NAME", requires = "cloud")]
     secret: Option<String>,
     /// Write the user-data to this new file, instead of printing it.
@@ -91,7 +94,7 @@ impl UserDataArgs {
     pub(super) fn require_checksum(&self) -> anyhow::Result<()> {
         ensure!(
             self.from.is_none() || self.sha256.is_some(),
-            "--from needs --sha256 on this computer. Take the checksum of the Linux program from its release"
+            "--from needs --sha256 on this computer. Take the checksum of the Linux binary from its release"
         );
         Ok(())
     }
@@ -194,9 +197,7 @@ fn make_user_data(
         save_token(Path::new(token_path), new)?;
         notes.insert(
             0,
-            format!(
-                "Saved a new cluster token in {token_path}. Keep it: it opens the cluster and its backups."
-            ),
+            format!("Saved a new cluster token in {token_path}. Keep it: you need it to decrypt backups."),
         );
     }
     Ok(UserData { text, notes })

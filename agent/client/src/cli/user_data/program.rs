@@ -34,7 +34,7 @@ impl Download {
         let sha256 = match sha256 {
             Some(sum) => sum.to_string(),
             None => {
-                let own = fs::read(Path::new("/proc/self/exe"))?.context("this program cannot be read")?;
+                let own = fs::read(Path::new("/proc/self/exe"))?.context("this binary cannot be read")?;
                 hex::encode(digest::digest(&digest::SHA256, &own))
             }
         };
@@ -55,7 +55,7 @@ impl Download {
         match runtime()?.block_on(hash_download(&self.url)) {
             Ok(found) if found == *wanted => {}
             Ok(found) => bail!(
-                "{shown} has the SHA-256 {found}, and the machines would expect {wanted}. Put this program there, or give the \
+                "{shown} has the SHA-256 {found}, and the machines would expect {wanted}. Put this binary there, or give the \
                  checksum from that file's release as --sha256"
             ),
             Err(cause) => eprintln!(

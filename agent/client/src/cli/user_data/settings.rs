@@ -107,7 +107,7 @@ fn doubt_credentials(settings: &[ExplicitSetting], files: &[MachineFile]) -> Opt
     };
     (!content.lines().any(names_key)).then(|| {
         format!(
-            "Warning: the file for {} has no keys, so no backup will reach the store. See docs/backups.md.",
+            "Warning: the file for {} has no keys, so no backup will reach the bucket. See docs/backups.md.",
             path.display()
         )
     })

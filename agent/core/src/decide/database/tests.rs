@@ -96,7 +96,7 @@ fn a_silent_founder_is_replaced_only_by_an_operators_word() {
     seen.permission.opened = Some(OpenRequest {
         era: 1,
         until_ms: u64::MAX,
-        reason: "node2 burnt".into(),
+        reason: "node2 was deleted".into(),
         restores: None,
         replaces: None,
         is_copy: false,

@@ -216,7 +216,7 @@ pub(super) fn progress(seen: &Observed, settings: &Settings) -> Option<Why> {
             Known::Unknown(unread) => &*unread.cause,
             Known::Yes(_) | Known::Absent => "this machine finds no backup there",
         };
-        let detail = format!("a restore needs the store: {cause}");
+        let detail = format!("a restore needs the bucket: {cause}");
         return Some(Why::new(Rule::RestoreFailed, detail, "asked again every 20 seconds"));
     }
     if !seen.heal.restore.sealed

@@ -160,7 +160,8 @@ fn members_differ(healer: &Healer<'_>) -> Option<Advice> {
     let stranger = healer.judged.iter().find(|one| one.verdict == Verdict::Stranger)?;
     let detail = format!("{} reports that it votes, and this server's etcd does not list it", stranger.name);
     if healer.age(stranger) >= SPLIT_DELAY {
-        let next = "there may be two clusters: nothing is changed until a person has compared their members";
+        let next =
+            "there may be two clusters: nothing is changed until an operator has compared their members";
         return Some(Advice::wait(Why::new(Rule::MembersSplit, detail, next)));
     }
     Some(Advice::wait(Why::new(Rule::MembersDiffer, detail, "normal for some seconds after a join")))

@@ -72,7 +72,7 @@ fn release_volumes(seen: &Observed, node: &NodeSeen, by: GoneProof) -> (Why, Rem
     let is_proven = node.instance.as_ref().is_some_and(|instance| heal.instances.is_terminated(instance));
     let address = if is_proven { None } else { node.addresses.iter().find(free).copied() };
     let detail = format!("{} is gone for good ({by}), and Kubernetes keeps its pods and volumes", node.name);
-    let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its programs start elsewhere");
+    let why = Why::new(Rule::VolumesFreed, detail, "they are freed, so that its pods start elsewhere");
     (why, Remedy::Free { name: node.name.clone(), uid: node.uid.clone(), address, by })
 }
 

@@ -162,7 +162,7 @@ pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -
     if !servers.is_empty() {
         let them = servers.join(", ");
         if missing.is_empty() && !quorum_lost {
-            let detail = format!("no server of the cluster serves now; {them} is on its way back");
+            let detail = format!("no server of the cluster is healthy; {them} is on its way back");
             return Why::new(Rule::NoServerLive, detail, "joins when one serves");
         }
         // A reimaged machine is live, but its former server is gone.

@@ -52,7 +52,7 @@ fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why>
 
     let cause = instances.failure.as_deref().unwrap_or("it has no discovery source for the cluster's cloud");
     let detail = format!("this server does not know its instance ID: {cause}");
-    let next = "fix the cause. Until then, the cluster is neither recovered nor restored without a person";
+    let next = "fix the cause. Until then, the cluster is neither recovered nor restored without an operator";
     Some(Why::new(Rule::InstanceUnknown, detail, next))
 }
 
@@ -106,7 +106,7 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
 
     if let Known::Unknown(unread) = &seen.permission.store {
         why.next =
-            format!("{}. Muster needs the store to continue by itself: {}", why.next, unread.cause).into();
+            format!("{}. Muster needs the bucket to continue by itself: {}", why.next, unread.cause).into();
         return;
     }
 
@@ -120,7 +120,7 @@ fn describe_progress(seen: &Observed, settings: &Settings, why: &mut Why) {
             "Backup {backup} is newer than this server's data. To use it instead: muster recover --from {backup}"
         ),
         (Err(Doubt::RecentHeartbeat(silence)), ..) => format!(
-            "Or wait: Muster gives up lost servers {} s after their last heartbeat in the store",
+            "Or wait: Muster gives up lost servers {} s after their last heartbeat in the bucket",
             silence.as_secs()
         ),
         (Err(Doubt::Unwatched(grace)), ..) => format!(

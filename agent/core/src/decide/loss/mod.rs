@@ -29,7 +29,7 @@ const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 /// Why a loss is not proven.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Doubt {
-    #[error("the store cannot be read, or no server has written a heartbeat there")]
+    #[error("the bucket cannot be read, or no server has written a heartbeat there")]
     NoHeartbeat,
     #[error("a backup was stored long after the last heartbeat, so a cluster may still run")]
     OutdatedHeartbeat,
@@ -37,19 +37,19 @@ pub(super) enum Doubt {
     RestoredCopy(String),
     #[error(transparent)]
     Ambiguous(#[from] Ambiguity),
-    #[error("the store has no instance IDs of this cluster's servers")]
+    #[error("the bucket has no instance IDs of this cluster's servers")]
     NoRoster,
-    #[error("{0} does not answer, and the store does not have its instance ID")]
+    #[error("{0} does not answer, and the bucket does not have its instance ID")]
     Unidentified(String),
     #[error("{0} does not answer, and is in another region or account")]
     Elsewhere(String),
     #[error("{0} does not answer, and its cloud does not report it as terminated")]
     MayExist(String),
-    #[error("a server has written to the store in the last {} s", .0.as_secs())]
+    #[error("a server has written to the bucket in the last {} s", .0.as_secs())]
     RecentHeartbeat(Duration),
     #[error("this machine has not yet watched its silence for {} s", .0.as_secs())]
     Unwatched(Duration),
-    #[error("the cluster was paused, so it may only be switched off")]
+    #[error("the cluster was paused, so it may only be powered off")]
     Paused,
     #[error("{0} may have the cluster's data")]
     Survivor(String),

@@ -36,7 +36,7 @@ fn backup(revision: u64) -> BackupInfo {
 }
 
 fn store_of(seen: &mut Observed) -> &mut StoreContents {
-    let Known::Yes(contents) = &mut seen.permission.store else { panic!("there is no store") };
+    let Known::Yes(contents) = &mut seen.permission.store else { panic!("there is no bucket") };
     Arc::make_mut(contents)
 }
 

@@ -111,7 +111,7 @@ fn both_sides_agree_on_the_cluster_that_counts_and_raise_the_alarm() {
     };
     let rows = [
         ("a file", Cluster::from_file(), Cluster::original()),
-        ("a store, by a person or with a cloud's proof", Cluster::restored_on(4, None), Cluster::original()),
+        ("a bucket, by a person or with a cloud's proof", Cluster::restored_on(4, None), Cluster::original()),
         ("an unconfirmed loss", Cluster::original(), Cluster::restored_on(4, Some(RestoreKind::OnSilence))),
         ("two restores", lower, higher),
     ];

@@ -84,18 +84,18 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
     }
 
     let Some((roster, own)) = loss::stored_roster(seen).zip(seen.heal.instances.own.as_ref()) else {
-        let detail = "Muster cannot tell whether the store still lists this server";
+        let detail = "Muster cannot tell whether the bucket still lists this server";
         return Some(Why::new(
             Rule::RecoveryWaitsForFence,
             detail,
-            "continues when the store and the cloud answer",
+            "continues when the bucket and the cloud answer",
         ));
     };
     if roster.servers.contains_key(own) {
         return None;
     }
 
-    let detail = "the store shows that this server was removed from the cluster, so its data is out of date";
+    let detail = "the bucket shows that this server was removed from the cluster, so its data is out of date";
     let next = "terminate this machine; the others then restore the newest backup";
     Some(Why::new(Rule::RecoveryRefused, detail, next))
 }

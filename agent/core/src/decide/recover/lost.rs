@@ -147,7 +147,7 @@ pub enum NotLost {
     Startable { live: Vec<String>, voters: usize },
     #[error(
         "{name} has newer data: its etcd's log ends with {theirs}, the one here with {own}. Run it there: muster recover \
-         --survivor {name} --yes. If {name} cannot be used, switch it off first"
+         --survivor {name} --yes. If {name} cannot be used, power it off first"
     )]
     Newer { name: String, theirs: LogEnd, own: LogEnd },
     /// The operator has not declared these voters destroyed, or accepted that they may return.

@@ -173,7 +173,7 @@ pub(super) fn may_be_a_copy(
                 "this cluster serves at {was}, and this machine, at {now}, has its data, too: one of them is a copy"
             );
             let next = "if this machine is the copy, make it a new node: muster reset. If the other one is, \
-                        switch it off, and this one continues by itself";
+                        power it off, and this one continues by itself";
             Some(waits(Phase::Parked, Why::new(Rule::IdentityCloned, detail, next), WAITING_TICK))
         }
         Some(_) => None,

@@ -164,7 +164,7 @@ fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
              {}: muster recover --from {backup}",
             server.name
         ),
-        None => "continues when it has, or when it is switched off".to_owned(),
+        None => "continues when it has, or when it is powered off".to_owned(),
     }
 }
 

@@ -17,7 +17,7 @@ fn recovery(number: u64, survivor: u8) -> Recovery {
         cluster: certificate(1).cluster_id.clone(),
         survivor: id(survivor),
         name: format!("node{survivor}"),
-        reason: "rack burnt".into(),
+        reason: "rack flooded".into(),
         keeps: false,
         restores: None,
         signature: String::new(),
@@ -67,7 +67,7 @@ fn request() -> RecoverRequest {
     RecoverRequest {
         after: 0,
         survivor: "node1".into(),
-        reason: "rack burnt".into(),
+        reason: "rack flooded".into(),
         destroyed: BTreeSet::from(["node2".to_owned(), "node3".to_owned()]),
         may_return: false,
         restores: None,

@@ -12,7 +12,7 @@ use crate::status::Status;
 use crate::types::{ClusterId, Phase, Rule};
 
 const NOT_RUNNING: &str =
-    "Muster does not run here, or hangs. Nothing was changed. Run the command on another server";
+    "Muster is stopped or hung here. Nothing was changed. Run the command on another server";
 const NO_SERVER: &str =
     "this machine is not a server of a cluster. Nothing was changed. To find one: muster status";
 

@@ -100,7 +100,7 @@ impl SilentNode<'_> {
         let (detail, next) = match sign_of_life(self.ready, false) {
             Some(sign) => (
                 format!("Muster on {name} does not answer, but {sign}"),
-                "start Muster there, or switch the machine off".to_owned(),
+                "start Muster there, or power the machine off".to_owned(),
             ),
             None if self.is_voter => (
                 format!(

@@ -45,7 +45,7 @@ fn well() -> Status {
 fn a_store_that_refuses_writes_is_in_the_headline_until_it_has_the_newest_backup() {
     let mut status = crate::status::testing::cluster();
     status.notes.push(Why::new(Rule::BackupNotStored, "denied", ""));
-    assert!(crate::status::headline::headline(&status).ends_with("; backups do not reach the store"));
+    assert!(crate::status::headline::headline(&status).ends_with("; backups do not reach the bucket"));
 
     let backup = StatusBackup {
         id: "one".to_owned(),
@@ -346,7 +346,7 @@ fn the_node_of_a_server_that_was_just_replaced_is_neither_named_nor_called_ready
     let mut status = well();
     status.peers.push(StatusPeer { live: false, silent_seconds: Some(400), ..peer("node5", "server") });
     status.vitals.not_ready = ["node5".to_owned()].into();
-    assert_eq!(headline(&status), "3 of 3 servers vote, 1 agent");
+    assert_eq!(headline(&status), "Control plane: 3 of 3 up; 1 agent");
     status.peers.pop();
     assert!(headline(&status).ends_with("node5 is not Ready"));
 }

@@ -55,12 +55,11 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
 }
 
 fn of_memory(event: &StatusOutOfMemory) -> Finding {
-    let killed = event.victim.as_ref().map(|victim| format!("the kernel ended the process {victim}"));
+    let killed = event.victim.as_ref().map(|victim| format!("the kernel OOM-killed the process {victim}"));
     let results: Vec<String> =
         killed.into_iter().chain(event.has_k3s_died.then(|| "k3s died".to_owned())).collect();
     let detail = format!("memory ran out {} ago: {}", span(event.seconds), results.join(", and "));
-    let next =
-        "give pods a memory limit, or use a larger machine. To see whether k3s has a reserve: muster doctor";
+    let next = "give pods a memory limit, or use a larger machine. To see whether memory is reserved for k3s: muster doctor";
 
     finding(FixedBy::Nobody, None, Why::new(Rule::OutOfMemory, detail, next))
 }
@@ -75,7 +74,11 @@ fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<
             return None;
         }
         let time = span(left.unsigned_abs());
-        Some(if left <= 0 { format!("{file} ended {time} ago") } else { format!("{file} ends in {time}") })
+        Some(if left <= 0 {
+            format!("{file} expired {time} ago")
+        } else {
+            format!("{file} expires in {time}")
+        })
     };
 
     let restart = "restart k3s here, which renews it: systemctl restart k3s, or k3s-agent on an agent";
@@ -90,7 +93,7 @@ fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
     let size = room.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
     let (rule, mut detail) = if etcd.alarms.iter().any(|alarm| alarm == "NOSPACE") {
         let size = size.map_or_else(String::new, |size| format!(" ({size})"));
-        (Rule::EtcdFull, format!("the database of etcd is full{size}: the cluster takes no changes"))
+        (Rule::EtcdFull, format!("etcd's database is full{size}: the cluster rejects all changes"))
     } else if room.is_some_and(|(bytes, quota)| bytes > quota / 5 * 4) {
         (Rule::EtcdNearlyFull, format!("etcd uses {}", size?))
     } else {
@@ -141,7 +144,7 @@ fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
         && took > limit
     {
         let detail = format!(
-            "one in 100 writes of etcd takes {:.0} ms or more; {:.0} ms are good",
+            "the 99th percentile of etcd's disk writes is {:.0} ms; it should be at most {:.0} ms",
             took * 1e3,
             limit * 1e3
         );

@@ -11,17 +11,17 @@ rules! {
             | "tries again after 1 to 30 seconds; needs it once per boot"
             | "make the boot server answer. To test it, `curl` the address from this machine";
         ConfigurationRefused "configuration-refused" Either:
-            "the configuration has an error, or there is no usable token. `muster why` names each file and line"
+            "the configuration has an error, or there is no usable token. `muster why` shows each file and line"
             | "reads the files again when they change"
             | "correct the lines that are named";
         ConfigurationChanged "configuration-changed" Either [Alert]:
             "the settings were changed after Muster started, or now have an error. Muster still uses the old ones"
             | "checks again every few seconds"
-            | "`systemctl restart muster`; k3s keeps running. Settings that a cluster keeps for life, such as its name and networks, must be put back";
+            | "`systemctl restart muster`; k3s keeps running. Immutable settings, such as its name and networks, must be put back";
         ClusterKeeps "cluster-keeps" Either [Alert]:
-            "the settings have other networks, another domain or another datastore than the running cluster, or lack its `secrets-encryption`. A cluster keeps these for life"
+            "the settings have other networks, another domain or another datastore than the running cluster, or lack its `secrets-encryption`. These cannot be changed in an existing cluster"
             | "keeps running with what the cluster has"
-            | "put back the values that `muster why` names";
+            | "put back the values that `muster why` shows";
         ConfigurationDoubtful "configuration-doubtful" Either [Alert]:
             "a setting is probably a mistake. This machine cannot create a cluster, so it accepts the setting"
             | "nothing, because the cluster may depend on it"
@@ -29,7 +29,7 @@ rules! {
         ConfigurationUnprotected "configuration-unprotected" Either [Alert]:
             "users other than root can change a file or directory of the settings. New machines refuse such files; this one has run before"
             | "keeps running"
-            | "run the commands that `muster why` names";
+            | "run the commands that `muster why` shows";
         HostName "host-name" Either:
             "Kubernetes does not accept the host name: it is empty, `localhost`, too long, or has a character such as `_`"
             | "looks again"
@@ -41,15 +41,15 @@ rules! {
         NoNodeAddress "no-node-address" Either:
             "this machine has no address that fits: `node-ip` or `interface` names one that is not here, the interface is not up yet, or pods have IPv4 and IPv6 and the interface has only one of them"
             | "looks again"
-            | "correct `node-ip` or `interface`, or give the interface the address that `muster why` names";
+            | "correct `node-ip` or `interface`, or give the interface the address that `muster why` shows";
         NoInitSystem "no-init-system" Either:
             "neither systemd nor OpenRC runs here"
             | "looks again"
             | "use a system with one of them: k3s runs as a service";
         GossipPortTaken "gossip-port-taken" Either:
-            "another program uses the gossip port"
+            "another process uses the gossip port"
             | "tries again"
-            | "`ss -lunp` names the program: move it to another port. Or set `gossip-port` to another number on every machine";
+            | "`ss -lunp` shows the process: move it to another port. Or set `gossip-port` to another number on every machine";
         AlreadyRunning "already-running" Either:
             "another `muster run` already runs on this machine"
             | "tries again"
@@ -79,7 +79,7 @@ rules! {
         HostPreparationFailed "host-preparation-failed" Either:
             "the host could not be prepared, or the record of the changes is damaged"
             | "tries again"
-            | "fix the cause that `muster why` names. If the record is damaged, move it away; `muster revert` can then undo nothing";
+            | "fix the cause that `muster why` shows. If the record is damaged, move it away; `muster revert` can then undo nothing";
         HostOtherK3s "host.other-k3s" Either:
             "k3s runs here, and Muster has no record of it: a cluster may depend on it"
             | "changes nothing on this machine, and parks"
@@ -109,31 +109,31 @@ rules! {
             | "parks"
             | r#"boot with version 2; or write `kubelet-arg = ["fail-cgroupv1=false"]` under `[k3s.server-config]` and `[k3s.agent-config]`"#;
         HostPort6444 "host.port.6444" Either:
-            "another program uses TCP port 6444"
+            "another process uses TCP port 6444"
             | "parks"
-            | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
+            | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort10250 "host.port.10250" Either:
-            "another program uses TCP port 10250"
+            "another process uses TCP port 10250"
             | "parks"
-            | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
+            | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort6443 "host.port.6443" Either:
-            "another program uses TCP port 6443"
+            "another process uses TCP port 6443"
             | "the machine can become an agent, not a server"
-            | "`muster doctor` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
+            | "`muster doctor` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         HostPort2379 "host.port.2379" Either:
-            "another program uses TCP port 2379, often an etcd of the distribution"
+            "another process uses TCP port 2379, often an etcd of the distribution"
             | "the machine can become an agent, not a server"
-            | "`muster doctor` names the program. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
+            | "`muster doctor` shows the process. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
         HostPort2380 "host.port.2380" Either:
-            "another program uses TCP port 2380"
+            "another process uses TCP port 2380"
             | "the machine can become an agent, not a server"
-            | "`muster doctor` names the program. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
+            | "`muster doctor` shows the process. If a cluster uses it, leave it alone: this machine can still be an agent. Only if nothing uses that etcd: `systemctl disable --now etcd`";
         HostPortShadowed "host.port.shadowed" Either [Alert]:
-            "a program listens on a port that a pod has taken, or on TCP 80 or 443, which k3s's ingress would take"
+            "a process listens on a port that a pod has taken, or on TCP 80 or 443, which k3s's ingress would take"
             | "parks a new machine. On a member, only reports it"
-            | "move the program or the Service to another port, or disable Traefik. See [ports that k3s takes](host.md#ports-that-k3s-takes)";
+            | "move the process or the Service to another port, or disable Traefik. See [ports that k3s takes](host.md#ports-that-k3s-takes)";
         HostDiskExec "host.disk.exec" Either:
-            "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its programs from there"
+            "k3s's data directory is on a file system that is mounted with `noexec`, and k3s runs its binaries from there"
             | "parks"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
         HostSysctlNetIpv4IpForward "host.sysctl.net.ipv4.ip_forward" Either:
@@ -165,11 +165,11 @@ rules! {
         K3sUnavailable "k3s-unavailable" Either [Alert]:
             "no source has the right k3s: the file is missing, its checksum is wrong, or it is for another version or architecture. `muster why` names the failure of each source"
             | "tries all sources again"
-            | "set `k3s.version` to the release that `muster why` names. Or put the right file and its checksum file there, or correct `k3s.sources`";
+            | "set `k3s.version` to the release that `muster why` shows. Or put the right file and its checksum file there, or correct `k3s.sources`";
         K3sUpgrade "k3s-upgrade" Either:
             "a different release of k3s is downloaded, and is not running yet"
             | "restarts k3s with it: one server at a time, then the agents"
-            | "with one or two servers: the command that `muster why` names";
+            | "with one or two servers: the command that `muster why` shows";
         K3sUpgradeHalted "k3s-upgrade-halted" Either [Urgent]:
             "a machine did not become ready with another release of k3s, or what ran before did not run again"
             | "puts the previous release back on that machine, where etcd allows it. No other machine begins"
@@ -195,11 +195,11 @@ rules! {
             | "quotes Kubernetes, and repeats the test. If a new release or new settings are the cause, goes back after 5 minutes"
             | "fix the quoted cause. See [the pod test](maintenance.md#the-pod-test)";
         PodNetwork "pod-network" Person:
-            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or visitors do not reach the ingress"
+            "for a minute, a machine's pods have not reached a Service, DNS or the pods of another machine. Or they resolve outside names differently from the machine, or clients cannot reach the ingress"
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
         IngressUnchecked "ingress-unchecked" Muster(Steady):
-            "the cluster has an ingress and only one machine, so nobody checks that its firewall admits visitors"
+            "the cluster has an ingress and only one machine, so nobody checks that its firewall admits clients"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
         WorkloadDown "workload-down" Person:
@@ -233,11 +233,11 @@ rules! {
         SettingsUnusable "settings-unusable" Person:
             "a new machine could not replace a server with [its settings](configuration.md#change-the-cluster-by-its-file)"
             | "runs it as an agent. It does not arrive, so a refresh stops"
-            | "correct the setting that `muster why` names, or go back to the old file";
+            | "correct the setting that `muster why` shows, or go back to the old file";
         ChangeIgnored "change-ignored" Person:
             "all servers have a newer k3s in their image, or a newer value in their files than the revision that overrides it"
             | "keeps what the cluster has"
-            | "run the command that `muster why` names. Or put the cluster's value into the file, or its release into `k3s.version`";
+            | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
         FileMissing "file-missing" Person:
             "a setting names a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
@@ -257,7 +257,7 @@ rules! {
         K3sUpgradeRefused "k3s-upgrade-refused" Either:
             "this k3s cannot follow the one that runs: it is of an older minor release, it skips one, it was built earlier and lacks fixes, or the two releases of etcd do not work together"
             | "keeps the old k3s"
-            | "upgrade first to the release that `muster why` names";
+            | "upgrade first to the release that `muster why` shows";
         K3sUpgradeWaits "k3s-upgrade-waits" Either:
             "this agent would get a newer k3s than a server has, or a server has not reported its release"
             | "keeps the old k3s until all servers have the new one"
@@ -269,7 +269,7 @@ rules! {
             | "asks every source again and again"
             | "run `muster discover`. Compare the token and `cluster` on the machines, and open the gossip port for UDP both ways";
         ParametersDiffer "parameters-differ" Either:
-            "another machine has a different value of a setting that must be the same everywhere. `muster why` names both values"
+            "another machine has a different value of a setting that must be the same everywhere. `muster why` shows both values"
             | "neither machine takes part in creating the cluster"
             | "give all machines the same value, and restart `muster` there";
         NameRecentlyUsed "name-recently-used" Muster:
@@ -283,7 +283,7 @@ rules! {
         IdentityCloned "identity-cloned" Either:
             "this machine's disk is a copy of another machine's disk, or a snapshot from before it joined"
             | "parks the copy, or both machines; k3s of the original keeps running"
-            | "on the copy: `muster reset`, or switch it off. Then restart `muster` on the original, again while it still reports this";
+            | "on the copy: `muster reset`, or power it off. Then restart `muster` on the original, again while it still reports this";
         DiskRolledBack "disk-rolled-back" Muster:
             "this member's disk was put back to a snapshot"
             | "continues. A server whose etcd has lost entries rejoins empty"
@@ -303,11 +303,11 @@ rules! {
         AddressShared "address-shared" Either:
             "another live machine reports this machine's address. Virtual machines behind a NAT often have the same one"
             | "a machine without data waits; a member keeps running"
-            | "set `interface` on every machine to the network card by which the machines reach each other";
+            | "set `interface` on every machine to the network interface by which the machines reach each other";
         TokenChanging "token-changing" Muster(Rollout):
             "somebody ran `muster token rotate`, and not all machines use the new token yet"
             | "gives it to every member. No machine sends with the new token until the others accept it"
-            | "if it lasts, upgrade Muster on the machines that `muster why` names, or switch them off";
+            | "if it lasts, upgrade Muster on the machines that `muster why` shows, or switch them off";
         AccessNotUpdated "access-not-updated" Either [Alert]:
             "a server cannot write the binding `muster-admins`, or cannot read or write the record of removed machines"
             | "tries again. Until then, kubeconfigs from before a rotation keep their rights, and new ones have none"
@@ -315,11 +315,11 @@ rules! {
         K3sPasswordsChanging "k3s-passwords-changing" Muster(Rollout):
             "the new token has new passwords for k3s, and some servers still accept the old ones"
             | "restarts k3s on one server at a time, while all others are up"
-            | "if it lasts, look at the server that `muster why` names: start it, give it the new token, or upgrade its Muster";
+            | "if it lasts, look at the server that `muster why` shows: start it, give it the new token, or upgrade its Muster";
         ClusterRenamed "cluster-renamed" Either:
             "`cluster` in the configuration is not the name with which this machine joined its cluster"
             | "parks"
-            | "put the old name back, and restart `muster`: a cluster keeps its name for life. Only to move this machine to another cluster: `muster reset`";
+            | "put the old name back, and restart `muster`: a cluster cannot be renamed. Only to move this machine to another cluster: `muster reset`";
     }
     "Creating the cluster" STEPS {
         WaitingForFounders "waiting-for-founders" Either:
@@ -414,7 +414,7 @@ rules! {
         VotedParametersDiffer "voted-parameters-differ" Either:
             "the settings of this machine changed after it had approved a cluster"
             | "waits"
-            | "put the settings back that `muster why` names";
+            | "put the settings back that `muster why` shows";
         BallotsUsedUp "ballots-used-up" Either:
             "a machine sent the highest number that an attempt can have. Muster itself never does that"
             | "parks"
@@ -445,15 +445,15 @@ rules! {
             | "creates no cluster, but joins or restores one"
             | r#"on every machine, set `k3s.flannel-backend = "wireguard-native"` and restart Muster. Set it to `"vxlan"` only behind a firewall that admits UDP 8472 from the nodes alone"#;
         BackupsFound "backups-found" Either:
-            "no machine that answers knows a cluster, and the [store](backups.md#after-the-loss-of-every-machine) has backups of one with this name and token"
+            "no machine that answers knows a cluster, and the [bucket](backups.md#after-the-loss-of-every-machine) has backups of one with this name and token"
             | "creates no new cluster; joins as soon as a machine of the old one answers"
-            | "switch a machine of that cluster on. Only if all of them are destroyed: `muster recover --from latest`";
+            | "power on a machine of that cluster. Only if all of them are destroyed: `muster recover --from latest`";
         BackupsUnknown "backups-unknown" Either:
-            "Muster cannot tell whether the store has backups of a lost cluster; `muster why` names the cause"
+            "Muster cannot tell whether the bucket has backups of a lost cluster; `muster why` shows the cause"
             | "creates no cluster, and asks again every 20 seconds"
             | "fix the cause. Only if you want a new, empty cluster: `muster founding open`";
         ClusterInStore "cluster-in-store" Either:
-            "the store has the [heartbeat](backups.md#without-a-person) of a cluster with this name and token, which may still run"
+            "the bucket has the [heartbeat](backups.md#without-a-person) of a cluster with this name and token, which may still run"
             | "creates no cluster; joins as soon as a machine of that one answers"
             | "fix the network. A separate cluster needs its own name or token. Only if that cluster is destroyed: `muster founding open`";
         ClusterRestored "cluster-restored" Muster:
@@ -465,7 +465,7 @@ rules! {
             | "continues"
             | "";
         RestoreFailed "restore-failed" Either:
-            "this machine could not restore the backup; `muster why` names the cause"
+            "this machine could not restore the backup; `muster why` shows the cause"
             | "tries again every 30 seconds. After four minutes another machine tries"
             | "fix the cause";
         RestoredElsewhere "restored-elsewhere" Either:
@@ -479,7 +479,7 @@ rules! {
         FoundingClosed "founding-closed" Either:
             "the token is too old to create a cluster, and no machine that answers knows one"
             | "creates no cluster; joins as soon as a machine of the cluster answers"
-            | "switch a machine of the cluster on. Only if the cluster is destroyed: `muster founding open`, see [how long a token counts](create.md#how-long-a-token-creates-clusters)";
+            | "power on a machine of the cluster. Only if the cluster is destroyed: `muster founding open`, see [how long a token counts](create.md#how-long-a-token-creates-clusters)";
         FoundingDateUnknown "founding-date-unknown" Either:
             "this machine's clock shows a day before the token or this version of Muster was made"
             | "creates no cluster until the clock is right"
@@ -501,7 +501,7 @@ rules! {
             | "creates no cluster; joins when a machine of that cluster answers"
             | "compare `cluster`, the token and `gossip-port` with that machine, and open TCP port 6443. To create a cluster anyway: `muster founding open`";
         ApiUnknown "api-unknown" Either:
-            "an address in `api.addresses` answers neither yes nor no: a load balancer without servers, a name that does not resolve, a firewall that drops packets"
+            "an address in `api.addresses` times out or does not resolve, as with a load balancer without servers, or a firewall that drops packets"
             | "asks again every few seconds. When all machines that `founders` lists are up and know no cluster, they create one without that answer"
             | "start the listed machines. Where `founders` lists none, and only if there is no cluster yet: write the line that `muster why` shows on every machine";
         CertificateLost "certificate-lost" Either:
@@ -523,7 +523,7 @@ rules! {
         DataUnknown "data-unknown" Either:
             "Muster cannot tell whether this machine has k3s data"
             | "creates and joins no cluster"
-            | "fix the cause that `muster why` names, such as permissions or a broken disk";
+            | "fix the cause that `muster why` shows, such as permissions or a broken disk";
     }
     "An external database" STEPS {
         DatastoreSilent "datastore-silent" Person:
@@ -599,7 +599,7 @@ rules! {
         DiscardFailed "discard-failed" Either:
             "data could not be moved aside, or old data or programs could not be deleted"
             | "retries within 5 minutes"
-            | "fix the cause that `muster why` names: the disk is not mounted, is read-only, or Muster has no access";
+            | "fix the cause that `muster why` shows: the disk is not mounted, is read-only, or Muster has no access";
     }
     "Joining" STEPS {
         FounderSilent "founder-silent" Either:
@@ -611,7 +611,7 @@ rules! {
             | "waits"
             | "";
         NoServerLive "no-server-live" Either:
-            "no server of the cluster serves now"
+            "no server of the cluster is healthy"
             | "waits for one"
             | "start a server. Only if all are destroyed: [go back to a backup](backups.md#after-the-loss-of-every-machine); with an [external database](databases.md), start a new machine";
         ForeignData "foreign-data" Either:
@@ -667,13 +667,13 @@ rules! {
             | "does not join it"
             | "run `muster founding show` on that server and here";
         K3sStarting "k3s-starting" Muster:
-            "k3s is starting; `muster why` names the one thing that is missing"
+            "k3s is starting; `muster why` shows the one thing that is missing"
             | "waits; k3s tries again every few seconds"
             | "if it lasts: `journalctl -u k3s`, on an agent `-u k3s-agent`";
         NetworkPluginMissing "network-plugin-missing" Either:
-            "k3s runs with `k3s.flannel-backend = \"none\"`, and no other network plug-in is installed yet"
+            "k3s runs with `k3s.flannel-backend = \"none\"`, and no other CNI plugin is installed yet"
             | "waits for it"
-            | "install your network plug-in now; `kubectl` works on the servers";
+            | "install your CNI plugin now; `kubectl` works on the servers";
         Joined "joined" Muster:
             "this machine has joined, and is healthy"
             | "serves"
@@ -694,10 +694,10 @@ rules! {
             | "";
         VolumesFreed "volumes-freed" Muster:
             "a machine is gone for good, and Kubernetes keeps its pods and volumes"
-            | "frees them, so that its programs start on other machines"
+            | "frees them, so that its pods start on other machines"
             | "";
         VolumeLocal "volume-local" Either:
-            "a claim is bound to the own disk of a machine that its group may replace"
+            "a claim is bound to the local disk of a machine that its autoscaling group may replace"
             | "[does not let that machine go](clouds.md#local-volumes)"
             | "move the data to the volumes of a storage driver, or mark the claim as expendable";
         VolumeStranded "volume-stranded" Person:
@@ -709,7 +709,7 @@ rules! {
             | "deletes the Node"
             | "";
         PodRangesLow "pod-ranges-low" Person:
-            "the Nodes use at least 80 % of the pod network's ranges. No pod starts on a Node without a range"
+            "at least 80 % of the pod CIDR is allocated to Nodes. A Node without a range cannot start pods"
             | "deletes only the Nodes of machines that are [gone](recovery.md#machines-that-are-gone)"
             | "delete the Nodes that you no longer need, or set `healing.forget-agents-s`";
         Removing "removing" Muster(Healing):
@@ -717,7 +717,7 @@ rules! {
             | "waits a minute for k3s. Then it removes this member if it is dead, and others if they are terminated"
             | "if it lasts: `kubectl get node NAME -o yaml` shows the finalizers that block it";
         NoSpare "no-spare" Either:
-            "a server is dead or does not serve, and no machine can take its place"
+            "a server is dead or unhealthy, and no machine can take its place"
             | "keeps it as a member"
             | "[add a machine](create.md), for example with `muster invite`";
         RemovalRefused "removal-refused" Either:
@@ -806,27 +806,27 @@ rules! {
             | "give the pod's workload a ready replica on another machine, or delete the pod. To reboot anyway, set `host.reboots` to `forced` on that machine";
         Rebooting "rebooting" Muster(Healing):
             "a machine has its turn to reboot"
-            | "moves its pods away, and lets pods run there again when it is back. No other machine reboots meanwhile"
+            | "drains the node, and lets pods run there again when it is back. No other machine reboots meanwhile"
             | "if it lasts, start that machine";
         SecretsKeyChanging "secrets-key-changing" Muster(Rollout):
             "somebody ran `muster secrets rotate`, or set `secrets-encryption` for a running cluster"
             | "takes k3s's three steps, and restarts one server after another after each step"
-            | "if it lasts, look at the server that `muster why` names";
+            | "if it lasts, look at the server that `muster why` shows";
         SecretsKeysDiffer "secrets-keys-differ" Person:
             "servers have different keys for Secrets, so one cannot read what another writes"
             | "restarts and replaces no server"
             | "do not restart or replace a server before you have read `muster why`. Then [repair the keys](secrets.md#servers-with-different-keys)";
         MusterUpgrade "muster-upgrade" Muster(Rollout):
             "somebody ran `muster upgrade muster`"
-            | "downloads and tests the new program: one server at a time, then the agents"
-            | "if it lasts, look at the machine that `muster why` names";
+            | "downloads and tests the new binary: one server at a time, then the agents"
+            | "if it lasts, look at the machine that `muster why` shows";
         MusterUpgradeHalted "muster-upgrade-halted" Either:
             "the new Muster exited, or did not serve within three minutes"
             | "runs the old one again. No other machine begins"
             | "find the cause: `journalctl -u muster`. Then `muster upgrade muster FILE` on a server";
         MusterUpgradeSkipped "muster-upgrade-skipped" Either:
-            "a package or a read-only image owns Muster here, or no file was named for this processor"
-            | "leaves the program as it is"
+            "a package or a read-only image owns Muster here, or no file was named for this CPU architecture"
+            | "leaves the binary as it is"
             | "upgrade this machine as you installed it";
         Draining "draining" Muster(Healing):
             "pods are moved away from a machine that changes its role"
@@ -881,13 +881,13 @@ rules! {
             | "waits for the data, or for a server"
             | "mount the disk, or start another server";
         FilesDamaged "files-damaged" Either:
-            "files that k3s can make or fetch again are [damaged](recovery.md#a-damaged-machine)"
+            "files that k3s can recreate or download again are [damaged](recovery.md#a-damaged-machine)"
             | "moves them aside, and starts k3s"
             | "if it lasts, do what `muster why` says";
         DataDamaged "data-damaged" Either:
             "this server's etcd data is [damaged](recovery.md#a-damaged-machine)"
             | "rejoins empty, if the other servers have a quorum"
-            | "without one, run the command that `muster why` names";
+            | "without one, run the command that `muster why` shows";
         K3sHangs "k3s-hangs" Either:
             "k3s has not answered for two minutes"
             | "restarts it"
@@ -899,7 +899,7 @@ rules! {
         TaintWeakened "taint-weakened" Either:
             "a configured taint would evict or strand pods on this machine"
             | "gives the taint a [weaker effect](node-pools.md#taints-and-running-pods), and completes it when that is safe"
-            | "move the pods away, or let them tolerate the taint";
+            | "drain the node, or give the pods a toleration";
         NodeNotUpdated "node-not-updated" Either:
             "a Node lacks a label or taint of its [pool](node-pools.md), or a server cannot change it"
             | "the healer sets labels and taints from its own settings, and tries again"
@@ -919,14 +919,14 @@ rules! {
         RemovalUnverified "removal-unverified" Either:
             "the cluster may have removed this machine while it was offline, and no server can be asked"
             | "waits for a server that serves"
-            | "start another server. After all servers were switched off, `muster why` names the one that has the data";
+            | "start another server. After all servers were powered off, `muster why` shows the one that has the data";
         QuorumLost "quorum-lost" Person:
             "too few servers are alive, so nothing can be changed in the cluster. The missing ones are named"
             | "changes nothing; running pods keep running"
             | "start the missing servers. Only if they are destroyed: `muster recover` on a remaining server";
         Leaving "leaving" Muster(Healing):
             "this machine was told to leave the cluster"
-            | "moves its pods away, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
+            | "drains the node, leaves, then stops k3s. An agent that reaches no server skips the first step after 30 s"
             | "";
         LeavingWaits "leaving-waits" Muster(Rollout):
             "this machine will leave, and must wait: its successor does not vote yet, another server is leaving, its pods are still moving, its own k3s is starting, or a cloud's notice is less than 12 s old"
@@ -934,10 +934,10 @@ rules! {
             | "";
         FinalBackup "final-backup" Muster:
             "this is the last server, and its machine is being terminated"
-            | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the store"
+            | "stops k3s, and puts a [final backup](backups.md#scaling-to-zero) into the bucket"
             | "";
         FinalBackupStored "final-backup-stored" Muster(Steady):
-            "the last server has put its final backup into the store"
+            "the last server has put its final backup into the bucket"
             | "keeps k3s stopped until the machine boots again, or its notice is withdrawn"
             | "";
         NoticesDoubted "notices-doubted" Either:
@@ -969,9 +969,9 @@ rules! {
             | "a member keeps running; a machine that has left stays out"
             | "run the command again";
         LeaveRefused "leave-refused" Either [Urgent]:
-            "leaving would cost the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
+            "leaving would lose the quorum or the only key to some Secrets, a disruption budget holds a pod, no successor votes, or a local volume would be lost"
             | "stays, and tries again. A machine that is being terminated stays only [while it has time](clouds.md#pods-and-their-budgets)"
-            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` takes the request back";
+            | "start another server, run `muster secrets repair`, or free the pod. `--ignore-budgets` deletes the pod; `muster leave --cancel` cancels the request";
         MachineRemoved "machine-removed" Muster(Steady):
             "`muster remove` has revoked this machine's identity"
             | "leaves the cluster, and stays out. The others give it no token, backup, setting or file"
@@ -985,7 +985,7 @@ rules! {
             | "starts it when the drill has finished"
             | "nothing. To end it sooner: `systemctl restart muster`";
         DrillRefused "drill-refused" Either:
-            "a drill would have stopped k3s here, and the other servers could not do without it"
+            "a drill would have stopped k3s here, and the other servers needed it"
             | "k3s keeps running"
             | "run `muster health --all`, fix what it names, then try again";
         MarkFailed "mark-failed" Muster:
@@ -1025,7 +1025,7 @@ rules! {
         AdoptionFailed "adoption-failed" Person [Urgent]:
             "k3s did not work after it was taken over, or its move from sqlite broke off"
             | "has put the old files back. If this is a server, the machines that are left wait"
-            | "remove the cause, and run the command that `muster why` names";
+            | "remove the cause, and run the command that `muster why` shows";
         GateWatchedEmpty "gate-watched-empty" Person:
             "a server that Muster only watches has no data, and k3s might create a new cluster"
             | "keeps k3s from starting"
@@ -1039,11 +1039,11 @@ rules! {
         K3sConfigurationFailed "k3s-configuration-failed" Either:
             "k3s's files or its unit could not be written"
             | "tries again"
-            | "fix the cause that `muster why` names: a full or read-only disk, or a key in `k3s.server-config` that is not allowed";
+            | "fix the cause that `muster why` shows: a full or read-only disk, or a key in `k3s.server-config` that is not allowed";
         K3sStartFailed "k3s-start-failed" Either:
             "systemd or OpenRC refused to start k3s"
             | "tries again"
-            | "fix the cause that `muster why` names";
+            | "fix the cause that `muster why` shows";
         NodeRemovalRefused "node-removal-refused" Muster:
             "an old Node could not be deleted safely"
             | "asks again"
@@ -1055,11 +1055,11 @@ rules! {
         K3sConfigIgnored "k3s-config-ignored" Either:
             "your own `config.yaml` for k3s has a key that Muster manages ([configuration](install.md#what-k3ss-own-documentation-names))"
             | "ignores the key"
-            | "remove it from `/etc/rancher/k3s/config.user.yaml`, or use the setting that `muster why` names";
+            | "remove it from `/etc/rancher/k3s/config.user.yaml`, or use the setting that `muster why` shows";
         PodsOfOtherFamily "pods-of-other-family" Either:
             "this machine has an IPv6 address and the pods' network is IPv4, or the other way round. k3s does not start like that"
             | "creates no cluster"
-            | "write the line that `muster why` names into Muster's settings, on every machine";
+            | "write the line that `muster why` shows into Muster's settings, on every machine";
         K3sConfigConflict "k3s-config-unsettled" Either:
             "your own files for k3s name a datastore or another cluster's server, or have flags in a place where Muster cannot keep them"
             | "creates no cluster; joins an existing one"
@@ -1073,7 +1073,7 @@ rules! {
             | "keeps the old value"
             | "put the setting back, or follow the steps that `muster why` shows";
         K3sFileContradicts "k3s-file-contradicts" Person:
-            "a file in `config.yaml.d` changes a flag that is fixed for life, or that needs more than a restart"
+            "a file in `config.yaml.d` changes a flag that is immutable, or that needs more than a restart"
             | "does not restart k3s"
             | "undo the change before k3s restarts, or follow the steps that `muster why` shows";
         K3sFileUnreadable "k3s-file-unreadable" Person:
@@ -1089,13 +1089,13 @@ rules! {
             | "keeps running. A CA that the old one has signed needs no action"
             | "do not restart k3s or a server. Put the old CA back, as `muster why` says";
         PodsByOtherInterface "pods-by-other-interface" Muster(Steady):
-            "pods reach each other over another network card than the one with the node's address. Clusters that began with the first version do that"
+            "pods reach each other over another network interface than the one with the node's address. Clusters that began with the first version do that"
             | "keeps running; new machines do the same"
             | "nothing, unless you want to [change it](upgrades.md#upgrade-muster)";
         K3sServiceForeign "k3s-service-foreign" Person:
             "another tool, such as k3s's installer, has put a k3s service on this member. It is either of the other role, or it replaced Muster's and had flags"
             | "leaves a service of the other role alone and ignores it; writes its own service again and keeps a copy of the other"
-            | "run the command that `muster why` names. To upgrade k3s: `muster upgrade k3s`";
+            | "run the command that `muster why` shows. To upgrade k3s: `muster upgrade k3s`";
         K3sVariableIgnored "k3s-variable-ignored" Either:
             "`/etc/default/k3s`, or another file that k3s's unit reads, sets a variable that Muster manages"
             | "ignores it"
@@ -1103,9 +1103,9 @@ rules! {
     }
     "Recovery and two clusters" STEPS {
         RecoveryRefused "recovery-refused" Either:
-            "`muster recover` was not carried out: the cluster still has a quorum, another server has newer data, or silent servers are not accounted for"
+            "`muster recover` was not carried out: the cluster still has a quorum, another server has newer data, or unreachable servers are not accounted for"
             | "changes nothing; the request expires after 5 minutes"
-            | "`muster why` names the cause";
+            | "`muster why` shows the cause";
         RecoveryWaitsForGossip "recovery-waits-for-gossip" Muster:
             "Muster has just started, and does not know yet who is silent"
             | "continues after 15 s"
@@ -1117,7 +1117,7 @@ rules! {
         RecoveryWaitsForFence "recovery-waits-for-fence" Either:
             "a live machine may still run a server of the cluster as it was before the recovery"
             | "waits until that machine has moved its data aside, or is off"
-            | "run `muster why` on that machine. If it keeps its old data, switch it off";
+            | "run `muster why` on that machine. If it keeps its old data, power it off";
         RecoveryResetFailed "recovery-reset-failed" Muster:
             "k3s could not make this server the only member; `muster why` quotes it"
             | "tries again every 30 s"
@@ -1137,23 +1137,23 @@ rules! {
         RecoveryUnproven "recovery-unproven" Either:
             "another machine reports a recovery that this machine cannot verify"
             | "keeps its data, and ignores the recovery"
-            | "`muster why` names both clusters, and the command that keeps one";
+            | "`muster why` shows both clusters, and the command that keeps one";
         RecoveryAgainstQuorum "recovery-against-quorum" Either:
             "another server was recovered, and this one still has a quorum: there are two clusters"
             | "parks, and changes nothing"
-            | "choose one. `muster why` has the command for each";
+            | "choose one. `muster why` shows the command for each";
         RecoveryDisputed "recovery-disputed" Either:
             "this server was recovered, and others still run the old cluster: there are two clusters"
             | "keeps serving, and changes nothing"
-            | "choose one. `muster why` has the command for each";
+            | "choose one. `muster why` shows the command for each";
         ClusterKept "cluster-kept" Either:
             "somebody decided that this cluster stays, and not the recovered one"
             | "ignores that recovery"
             | "run `muster fold --into NODE` on the machines of the other cluster, with a server of this one";
         ServersRenumbered "servers-renumbered" Either:
-            "most servers have new addresses, and etcd looks for them at the old ones"
+            "most servers have new IP addresses, and etcd still expects the old ones"
             | "waits"
-            | "give them their old addresses back. Or run the `muster recover` that `muster why` names, on the server with the newest data";
+            | "give them their old addresses back. Or run the `muster recover` that `muster why` shows, on the server with the newest data";
         RecoveryRolledBack "recovery-rolled-back" Either:
             "this server recovered the cluster once, and its disk is older than that"
             | "parks"
@@ -1173,7 +1173,7 @@ rules! {
         FoldRefused "fold-refused" Either:
             "`muster fold` was not carried out: the other server does not answer or serve, has another certificate, or is already in the same cluster"
             | "changes nothing; the request expires after 5 minutes"
-            | "`muster why` names the cause";
+            | "`muster why` shows the cause";
     }
     "The gate" REFUSAL {
         GateRefused "gate-refused" Muster:
@@ -1351,7 +1351,7 @@ rules! {
             "a part of k3s refuses an argument from the configuration"
             | "correct the argument under `k3s.server-config` or `k3s.agent-config`; k3s then starts by itself";
         K3sNoexec "k3s-noexec" Person:
-            "k3s cannot run the programs in its data directory: the file system is probably mounted with `noexec`"
+            "k3s cannot run the binaries in its data directory: the file system is probably mounted with `noexec`"
             | "mount it without `noexec`. Only on a machine that was never in a cluster: set `k3s.data-dir` to another file system";
         K3sUnknownFlag "k3s-unknown-flag" Person:
             "this release of k3s ignores a key that it does not know"
@@ -1375,7 +1375,7 @@ rules! {
             "the kernel does not give k3s a cgroup controller that it needs"
             | "add `cgroup_memory=1 cgroup_enable=memory` to the kernel's command line, then reboot. `muster doctor` says more";
         K3sNoRoute "k3s-no-route" Person:
-            "the network plug-in found no interface to use"
+            "the CNI plugin found no interface to use"
             | "add a default route, or set `interface`";
         K3sEtcdAlarm "k3s-etcd-alarm" Person:
             "etcd raised an alarm: its database is full, or data is damaged"
@@ -1396,8 +1396,8 @@ rules! {
             "another service of k3s is installed here, which Muster did not install"
             | "do not remove it until you know who uses it: a cluster may depend on it. `systemctl cat k3s k3s-agent` shows both";
         K3sPortTaken "k3s-port-taken" Person:
-            "another program uses a port that k3s needs"
-            | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port; k3s then starts by itself";
+            "another process uses a port that k3s needs"
+            | "`ss -ltnp` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port; k3s then starts by itself";
         K3sEtcdLogBehind "k3s-etcd-log-behind" Either:
             "this server's etcd log lacks entries that it has confirmed: its data was put back to an earlier state"
             | "keep the other servers running: the machine then rejoins with an empty database";
@@ -1412,7 +1412,7 @@ rules! {
         AgentSilent "agent-silent" Either:
             "an agent does not answer"
             | "keeps its Node, and reports this for a day"
-            | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its programs start elsewhere](recovery.md#programs-of-a-dead-machine)";
+            | "start it. Only if it is destroyed: `muster recover --destroyed NAME --yes` on a server, which [lets its pods start elsewhere](recovery.md#programs-of-a-dead-machine)";
         VolumesHeld "volumes-held" Either:
             "a silent server was replaced, and its pods still have volumes"
             | "keeps its Node, because the machine may still write to them"
@@ -1548,19 +1548,19 @@ rules! {
             | "has tried the other servers, and tries them again at growing intervals"
             | "allow the address on every server's port, in the hypervisor and in the switch";
         FloatingAddressFailed "floating-address-failed" Either [Alert]:
-            "this server cannot take the [address of the API](api-address.md); `muster why` names the cause"
+            "this server cannot take the [address of the API](api-address.md); `muster why` shows the cause"
             | "keeps running; another server may hold the address"
             | "use an address in the network of the nodes. If the unit is from another version: `muster up`";
         BalancerPortTaken "balancer-port-taken" Either [Alert]:
-            "another program uses TCP 6443 on a [balancer](api-address.md)"
+            "another process uses TCP 6443 on a [balancer](api-address.md)"
             | "tries again every second. Until then this machine does not forward to the API"
-            | "`ss -ltnp` names the program. If it is a k3s, do not stop it: a cluster may depend on it. Move any other program to another port";
+            | "`ss -ltnp` shows the process. If it is a k3s, do not stop it: a cluster may depend on it. Move any other process to another port";
         BalancerFileKept "balancer-file-kept" Either [Alert]:
             "the configuration of HAProxy or Keepalived on a [balancer](api-address.md) was written by somebody else and serves something"
             | "leaves it alone"
             | r#"move what it serves to another machine, and remove the file. Or set `balancer.engine = "muster"`, and stop that program"#;
         BalancerProgramFailed "balancer-program-failed" Either [Alert]:
-            "HAProxy or Keepalived is not installed, or does not start or stop; `muster why` names the cause"
+            "HAProxy or Keepalived is not installed, or does not start or stop; `muster why` shows the cause"
             | "tries again every 10 seconds"
             | "fix the cause. `journalctl -u haproxy` and `-u keepalived` say more";
         BalancerRunsK3s "balancer-runs-k3s" Either:
@@ -1568,19 +1568,19 @@ rules! {
             | "keeps running k3s"
             | "`muster leave --yes`. When the machine has left: `muster leave --cancel`, and it returns as a balancer";
         BackupFailed "backup-failed" Either [Alert]:
-            "this machine could not make or copy a [backup](backups.md); `muster why` names the cause"
+            "this machine could not make or copy a [backup](backups.md); `muster why` shows the cause"
             | "tries again every 5 minutes; another server makes one meanwhile"
             | "make room on the disk, and open TCP 7846 between the machines";
         BackupNotStored "backup-not-stored" Either [Alert]:
-            "the [store](backups.md#a-store) refuses backups, or lacks the newest one; `muster why` quotes the store's answer"
+            "the [bucket](backups.md#a-store) refuses backups, or lacks the newest one; `muster why` quotes the bucket's answer"
             | "tries again every 5 minutes; other machines have copies"
-            | "`muster backup check` names what the store or the credentials lack";
+            | "`muster backup check` names what the bucket or the credentials lack";
         StoreLimited "store-limited" Either [Alert]:
-            "the [store](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
+            "the [bucket](backups.md#check-the-store) takes backups, but lacks something that a restore needs"
             | "checks it again within 5 minutes"
-            | "`muster backup check` names what the store or the credentials lack";
+            | "`muster backup check` names what the bucket or the credentials lack";
         StoreShared "store-shared" Person:
-            "this cluster's folder in the [store](backups.md#who-owns-a-folder) belongs to another cluster with the same name and token"
+            "this cluster's folder in the [bucket](backups.md#who-owns-a-folder) belongs to another cluster with the same name and token"
             | "writes no heartbeat there. A restored copy stores no backups there, either"
             | "set another folder in `backup.bucket`. Only if the other cluster is destroyed: delete the object `alive` in the folder";
         StoreMoved "store-moved" Either:
@@ -1588,21 +1588,21 @@ rules! {
             | "records the move in the old place, so that new machines restore nothing from there"
             | "put the new place into the configuration of new machines";
         StoreWriteOnly "store-write-only" Either:
-            "the credentials may not read or list the [store](backups.md#check-the-store), so a restore with them would fail"
-            | "stores backups, and checks the store again after a day"
+            "the credentials may not read or list the [bucket](backups.md#check-the-store), so a restore with them would fail"
+            | "stores backups, and checks the bucket again after a day"
             | "keep other credentials for a restore outside the cluster";
         InstanceUnknown "instance-unknown" Either:
             "this server cannot name its instance in the [heartbeat](backups.md#without-a-person), so no cloud can confirm its termination"
             | "asks the metadata service again. Until it answers, a lost quorum or cluster waits for you"
-            | "fix the cause that `muster why` names";
+            | "fix the cause that `muster why` shows";
         DrillFailed "drill-failed" Either [Alert]:
             "a backup could not be restored in a [test](backups.md#drills)"
             | "tries another one tomorrow"
             | "`muster backup now`, then `muster backup drill latest`. If that fails, too: `journalctl -u muster-drill`";
         BackupNotShared "backup-not-shared" Either [Alert]:
-            "another program, or k3s itself, uses the port on which backups are copied"
+            "another process, or k3s itself, uses the port on which backups are copied"
             | "tries again every 10 seconds"
-            | "set `gossip-port` to another number on all machines within a few minutes. Where another program has TCP 7846, stop that one instead; never stop k3s for it";
+            | "set `gossip-port` to another number on all machines within a few minutes. Where another process has TCP 7846, stop that one instead; never stop k3s for it";
         MonitorNotReached "monitor-not-reached" Either [Alert]:
             "this server cannot report to the [monitor](monitoring.md#alerts-without-prometheus)"
             | "tries again every minute"

@@ -32,16 +32,16 @@ impl Store {
     }
 
     async fn read_sample(&self, key: &str) -> Result<WholeObject, StoreError> {
-        let missing = || failed("the store does not have the object that it has just accepted");
+        let missing = || failed("the bucket does not have the object that it has just accepted");
         let whole = self.bucket.get_whole(key).await?.ok_or_else(missing)?;
         // Backups are fetched in parts.
         let part = self.bucket.get(key, 1, 4).await?.ok_or_else(missing)?;
 
         if whole.body != key.as_bytes() || part != key.as_bytes()[1..5] {
-            return Err(failed("the store returns other bytes than it was given"));
+            return Err(failed("the bucket returns other bytes than it was given"));
         }
         if whole.written.is_none() || whole.read.is_none() {
-            return Err(failed("the store does not say what time it is"));
+            return Err(failed("the bucket does not say what time it is"));
         }
         Ok(whole)
     }
@@ -49,7 +49,7 @@ impl Store {
     async fn list_sample(&self, key: &str) -> Result<(), StoreError> {
         let listed = self.bucket.list(&format!("{}/checks/", self.root)).await?;
         if listed.iter().all(|object| object.key != key) {
-            return Err(failed("the store's list lacks the object that it has just accepted"));
+            return Err(failed("the bucket's list lacks the object that it has just accepted"));
         }
         Ok(())
     }
@@ -65,9 +65,9 @@ impl Store {
         for (condition, wanted) in trials {
             let fault = match self.bucket.put(key, b"changed", condition).await? {
                 result if result == wanted => continue,
-                PutResult::Done => "the store ignores the condition, and overwrites the object",
-                PutResult::Unmet => "the store refuses a write whose condition is true",
-                PutResult::Unconditional => "the store does not support conditions",
+                PutResult::Done => "the bucket ignores the condition, and overwrites the object",
+                PutResult::Unmet => "the bucket refuses a write whose condition is true",
+                PutResult::Unconditional => "the bucket does not support conditions",
             };
             return Err(failed(fault));
         }

@@ -25,7 +25,7 @@ fn every_change_of_the_ledger_has_its_decision() {
     type Case = (&'static str, fn(&mut Record), fn(&mut Record), &'static [(Kind, &'static str)]);
     fn nothing(_: &mut Record) {}
     fn annulled(by: u8) -> Annulment {
-        Annulment { era: 1, cluster_id: None, by: id(by), reason: "node2 burnt".into(), restore: None }
+        Annulment { era: 1, cluster_id: None, by: id(by), reason: "node2 was deleted".into(), restore: None }
     }
     let cases: &[Case] = &[
         ("nothing", nothing, nothing, &[]),

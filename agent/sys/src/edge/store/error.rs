@@ -20,7 +20,7 @@ pub fn failed(cause: impl std::fmt::Display) -> StoreError {
 
 pub(super) fn describe_refusal(answer: &Answer, secrets: &[&Secret]) -> StoreError {
     let code = answer.code();
-    let mut text = format!("the store answers {}", answer.status);
+    let mut text = format!("the bucket answers {}", answer.status);
     if !code.is_empty() {
         text.push_str(&format!(" {code}"));
     }
@@ -88,9 +88,9 @@ mod tests {
             "<Code>AuthorizationPermissionMismatch</Code><Message>No role.\nRequestId:1\nTime:2</Message>";
 
         for (fields, wanted) in [
-            (s3, "the store answers 403 AccessDenied: \"A header was not signed\""),
-            (google, "the store answers 403 AccessDenied: \"No storage.objects.list\""),
-            (azure, "the store answers 403 AuthorizationPermissionMismatch: \"No role\""),
+            (s3, "the bucket answers 403 AccessDenied: \"A header was not signed\""),
+            (google, "the bucket answers 403 AccessDenied: \"No storage.objects.list\""),
+            (azure, "the bucket answers 403 AuthorizationPermissionMismatch: \"No role\""),
         ] {
             assert_eq!(refusal(403, fields), StoreError::Denied(wanted.to_owned()));
         }

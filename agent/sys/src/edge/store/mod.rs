@@ -109,7 +109,7 @@ impl Bucket {
                 read: answer.time("date"),
                 body: answer.body,
             })),
-            (Ok(_), None) => Err(failed("the store gave no answer")),
+            (Ok(_), None) => Err(failed("the bucket gave no answer")),
             (Err(_), Some(answer)) if answer.is_missing_object() => Ok(None),
             (Err(error), _) => Err(client.explain(&error)),
         }
@@ -236,7 +236,7 @@ impl Bucket {
                 return Ok(found);
             }
         }
-        Err(failed("the store's list does not end"))
+        Err(failed("the bucket's list does not end"))
     }
 
     /// An object that does not exist counts as deleted.

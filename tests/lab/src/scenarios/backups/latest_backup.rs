@@ -145,14 +145,14 @@ fn keep_choice(ctx: &mut Context) -> Result<()> {
 
     bucket.feels(Mood::ReadOnly);
     replace(ctx, &host, &bucket, "ask")?;
-    ensure!(order_restore(ctx, &host, &good)?.contains("may not change the store"), "it is no copy");
+    ensure!(order_restore(ctx, &host, &good)?.contains("cannot write to the bucket"), "it is no copy");
     await_label(ctx, &host, "good")?;
 
     bucket.feels(Mood::Well);
     let known = bucket.keys();
     replace(ctx, &host, &bucket, "ask")?;
     order_restore(ctx, &host, &good)?;
-    wait_for(ctx, &host, "muster status | grep 'in the store'", 60)?;
+    wait_for(ctx, &host, "muster status | grep 'in the bucket'", 60)?;
 
     // As if the machine was lost before its first backup.
     host.power_cut()?;

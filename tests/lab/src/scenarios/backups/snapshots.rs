@@ -234,7 +234,7 @@ pub(crate) fn kept(ctx: &mut Context, lab: &Lab, bucket: &Bucket, server: &Host)
     ctx.fact_seconds("stored_seconds", began);
     ctx.until("every machine knows that", 30, || {
         let knows =
-            |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("and in the store"));
+            |host: &Host| host.shell("muster status").is_ok_and(|text| text.contains("and in the bucket"));
         Ok(lab.hosts.iter().all(knows).then_some(()))
     })?;
     Ok(id)

@@ -58,7 +58,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         .nightly(),
 ];
 
-const UNREACHED: &str = "backups do not reach the store";
+const UNREACHED: &str = "backups do not reach the bucket";
 
 fn read_status(host: &Host) -> Option<Value> {
     serde_json::from_slice(&host.read("/run/muster/status.json")?).ok()
@@ -74,7 +74,7 @@ fn wait_until_stored(ctx: &Context, host: &Host, other_than: &str, seconds: u64)
 }
 
 fn rejected_key(ctx: &mut Context) -> Result<()> {
-    const WARNING: &str = "Warning: the store takes no backup";
+    const WARNING: &str = "Warning: the bucket takes no backup";
     const KEY_FILE: &str = "/etc/muster/store-key";
     let lab = ctx.cluster().up()?;
     let host = &lab.hosts[0];
@@ -128,7 +128,7 @@ fn proved(ctx: &mut Context) -> Result<()> {
     bucket.feels(Mood::Well);
     host.shell("muster backup check && systemctl restart muster")?;
     let first = wait_until_stored(ctx, host, "", 60)?;
-    ensure!(!host.shell("muster status; true")?.contains("reach the store"), "the headline still warns");
+    ensure!(!host.shell("muster status; true")?.contains("reach the bucket"), "the headline still warns");
 
     host.shell("muster config set healing.grace-s 601 --yes --no-wait")?;
     ctx.until("a backup with the change is in the store", 120, || {

@@ -67,7 +67,7 @@ fn switch_off(ctx: &mut Context) -> Result<()> {
     bucket.ages(SILENCE);
     copy.start()?;
     await_label(ctx, &copy, "stored")?;
-    wait_for(ctx, &copy, &format!("{HOLDS_ADDRESS} && muster status | grep 'in the store'"), 90)?;
+    wait_for(ctx, &copy, &format!("{HOLDS_ADDRESS} && muster status | grep 'in the bucket'"), 90)?;
 
     original.start()?;
     keep_original(ctx, &lab, &original, &copy)

@@ -209,7 +209,7 @@ fn survive_outages(ctx: &mut Context) -> Result<()> {
     let is_replaced = |names: &[String]| names.len() == 3 && !names.contains(&dead.name);
     voters(ctx, &servers, &is_replaced, "the spare votes", 300)?;
     ctx.formed(&lab, &servers, 3, 120)?;
-    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
+    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "Control plane: 3 of 3 up")?;
 
     let [survivor, first, second] = &servers[..] else { bail!("three servers") };
     first.power_cut()?;

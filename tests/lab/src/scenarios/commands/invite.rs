@@ -117,7 +117,7 @@ fn invite(ctx: &mut Context) -> Result<()> {
     let archive =
         run(first, "muster support --to /root/report.tar.gz >/dev/null && tar -xzOf /root/report.tar.gz")?;
     ensure!(
-        archive.contains("3 of 3 servers vote") && archive.contains("muster["),
+        archive.contains("Control plane: 3 of 3 up") && archive.contains("muster["),
         "the archive lacks the status or the journal"
     );
     ensure!(!archive.contains(token.trim()), "the archive has the token");

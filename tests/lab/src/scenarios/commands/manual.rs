@@ -96,7 +96,7 @@ pub(crate) fn manual(ctx: &mut Context) -> Result<()> {
     }
     ctx.fact_seconds("formed_seconds", began);
     ensure!(
-        said.contains("The only server votes and is Ready"),
+        said.contains("Control plane: 1 of 1 up; all nodes Ready"),
         "muster status does not say that all is well: {said}"
     );
     ensure!(host.path("/root/admin.yaml").exists(), "there is no kubeconfig: {said}");

@@ -66,7 +66,7 @@ fn run_client(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, &lab.hosts, 1, 180)?;
     worker.shell("grep mirror.example.org /etc/rancher/k3s/registries.yaml")?;
     windows.run(ctx, &format!("why {at_server} token"), 0, "serving")?;
-    windows.run(ctx, &format!("status {at_server} token"), 0, "1 of 1 servers")?;
+    windows.run(ctx, &format!("status {at_server} token"), 0, "Control plane: 1 of 1 up")?;
     windows.run(ctx, &format!("status {at_server} other"), 1, "does not know this token")?;
     windows.run(ctx, "status --kubeconfig admin.yaml", 0, "As seen by")?;
     windows.run(ctx, "log --kubeconfig admin.yaml -v", 0, &server.name)?;

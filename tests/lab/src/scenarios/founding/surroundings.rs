@@ -36,7 +36,7 @@ const BARE: Around =
     Around { network: "10.77.0.", settings: "", files: &[], package: None, shell: "", after: None };
 
 pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("around-vpn", "founders are named by the addresses of a VPN beside the network card: one cluster, in the VPN", |ctx| {
+    Scenario::new("around-vpn", "founders are named by the addresses of a VPN beside the network interface: one cluster, in the VPN", |ctx| {
         lives(ctx, &Around { network: "100.64.0.", shell: VPN, ..BARE })
     })
     .nightly(),

@@ -174,7 +174,7 @@ pub(super) fn renumbered(ctx: &mut Context) -> Result<()> {
     ensure!(shown.contains("Nothing was done") && shown.contains("has a new address"), "{shown}");
     ctx.fact("line", shown.lines().find(|line| line.starts_with("What is lost")).unwrap_or_default());
     let shown = wrong.shell(&format!("muster recover --survivor {named} --yes; true"))?;
-    ensure!(!shown.contains("carries it out"), "{} took it: {shown}", wrong.name);
+    ensure!(!shown.contains("is starting the recovery"), "{} took it: {shown}", wrong.name);
     let began = Instant::now();
     survivor.shell(&format!("muster recover --survivor {named} --yes"))?;
     voters(

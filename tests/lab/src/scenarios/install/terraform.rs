@@ -83,7 +83,7 @@ fn boot_deployment(ctx: &mut Context) -> Result<()> {
     user.run(ctx, &deployment.next)?;
 
     ctx.formed(&lab, hosts, 3, 180)?;
-    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
+    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "Control plane: 3 of 3 up")?;
     for host in hosts {
         done(ctx, host)?;
         host.shell("systemctl is-active muster-leave.service")?;
@@ -94,7 +94,7 @@ fn boot_deployment(ctx: &mut Context) -> Result<()> {
     crate::scenarios::commands::invite::run(&hosts[0], "muster backup now")?;
     ctx.until("a backup is in the bucket", 60, || {
         let list = hosts[0].shell("muster backup list")?;
-        Ok((list.contains("In the store:") && !list.contains("In the store: none")).then_some(()))
+        Ok((list.contains("In the bucket:") && !list.contains("In the bucket: none")).then_some(()))
     })
 }
 

@@ -299,7 +299,7 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
     let waited = user.run(ctx, &format!("{KUBECONFIG} --token-file token > admin.yaml"))?;
     ensure!(waited.contains("Waiting for"), "it waited silently: {waited}");
     ctx.formed(&lab, servers, 3, 120)?;
-    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
+    user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "Control plane: 3 of 3 up")?;
 
     let rotated = servers[0].inside(&["muster", "token", "rotate", "--leaked"], ctx.limit(400))?;
     ensure!(rotated.success(), "the rotation failed: {}", rotated.stderr);
@@ -314,7 +314,7 @@ fn three_servers(ctx: &mut Context) -> Result<()> {
     ctx.formed(&lab, servers, 3, 120)?;
     user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "403")?;
     user.run(ctx, &format!("{KUBECONFIG} --token-file new > admin.yaml"))?;
-    let status = user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "3 of 3 servers vote")?;
+    let status = user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "Control plane: 3 of 3 up")?;
     let reporter = servers.iter().find(|host| status.contains(&format!("As seen by {},", host.name)));
     reporter.context("the status names no server")?.power_cut()?;
     user.wait_for(ctx, "muster status --kubeconfig admin.yaml", "has not answered").map(drop)

@@ -275,7 +275,7 @@ fn tells_of_kill(ctx: &mut Context) -> Result<()> {
     let is_told = || -> Result<bool> {
         let said =
             server.shell("muster health --all; true")?.split_whitespace().collect::<Vec<_>>().join(" ");
-        Ok(said.contains("the kernel ended the process"))
+        Ok(said.contains("the kernel OOM-killed the process"))
     };
     ensure!(!is_told()?, "it tells of a shortage before there was one");
 

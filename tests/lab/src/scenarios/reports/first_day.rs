@@ -84,7 +84,7 @@ fn boot_with_mistakes(ctx: &mut Context) -> Result<()> {
     }
     wait_for_console(ctx, misled, "-typo cannot be read")?;
     let why = format!("muster why --server {} --token-file {}.token", misled.address(), misled.name);
-    expect_output(ctx, &user, &why, &["console has the cause", "code 1"])
+    expect_output(ctx, &user, &why, &["console shows the cause", "code 1"])
 }
 
 fn boot_too_many(ctx: &mut Context) -> Result<()> {

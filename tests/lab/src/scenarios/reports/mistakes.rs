@@ -144,7 +144,7 @@ pub(crate) fn check_good_news(
 ) -> Result<()> {
     for host in machines {
         wait_for_console(ctx, host, &format!("{} at {} serves as ", host.name, host.address()))?;
-        expect_output(ctx, user, &ask("status", host), &["1 of 1 servers", "code 0"])?;
+        expect_output(ctx, user, &ask("status", host), &["Control plane: 1 of 1 up", "code 0"])?;
     }
 
     let is_up = |request: &String| request.starts_with(&format!("{}?status=up&msg=", Monitor::PATH));

@@ -128,7 +128,7 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
         one,
         &[
             "Healthy",
-            "3 of 3 servers vote",
+            "Control plane: 3 of 3 up",
             "Machines 3 servers",
             "Who votes 3 of 3",
             "leads etcd",
@@ -146,10 +146,10 @@ pub(super) fn cluster(ctx: &mut Context) -> Result<()> {
     says(ctx, one, &["Needs you", "has not answered for", "For you", &silent, "Who votes 2 of 3"], 60)?;
     // Without a quorum there is no API, but the page still works.
     two.power_cut()?;
-    says(ctx, one, &["Needs you", "finds no quorum", "For you", "Who votes"], 60)?;
+    says(ctx, one, &["Needs you", "has no quorum", "For you", "Who votes"], 60)?;
     for host in [two, three] {
         host.start()?;
     }
     ctx.formed(&lab, &lab.hosts, 3, 180)?;
-    says(ctx, one, &["Healthy", "3 of 3 servers vote"], 60)
+    says(ctx, one, &["Healthy", "Control plane: 3 of 3 up"], 60)
 }

@@ -140,7 +140,7 @@ fn store_of_era(era: u64, silence: Option<Duration>) -> Known<std::sync::Arc<Sto
 #[test]
 fn where_the_store_has_backups_no_empty_cluster_is_founded_and_a_word_brings_the_old_one_back() {
     let (mut seen, ours) = group("2026-12-18");
-    seen.permission.store = Known::unknown("the store", "503");
+    seen.permission.store = Known::unknown("the bucket", "503");
     assert_eq!(rule(&decide(&seen, &ours)), "backups-unknown");
     let found = |silence| store_of_era(3, silence);
     seen.permission.store = found(None);
@@ -282,7 +282,7 @@ fn a_cluster_that_comes_back_from_its_backup_says_how_far_it_is() {
     let mut seen = alone(&ours);
     assert_eq!(restore::progress(&seen, &ours), None);
     record(&mut seen).data = Data::Provisional { ballot: ballot(1, 1), restores: Some("monday".into()) };
-    assert_eq!(restore::progress(&seen, &ours).unwrap().rule, "restore-failed", "there is no store");
+    assert_eq!(restore::progress(&seen, &ours).unwrap().rule, "restore-failed", "there is no bucket");
     seen.permission.store = store_of_era(0, None);
     let failed = || ResetSeen::Failed("no space".into(), None);
     for (reset, restorer, wanted) in [

@@ -91,7 +91,7 @@ pub(super) const ROWS: &[Row] = &[
         r#"create $BUDGETS '{"metadata":{"name":"muster-traefik"},"spec":{"maxUnavailable":1}}'"#,
         "lacks $BUDGETS muster-traefik",
     ),
-    row("Muster 0.5.0 kept its values", DELETION),
+    row("Older releases kept Muster's values", DELETION),
     row("Two variables make CoreDNS", End::PlayedBy("add-ons")),
     removed(
         "A machine shows that it can run a pod",
@@ -141,7 +141,7 @@ pub(super) const ROWS: &[Row] = &[
     row("`muster config put`", End::PlayedBy("file-modes")),
     row("Damaged or outdated data", End::PlayedBy("discarded-bounded")),
     Row {
-        why: "`muster up` installs the program",
+        why: "`muster up` installs the binary",
         end: End::Uninstalled,
         modes: &[("755", "/usr/local/bin/muster"), ("644", "/etc/systemd/system/muster*.service")],
     },
