@@ -52,28 +52,37 @@ impl FolderSeen {
             return FolderRole::Owner;
         }
 
-        let lineage = || self.backups.iter().filter(|backup| backup.ca == own.ca_hash);
-        let stored = || lineage().filter(|backup| backup.cluster == own.cluster_id);
-        // A cluster that is adopted twice keeps its CA, too, but in the first era.
-        let is_forked = precedence.is_rival() && own.era.max(other.era) > 1
-            || lineage().any(|backup| backup.version.era < own.era);
-
-        let may_follow = if is_forked {
-            // With `restore = "ask"`, Muster 0.5.0 leaves an old heartbeat in place.
-            let has_outlived = stored().any(|backup| last.is_long_before(backup));
-            (self.find_marker(own).is_some() || has_outlived) && precedence != Precedence::Theirs
-        } else {
-            // A guest stays one while the owner has scaled to zero.
-            stored().all(|backup| backup.taken_unix > last.written_unix)
-        };
-
-        if may_follow && last.age >= HEARTBEAT_SILENCE {
-            FolderRole::Owner
-        } else if is_forked {
-            FolderRole::Copy { owner }
-        } else {
-            FolderRole::Guest { owner }
+        let is_owner_silent = last.age >= HEARTBEAT_SILENCE;
+        let mut own_backups =
+            self.backups.iter().filter(|backup| backup.ca == own.ca_hash && backup.cluster == own.cluster_id);
+        if !self.is_fork(own, other, precedence) {
+            // A cluster that was a guest while the owner still wrote stays one. The owner may have scaled to zero.
+            let came_later = own_backups.all(|backup| backup.taken_unix > last.written_unix);
+            return if came_later && is_owner_silent {
+                FolderRole::Owner
+            } else {
+                FolderRole::Guest { owner }
+            };
         }
+
+        // With `restore = "ask"`, Muster 0.5.0 leaves an old heartbeat in place.
+        let has_outlived_owner = own_backups.any(|backup| last.is_long_before(backup));
+        let is_successor = self.find_marker(own).is_some() || has_outlived_owner;
+        if is_successor && is_owner_silent && precedence != Precedence::Theirs {
+            FolderRole::Owner
+        } else {
+            FolderRole::Copy { owner }
+        }
+    }
+
+    /// Whether this cluster or the folder's owner was restored from a backup of their common lineage.
+    fn is_fork(&self, own: &Certificate, owner: &Roster, precedence: Precedence) -> bool {
+        // Sharing a CA is not enough: a cluster that is adopted twice keeps its CA, too, but stays in the first era.
+        let either_was_restored = own.era > 1 || owner.era > 1;
+        if precedence.is_rival() && either_was_restored {
+            return true;
+        }
+        self.backups.iter().any(|backup| backup.ca == own.ca_hash && backup.version.era < own.era)
     }
 
     /// Compares a cluster with the folder's owner. Its own presumption of a loss is left out, because it follows only

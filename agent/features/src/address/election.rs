@@ -256,11 +256,6 @@ impl Election {
         matches!(self.state, State::HandingOver { .. })
     }
 
-    /// Whether no other machine would get the address before this one.
-    pub fn is_next(&self) -> bool {
-        self.skew().is_zero()
-    }
-
     pub fn is_isolated(&self) -> bool {
         self.state == State::Isolated
     }
