@@ -196,7 +196,11 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
         host.write("/etc/muster/conf.d/60-own.toml", own)?;
         old.put(host)
     };
-    let lab = ctx.cluster().agents(1).each(install).start()?;
+    let mut lab = ctx.cluster().each(&install).start()?;
+    ctx.formed(&lab, &lab.hosts, 1, 120)?;
+    let added = ctx.add_host(&mut lab, 2, "node2")?;
+    install(&added)?;
+    added.start()?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
     let [server, worker] = &lab.hosts[..] else { bail!("two hosts") };
     wait_for(ctx, server, "kubectl get node node2 -o json | grep '\"tier\"'", 60)?;
