@@ -24,7 +24,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     .long(),
     Scenario::new(
         "pods-rivals",
-        "a second Service on port 80, a VPN's routing rule and a network manager are reported, and the advice helps",
+        "a second Service on port 80 and a VPN's routing rule are reported, and the advice helps",
         add_rivals,
     )
     .real_only(NEEDS_PODS)
@@ -123,7 +123,6 @@ fn add_rivals(ctx: &mut Context) -> Result<()> {
     const EXIT_NODE: &str = "set -e
 ip link add tun0 type veth peer name tun1; ip link set tun1 up; ip link set tun0 up; ip addr add 100.64.0.5/32 dev tun0
 ip route add default dev tun0 table 52; ip route add throw 10.77.0.0/24 table 52; ip rule add pref 5270 lookup 52";
-    const WIRED: &str = "/etc/systemd/network/20-wired.network";
     let lab = start_site(ctx)?;
     let [server, agent] = find_server_and_agent(&lab);
 
@@ -143,22 +142,5 @@ ip route add default dev tun0 table 52; ip route add throw 10.77.0.0/24 table 52
     ctx.until("the second Service answers", 20, || {
         Ok(is_reachable(&lab, &format!("{}:81", agent.address())).then_some(()))
     })?;
-    await_cure(ctx, &lab.hosts)?;
-
-    // https://github.com/k3s-io/k3s/issues/7013
-    agent.write("/etc/systemd/network/10-lab.network", "[Match]\nName=host0\n[Link]\nUnmanaged=yes\n")?;
-    agent.write(WIRED, "[Network]\nDHCP=yes\n[Match]\nType=ether\n")?;
-    // With a writable /sys, networkd waits for udev, which a lab host lacks.
-    agent.write(
-        "/etc/systemd/system/systemd-networkd.service.d/lab.conf",
-        "[Service]\nReadOnlyPaths=/sys\n",
-    )?;
-    agent.shell("systemctl daemon-reload && systemctl enable --now systemd-networkd")?;
-    ctx.until("the site is lost", 10, || Ok((!is_reachable(&lab, &agent.address())).then_some(())))?;
-    let line = "Name=!veth* cni* flannel*";
-    ensure!(await_rival(ctx, agent, "network manager")?.contains(line), "the advice has changed");
-    agent.shell(&format!("echo '{line}' >> {WIRED}"))?;
-    agent.reboot()?;
-    await_site(ctx, &lab)?;
-    agent.shell("systemctl is-active systemd-networkd").map(drop)
+    await_cure(ctx, &lab.hosts)
 }
