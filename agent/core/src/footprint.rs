@@ -2,7 +2,7 @@
 
 use Verb::{Create, Delete, Patch, Update};
 
-/// A write's row on the page.
+/// Why Muster makes a write, and how to prevent or undo it: its row in `docs/footprint.md`.
 #[derive(Debug, Clone, Copy)]
 pub struct Purpose {
     pub why: &'static str,
@@ -35,7 +35,7 @@ impl Verb {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Field<'a> {
     Label(&'a str),
-    /// Those that the settings name.
+    /// The labels that the settings name.
     ConfiguredLabels,
     Annotation(&'a str),
     Spec(&'a str),
@@ -62,6 +62,7 @@ pub struct Write {
     pub purpose: Purpose,
 }
 
+/// A request for an object that belongs entirely to Muster.
 pub const fn whole(verbs: &'static [Verb], resource: &'static str, object: &'static str) -> Request {
     Request { verbs, resource, object, fields: &[] }
 }

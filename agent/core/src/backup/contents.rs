@@ -1,4 +1,7 @@
-//! What a store knows of a cluster: its lineage of backups, its heartbeat, and who has restored it.
+//! What the store (the backup bucket) says about a cluster: its backups, its heartbeat, and who restores it.
+//!
+//! The heartbeat is an object that the running cluster rewrites; its roster describes that cluster. A lineage is a
+//! cluster with those restored from it, which share one CA. Each restore begins a new era (a generation number).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,16 +17,17 @@ const MAX_CLOCK_DIFFERENCE: i64 = 30 * 60;
 pub struct StoreContents {
     /// The backups that lead up to the cluster of the heartbeat, the newest first.
     pub lineage: Vec<BackupInfo>,
-    /// All others, in the order of their names: of unrelated clusters, of copies, and those that a person gave up.
+    /// All other backups, sorted by name: those of unrelated clusters, of copies, and those that an operator gave
+    /// up.
     pub foreign: Vec<BackupInfo>,
     /// The backups whose description is damaged.
     pub unreadable: BTreeSet<String>,
     pub heartbeat: Option<Heartbeat>,
-    /// The marker in the folder of [`Self::find_marker_folder`], for the next era.
+    /// The marker of the machine that restores into the next era, from the folder of [`Self::find_marker_folder`].
     pub restorer: Option<Restorer>,
 }
 
-/// Why only a person can say which backup continues the cluster.
+/// Why only an operator can choose the backup that continues the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Ambiguity {
     #[error(
@@ -50,8 +54,8 @@ fn describe(id: &str) -> String {
 }
 
 impl StoreContents {
-    /// The lineage is that of the `named` backup, or else of the cluster that writes the heartbeat. Without either,
-    /// it is that of the last backup.
+    /// Splits the backups into the lineage and the rest. The lineage is that of the `named` backup, or else of the
+    /// cluster that writes the heartbeat, or else of the last backup.
     pub fn new(mut backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, named: Option<&str>) -> Self {
         backups.sort_by(|one, other| one.id.cmp(&other.id));
         let roster = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref());
@@ -66,7 +70,7 @@ impl StoreContents {
         Self::of_lineage(backups, heartbeat, ca.as_ref())
     }
 
-    /// The lineage is the one with this CA. `backups` are in the order of their names.
+    /// Splits the backups, which are sorted by name, into the lineage with this CA and the rest.
     pub fn of_lineage(backups: Vec<BackupInfo>, heartbeat: Option<Heartbeat>, ca: Option<&CaHash>) -> Self {
         let all = Self { foreign: backups, heartbeat, ..Self::default() };
         let is_of_roster = all.roster().is_some_and(|roster| roster.ca.as_ref() == ca);
@@ -115,6 +119,8 @@ impl StoreContents {
 
     /// Whether the cluster of the heartbeat does not continue this backup, although it has the same CA.
     pub fn is_given_up(&self, rank: Rank<'_>, cluster: &ClusterId, version: DataVersion) -> bool {
+        // A rewind is an operator's return to an older backup. It undoes the backups between that one and the
+        // rewind.
         let rewind = self.roster().and_then(|roster| roster.rewind.as_ref());
         let is_undone = rewind
             .filter(|rewind| rewind.backup != rank.id && version < rewind.since)
@@ -142,8 +148,9 @@ impl StoreContents {
         self.list_all().filter(|backup| Some(&backup.ca) == self.ca())
     }
 
-    /// The reading of a machine that the store denies. Write-only credentials are an option only without
-    /// automatic restores; the token's expiry alone then prevents a new, empty cluster.
+    /// What a machine assumes when the store denies it read access. With automatic restores the contents are
+    /// unknown. Without them, write-only credentials are allowed, and only the token's expiry prevents a new,
+    /// empty cluster.
     pub fn denied(restores: bool, cause: String) -> Known<Arc<Self>> {
         if restores { Known::unknown("the bucket", cause) } else { Known::Absent }
     }
@@ -162,8 +169,8 @@ impl StoreContents {
         readable.or(self.unreadable.last()).map(String::as_str)
     }
 
-    /// Whether a backup whose description cannot be fetched may have newer data than the lineage. Its name has only the
-    /// time by its maker's clock.
+    /// Whether a backup whose description cannot be fetched may be newer than the lineage. Only the time in its
+    /// name is known, so this allows for clock skew.
     pub fn may_be_newest(&self, id: &str) -> bool {
         let newest = self.lineage.first().and_then(|backup| made_at(&backup.id));
         newest.zip(made_at(id)).is_none_or(|(newest, made)| made + MAX_CLOCK_DIFFERENCE >= newest)
@@ -195,8 +202,8 @@ impl StoreContents {
         (era > self.last_era()).then_some((restorer, era))
     }
 
-    /// The era of a restore that gives up everything in the store. Machines may have voted for a sealed restorer,
-    /// so its era is used up.
+    /// The era for a restore that gives up everything in the store. If a pending restorer has sealed (finalised)
+    /// its marker, machines may have voted for its cluster, so its era is used up.
     pub fn next_era(&self) -> u64 {
         match self.pending_restorer() {
             Some((restorer, era)) => era.saturating_add(restorer.sealed.into()),
@@ -204,8 +211,9 @@ impl StoreContents {
         }
     }
 
-    /// The folder with the marker for a restore into this era. Within a lineage, it does not depend on the `chosen`
-    /// backup, or on what a cluster of this era stores later: all rivals must meet at one marker.
+    /// The folder with the marker for a restore into this era. All competing restorers must use the same marker,
+    /// so within a lineage it depends neither on the `chosen` backup nor on what a cluster of this era stores
+    /// later.
     pub fn find_marker_folder(&self, era: u64, chosen: Option<&str>) -> Option<String> {
         let other_lineage =
             self.foreign.iter().find(|backup| Some(&*backup.id) == chosen).map(|backup| &backup.ca);

@@ -1,8 +1,9 @@
-//! Which cluster may write to a folder of the store.
+//! Which cluster may write to a folder of the store (the backup bucket).
 //!
-//! The invariant: the heartbeat names the folder's owner. A restored cluster follows that owner only if its restorer
-//! has sealed a marker there, and no cluster follows an owner that still writes. The exception is an earlier cluster
-//! that counts by [`LineagePosition::compare`], or the recovered half of a split: it takes the folder at once.
+//! The invariant: the folder's heartbeat, an object that a running cluster keeps rewriting, names its owner. A
+//! restored cluster succeeds that owner only if the machine that restored it has sealed (finalised) a marker
+//! there, and no cluster succeeds an owner that still writes. The exception is an earlier cluster that prevails by
+//! [`LineagePosition::compare`], or the recovered half of a split: it takes the folder at once.
 
 use super::{BackupInfo, DataVersion, HEARTBEAT_SILENCE, Heartbeat, Restorer, Rewind, Roster};
 use crate::founding::{Certificate, LineagePosition, Precedence};
@@ -18,7 +19,7 @@ pub enum FolderRole {
     Copy { owner: ClusterId },
 }
 
-/// What a cluster reads before it writes. Its owner needs only the heartbeat.
+/// What a cluster reads from the folder before it writes. The folder's owner needs only the heartbeat.
 #[derive(Debug, Clone, Default)]
 pub struct FolderSeen {
     pub heartbeat: Option<Heartbeat>,
@@ -35,7 +36,7 @@ impl FolderSeen {
         self.roster().is_some_and(|roster| roster.cluster == *cluster)
     }
 
-    /// `recovery` is the number of this cluster's last recovery.
+    /// The role of the cluster with the founding record `own`. `recovery` is the number of its last recovery.
     pub fn find_role(&self, own: &Certificate, recovery: u64) -> FolderRole {
         let Some((last, other)) = self.heartbeat.as_ref().zip(self.roster()) else {
             return FolderRole::Owner;
@@ -85,8 +86,8 @@ impl FolderSeen {
         self.backups.iter().any(|backup| backup.ca == own.ca_hash && backup.version.era < own.era)
     }
 
-    /// Compares a cluster with the folder's owner. Its own presumption of a loss is left out, because it follows only
-    /// an owner that is still silent.
+    /// Which prevails, this cluster or the folder's owner. Whether this cluster only presumed a loss is ignored,
+    /// because it succeeds only an owner that is still silent.
     fn compare(&self, own: &Certificate, recovery: u64, owner: &Roster) -> Precedence {
         // Muster 0.4.0 writes no CA.
         let stored = self.backups.iter().find(|backup| backup.cluster == owner.cluster);
@@ -105,7 +106,7 @@ impl FolderSeen {
         LineagePosition { recovery, ..LineagePosition::new(own, None, None) }.compare(&theirs)
     }
 
-    /// The restorer of the cluster that has the folder, if nobody has confirmed the loss of this one.
+    /// The restore marker of the folder's owner, if that restore only presumed that our cluster was lost.
     pub fn find_presumed_copy(&self, own: &Certificate) -> Option<&Restorer> {
         let other = self.roster().filter(|other| other.ca.as_ref() == Some(&own.ca_hash))?;
         let later = || self.markers.iter().filter(|marker| marker.sealed && marker.era > own.era);
@@ -122,7 +123,8 @@ impl FolderSeen {
         self.markers.iter().filter(|marker| marker.sealed).find(is_own)
     }
 
-    /// The owner's next heartbeat. Only the store remembers the last rewind across recoveries and restores.
+    /// The roster for the owner's next heartbeat, with the last rewind (an operator's return to an older backup).
+    /// Only the store remembers that rewind across recoveries and restores.
     pub fn complete_roster(&self, roster: &Roster, own: &Certificate) -> Roster {
         let chosen = self.find_marker(own).and_then(|marker| marker.chosen.clone());
         let restored =

@@ -1,4 +1,4 @@
-//! The heartbeat that servers write to the store.
+//! The heartbeat that servers keep rewriting in the store (the backup bucket), to show that their cluster runs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,14 +9,14 @@ use super::{BackupInfo, DataVersion};
 use crate::founding::Certificate;
 use crate::types::{CaHash, ClusterId, Instance};
 
-/// Servers write a heartbeat every minute, so a server that the roster lacks would have replaced it by then.
+/// A heartbeat of this age counts as stopped. Any running server would have rewritten it, as they do every minute.
 pub const HEARTBEAT_SILENCE: Duration = Duration::from_secs(90);
 /// How many seconds older than a backup the heartbeat of its cluster may be: a store takes requests from clocks that
 /// are wrong by up to 15 minutes.
 const MAX_LAG: i64 = 20 * 60;
 
-/// Every machine that may hold the cluster's data. A server's own list of voters may be old, so the proof of a
-/// loss rests on this one.
+/// The heartbeat's content: every machine that may hold the cluster's data. A server's own list of voters may be
+/// old, so the proof that a cluster is lost rests on this list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     pub cluster: ClusterId,
@@ -34,12 +34,12 @@ pub struct Roster {
     /// Where the cluster keeps its backups, if it has left this folder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<String>,
-    /// Whether `muster pause` is in force. The silence that follows may be planned.
+    /// Whether `muster pause` is in force. If so, the heartbeat may have stopped on purpose.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_paused: bool,
 }
 
-/// The last time that a person took the cluster back to a backup. The data between the two is given up.
+/// An operator's last return to an older backup. The data written between the backup and the rewind is given up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rewind {
     pub backup: String,
@@ -62,8 +62,8 @@ impl Roster {
         }
     }
 
-    /// For a folder that the cluster has left. Its one server is never proven gone, so nothing is restored from
-    /// there automatically.
+    /// The roster for a folder that the cluster has left. It lists a placeholder server that can never be proven
+    /// gone, so nothing is restored from there automatically.
     pub fn moved(certificate: &Certificate, to: &str) -> Self {
         let name = format!("a server that stores its backups in {to}");
         let servers = [(Instance::unidentified(&name), name)].into();
@@ -83,7 +83,7 @@ pub struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Whether some cluster has made this backup without writing heartbeats.
+    /// Whether the backup is so much newer than this heartbeat that a cluster must have run without heartbeats.
     pub fn is_long_before(&self, backup: &BackupInfo) -> bool {
         backup.taken_unix > self.written_unix.saturating_add(MAX_LAG)
     }

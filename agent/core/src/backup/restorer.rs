@@ -1,4 +1,7 @@
-//! The marker in a store that lets only one machine restore a cluster.
+//! The marker object in the store (the backup bucket) that lets only one machine restore a cluster.
+//!
+//! Machines elect the founder of the restored cluster by Paxos. A nominee is a candidate, and its ballot numbers
+//! its attempt. An era is a generation number that grows with each restore, so attempts sort by era, then ballot.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{ClusterId, Instance};
 
-/// The machine that restores a cluster: a nominee, under its ballot.
+/// The marker's content: the nominee that restores the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restorer {
     /// Node ID.
@@ -15,34 +18,36 @@ pub struct Restorer {
     pub name: String,
     /// Counter of its ballot.
     pub ballot: u64,
-    /// Whether the vote for its cluster is about to begin. Then no other machine may take over in this era.
+    /// Whether the marker is final, because the vote is about to begin. No other machine may then take it in this
+    /// era.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub sealed: bool,
-    /// The era of its cluster.
+    /// The era of the restored cluster.
     #[serde(default)]
     pub era: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// The names of the other machines that may join its cluster before that has written a heartbeat.
+    /// The other machines that may join the restored cluster before its first heartbeat, with their names.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub voters: BTreeMap<Instance, String>,
     /// The backup, if a person has chosen it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub chosen: Option<String>,
-    /// The cluster that it takes for lost only because of its silence.
+    /// The old cluster, if the only evidence of its loss is that its heartbeat has stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub presumes_lost: Option<ClusterId>,
 }
 
 impl Restorer {
-    /// Whether this marker already gives the right that `claim` asks for.
+    /// Whether this marker already grants what the requested marker, `claim`, would.
     pub fn covers(&self, claim: &Restorer) -> bool {
         let is_current = self.ballot >= claim.ballot && self.chosen == claim.chosen;
         (&self.node, self.era) == (&claim.node, claim.era) && (self.sealed || is_current)
     }
 
-    /// Whether another nominee may take over. It may under a higher ballot if this nominee is in its `heard`
-    /// set, so that one vote decides between them. It also may if it `replaces` this nominee, which is gone.
+    /// Whether the nominee `to` may take this marker. It may if it `replaces` the holder, which is gone. It also
+    /// may if its ballot is no lower and it has `heard` the holder in gossip, so that one vote decides between
+    /// them. A sealed marker yields only to a replacement in a later era.
     pub fn yields_to(&self, to: &Restorer, heard: &BTreeSet<String>, replaces: Option<&str>) -> bool {
         let is_below = heard.contains(&self.node) && (self.era, self.ballot) <= (to.era, to.ballot);
         let is_replaced = replaces == Some(&self.node);
@@ -53,15 +58,16 @@ impl Restorer {
 /// How a nominee takes the marker, and what it leaves out of the backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RestoreTerms {
-    /// The folder with the marker. A copy of a cluster takes none.
+    /// The folder with the marker. `None` when restoring a copy of a cluster, which takes no marker.
     pub folder: Option<String>,
     pub restorer: Restorer,
     pub heard: BTreeSet<String>,
     pub replaces: Option<String>,
-    /// Whether a person has asked for it. It then proceeds even if the store cannot rule out a rival.
+    /// Whether an operator ordered the restore. It then proceeds even if the store cannot rule out a rival.
     pub is_ordered: bool,
-    /// The Nodes that are deleted. Kubernetes starts their pods elsewhere, so none of them may run.
+    /// The Nodes to delete. Their machines must not be running, because Kubernetes starts their pods elsewhere.
     pub gone_nodes: BTreeSet<String>,
-    /// Whether the Nodes of the backup's etcd members are deleted, too, because no cloud can name the gone ones.
+    /// Whether to delete the Nodes of the backup's etcd members, too, for lack of a cloud that says which are
+    /// gone.
     pub forgets_members: bool,
 }

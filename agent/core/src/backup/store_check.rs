@@ -1,4 +1,4 @@
-//! What a check found out about the store, and what that means for the cluster.
+//! Which operations a check of the store (the backup bucket) found to work, and the warnings that follow.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +72,7 @@ pub enum Outcome {
     Fails(String),
 }
 
-/// The abilities that were tried. If a write fails, no other one is.
+/// The outcome of each ability that was tried. If the write fails, nothing else is tried.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct StoreCheck(BTreeMap<Ability, Outcome>);
 
@@ -104,7 +104,7 @@ impl StoreCheck {
         [Ability::Write, Ability::WriteConditionally].iter().any(is_denied)
     }
 
-    /// Credentials that may only write are a choice, but one that a person must know of before a disaster.
+    /// A note on write-only credentials. They are a valid choice, but the operator must know before a disaster.
     pub fn remark(&self, store: &StoreSettings) -> Option<Why> {
         let stops_restore = |lack: &MissingAbility<'_>| matches!(lack.ability, Ability::Read | Ability::List);
         let MissingAbility { ability, advice, .. } =
@@ -119,7 +119,7 @@ impl StoreCheck {
         self.outcomes().filter_map(|(ability, outcome)| find_lack(ability, outcome, store)).collect()
     }
 
-    /// The first lack that matters with these settings.
+    /// The warning for the first missing ability that these settings need.
     pub fn warning(&self, store: &StoreSettings) -> Option<Why> {
         let MissingAbility { ability, cause, advice, .. } =
             self.lacks(store).into_iter().find(|lack| lack.is_needed)?;

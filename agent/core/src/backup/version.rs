@@ -6,7 +6,8 @@ use crate::types::{CaHash, ClusterId};
 
 /// Tells whether a server lacks writes that a backup has. It does not order backups: see [`Rank`].
 ///
-/// A restore or a recovery may go back to a lower revision, so these come first.
+/// The era (which grows with each restore) and the recovery are compared first, because both can lower the
+/// revision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DataVersion {
     pub era: u64,
@@ -38,7 +39,7 @@ impl BackupInfo {
 
 /// The order in which the backups of a lineage were made. The greatest one is the latest.
 ///
-/// Neither etcd's revision nor the number of the recovery is part of it: both go back with a disk.
+/// It ignores etcd's revision and the recovery number, because both decrease when a disk is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank<'a> {
     pub era: u64,

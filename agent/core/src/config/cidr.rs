@@ -18,6 +18,7 @@ impl Cidr {
         Some(Self::around(ip, prefix))
     }
 
+    /// The network with this prefix length that contains `ip`. A prefix that is too long gives the address alone.
     pub fn around(ip: IpAddr, prefix: u8) -> Self {
         Self(IpNet::new(ip, prefix.max(1)).unwrap_or(ip.into()).trunc())
     }

@@ -1,4 +1,5 @@
-//! Compares the settings of two machines, by their parameters and by short digests of the rest.
+//! Finds settings that a new machine, as in an instance refresh, cannot bring into a running cluster. It compares
+//! the parameters (the values that all machines must share), and short digests of the other settings.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +9,11 @@ use crate::k3s::step::{Release, upgrades};
 
 pub const SERVER_CONFIG: &str = "k3s.server-config";
 pub const REGISTRIES: &str = "registries.yaml";
-/// The flags and arguments that need a procedure, and that neither k3s nor the parameters compare.
+/// The flags and arguments whose change needs a manual procedure, and that neither k3s nor the parameters compare.
 pub const HELD_PARTS: [&str; 4] =
     ["servicelb-namespace", "encryption-provider-config", "service-account-issuer", "node-cidr-mask-size"];
-/// The parts of the settings that have a digest. [`HELD_PARTS`] follow them, so a new part needs a third list.
+/// The parts of the settings that have a digest. Digests are matched by position and those of [`HELD_PARTS`] come
+/// next, so a new part needs a third list.
 const SECTIONS: [&str; 8] =
     [SERVER_CONFIG, "backup", "k3s.agent-config", "api", "healing", "host", "labels", REGISTRIES];
 pub const DIGEST_LENGTH: usize = 3;
@@ -100,7 +102,7 @@ pub fn can_resize(one: usize, other: usize) -> bool {
     one.min(other) >= 3
 }
 
-/// A parameter, in one spelling. It is empty where k3s's default applies.
+/// A parameter's value, normalised: it is empty where k3s's default applies.
 fn read_value<'a>(parameters: &'a Parameters, key: &str) -> &'a str {
     let found = parameters.0.iter().find(|(name, _)| name.trim_end_matches('+') == key);
     let value = found.map_or("", |(_, value)| value.trim_matches('"'));
@@ -119,7 +121,7 @@ fn show(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
 
-/// The advice for two different values. `None` if a refresh makes the change.
+/// The advice for two different values. `None` if replacing the machines is enough to make the change.
 fn advise(key: &str, ours: &str, theirs: &str, allowed: &[String]) -> Option<String> {
     let by_command = |reason: &str| {
         let command = if ours.is_empty() && key != "k3s.disable" {

@@ -1,4 +1,5 @@
-//! Peer discovery settings.
+//! Settings for peer discovery. Seeds are configured peer addresses, and a sweep probes every address of a
+//! network.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -32,7 +33,8 @@ pub struct DnsSettings {
 pub enum SweepNetwork {
     /// The network of this node's address.
     Local,
-    /// The default: the same, unless that address is public. Providers lock machines that scan their neighbours.
+    /// The default: `Local`, unless that address is public, because providers lock machines that scan their
+    /// neighbours.
     LocalIfPrivate,
     Of(Cidr),
 }

@@ -1,6 +1,6 @@
 //! How each k3s flag can be added, changed or removed on a running cluster.
 
-/// A column of the table of flags.
+/// How a flag can be changed. It is a column of the table in `k3s_flags.rs`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
     /// A rolling restart is safe.
@@ -26,9 +26,10 @@ const fn by_hand(default: &'static str, harm: &'static str, steps: &'static str)
 }
 
 const DRAIN: &str = "drain and reboot each machine";
-/// Agents read the servers' flags only when they start.
+/// The order of reboots for a cluster-wide flag, because agents read the servers' flags only when they start.
 const SERVERS_FIRST: &str = "reboot the servers one at a time, then the agents";
 
+/// A flag of the container runtime, with k3s's default for it.
 pub const fn runtime(default: &'static str) -> Change {
     by_hand(default, "k3s would lose track of the containers that run", DRAIN)
 }

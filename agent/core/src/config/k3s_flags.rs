@@ -184,8 +184,8 @@ pub const FAMILIES: [(&str, FlagOwner); 2] =
 /// Short for `server`, `token`, `data-dir`, `node-ip` and `config`.
 const SHORT: [&str; 5] = ["s", "t", "d", "i", "c"];
 
-/// Strips leading dashes and the `+` that appends from a key. Blanks between them are stripped too: k3s would
-/// not know such a key, but a key that looks like another is checked as that one.
+/// Strips a key's leading dashes, and the trailing `+` that makes k3s append. Blanks are stripped too: k3s would
+/// not know such a key, but a key that looks like a known flag should be checked as that flag.
 pub fn plain_key(key: &str) -> &str {
     let key = key.trim_start_matches(|c: char| c == '-' || c.is_whitespace());
     key.trim_end_matches(|c: char| c == '+' || c.is_whitespace())
@@ -235,6 +235,7 @@ pub fn group_setting(key: &str) -> Option<&'static str> {
     }
 }
 
+/// The flags and component arguments that an operator must change by hand.
 pub fn procedures() -> impl Iterator<Item = Procedure> {
     let flags = FLAGS.iter().map(|(flag, _, change)| (*flag, None, *change));
     let arguments = ARGUMENTS.iter().map(|(flag, argument, change)| (*flag, Some(*argument), *change));

@@ -1,5 +1,5 @@
-//! The token that replaced the configured one, as received from the cluster. The configuration may keep the
-//! old one forever: a cluster's newer token always wins.
+//! The cluster token from a rotation, as received from the cluster. It overrides an older token in the
+//! configuration, so the configuration need never change. Workers get a weaker token that is derived from it.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::gossip::TokenClaim;
 use crate::identity::{successor, token};
 use crate::types::{NodeId, Secret};
 
-/// This machine's progress in the change. This list never grows.
+/// This machine's progress in the rotation. No variant may be added, because older versions could not parse it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
@@ -27,12 +27,13 @@ pub enum Stage {
 pub struct NextToken {
     pub token: Secret,
     pub stage: Stage,
-    /// The machines that get it: those that were members when it was made, or came before it was done. Empty
-    /// until the agent has listed them.
+    /// The machines that get the new token: the members when it was made, and those that came before the rotation
+    /// was done. Empty until the agent has listed them.
     pub members: BTreeSet<NodeId>,
-    /// The machines that get its worker token, once it is done.
+    /// The machines that get the new worker token, once the rotation is done.
     pub workers: BTreeSet<NodeId>,
-    /// The remembered machines that got no token after an earlier leak. They are not listed while they are off.
+    /// The remembered machines that got no token after an earlier leak. They stay out of `members` while they are
+    /// off.
     pub left_out: BTreeSet<NodeId>,
     /// When it was made, seconds since 1970.
     pub made_unix: i64,
@@ -57,7 +58,7 @@ struct NextTokenText<T> {
     leaked: bool,
 }
 
-/// For so long after a change, its workers may not have polled this server under their new token yet.
+/// For this long after a rotation, workers may not have polled this server with their new token yet.
 const WORKERS_RETURN_SECONDS: i64 = 86_400;
 
 impl NextToken {
@@ -67,8 +68,11 @@ impl NextToken {
         Self { token, stage: Stage::Known, members, workers, left_out, made_unix, leaked }
     }
 
-    /// Carries over what the change before this one knew. `known` has the machines that this server remembers.
+    /// Carries `left_out` and `workers` over from the previous rotation. `known` are the machines this server
+    /// remembers.
     pub fn inherit(&mut self, earlier: &Self, known: &BTreeSet<NodeId>) {
+        // After a leak, every known machine that did not get the token is left out. Otherwise the old list carries
+        // over.
         let doubted = if earlier.leaked { known } else { &earlier.left_out };
         self.left_out = &(doubted & known) - &earlier.members;
 
@@ -78,7 +82,8 @@ impl NextToken {
         }
     }
 
-    /// Whether a machine gets the worker token now. Before the end, another token may still win.
+    /// Whether a machine gets the worker token now. Until `Done`, a concurrent rotation may still replace this
+    /// token.
     pub fn is_for_worker(&self, id: &NodeId) -> bool {
         self.stage == Stage::Done && !self.leaked && self.workers.contains(id)
     }
@@ -109,13 +114,13 @@ impl NextToken {
         bytes
     }
 
-    /// Whether it applies, because the configured token is older or the same.
+    /// Whether this token overrides the configured one, because that is older or the same.
     pub fn follows(&self, configured: &Secret) -> bool {
         successor::is_older(configured, &self.token)
             || successor::key_source(configured) == successor::key_source(&self.token)
     }
 
-    /// The part of the claim about it. `id` gives a token's public id.
+    /// What this machine gossips about the rotation. `id` gives a token's public id.
     pub fn claim(&self, id: impl Fn(&Secret) -> String) -> TokenClaim {
         let knows = (self.stage != Stage::Done).then(|| id(&self.token));
         TokenClaim { uses: Some(id(&self.tokens().0)), knows, ..TokenClaim::default() }
@@ -123,6 +128,7 @@ impl NextToken {
 
     /// The token to send with, and another one to accept.
     pub fn tokens(&self) -> (Secret, Option<Secret>) {
+        // A token contains its predecessors, newest first.
         let before = || successor::token_history(&self.token).into_iter().nth(1);
         match (self.stage, before()) {
             (Stage::Known, Some(before)) => (before, Some(self.token.clone())),

@@ -1,4 +1,5 @@
-//! The worker token that replaced the configured one, as a worker received it from a server.
+//! The worker token that replaces the configured one after a rotation, as a worker received it from a server. A
+//! worker token is the weaker token of machines that never become servers.
 
 use std::collections::BTreeSet;
 
@@ -38,7 +39,7 @@ impl NextWorkerToken {
         Some(Self { token: token::parse_worker(Secret::new(token).expose()).ok()?, replaces })
     }
 
-    /// The result is as secret as the token.
+    /// Serialises the token. The result is as secret as the token.
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
         let text = Text { token: self.token.expose(), replaces: self.replaces.clone() };
         // Reserve the full size: a growing buffer leaves copies in memory.
@@ -52,7 +53,8 @@ impl NextWorkerToken {
         self.replaces.contains(&other.digest())
     }
 
-    /// A cluster token forgets its oldest predecessors, but a worker's token file may stay as it is for ever.
+    /// Adds the tokens that `earlier` replaced. This is needed because a cluster token forgets its oldest
+    /// predecessors, while a worker's token file may never be updated.
     pub fn inherit(&mut self, earlier: Self) {
         if self.replaces(&earlier.token) {
             self.replaces.extend(earlier.replaces);

@@ -53,7 +53,7 @@ pub fn is_of_role(name: &str) -> bool {
     name == SERVERS || name == AGENTS
 }
 
-/// The pool whose k3s restarts when the setting of this full name changes.
+/// For a setting `pools.NAME.KEY`, the pool whose k3s must restart when it changes. `None` for labels and taints.
 pub fn find_restarted_pool(setting: &str) -> Option<&str> {
     let (pool, key) = setting.strip_prefix("pools.")?.split_once('.')?;
     (!is_applied_through_api(key)).then_some(pool)

@@ -1,4 +1,5 @@
-//! The cluster's own settings. All machines hold one [`Revisions`], and the copy with the highest [`Stamp`] wins.
+//! The cluster-wide settings, in numbered versions called revisions. Every machine holds a copy of [`Revisions`],
+//! and the copy with the highest [`Stamp`] wins.
 //!
 //! ```text
 //! proposed --every live machine accepts it--> rolling --each of them is well with it--> done
@@ -16,8 +17,8 @@ use crate::types::CaHash;
 
 /// How many changes the history keeps.
 const MOST_CHANGES: usize = 100;
-/// How many sets of settings are kept for further undos, and their size in all. Every version fetches 16 MiB, of
-/// which the three newest sets may take 12.
+/// How many older revisions are kept for further undos, and their total size. Every version of Muster fetches at
+/// most 16 MiB, of which the three newest revisions may take 12.
 const MOST_OLDER: usize = 9;
 const MOST_OLDER_BYTES: usize = 3 << 20;
 
@@ -25,7 +26,7 @@ const MOST_OLDER_BYTES: usize = 3 << 20;
 /// field, but it refuses a revision with an unknown value.
 pub const PRUNE: &str = "prune";
 
-/// This list never grows.
+/// The stage of a change. No variant may be added, because older versions could not parse it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stage {
@@ -35,7 +36,7 @@ pub enum Stage {
     Undone,
 }
 
-/// The order of the fields is the order of the copies: a change that has begun beats every rival proposal.
+/// The version of a copy. Stamps compare field by field, so a change that has begun beats every rival proposal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Stamp {
     pub number: u64,
@@ -75,7 +76,7 @@ impl Revision {
         self.values.contains_key(PRUNE)
     }
 
-    /// Makes it complete. Machines remove their own files of these names.
+    /// Makes the revision complete, and lists the `pruned` files, which machines remove from their own disks.
     pub fn complete(&mut self, pruned: BTreeSet<String>) {
         self.values.insert(PRUNE.to_owned(), Vec::from_iter(pruned).into());
     }
@@ -99,7 +100,7 @@ impl Revision {
     }
 }
 
-/// The cluster-wide values in the files of all servers. Every revision lies on top of them, and a complete one hides them.
+/// The cluster-wide values from the servers' own files. A revision overrides them, and a complete one hides them.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Imported {
     pub values: BTreeMap<String, Value>,
@@ -139,6 +140,7 @@ pub struct Revisions {
     pub since: Option<Stamp>,
     /// The settings before `before`.
     pub earlier: Option<Revision>,
+    /// The settings before and after the change that `stamp` describes.
     pub before: Revision,
     pub after: Revision,
     pub history: Vec<Change>,
@@ -151,7 +153,8 @@ pub struct Revisions {
     /// Set if this change is an undo: `after` has the settings of `earlier`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_undo: bool,
-    /// The machines that accepted the last change that began. A server forgets its peers when it restarts.
+    /// The machines that accepted the last change that began. Kept here because a restarted server forgets its
+    /// peers.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub checked_by: BTreeSet<String>,
     /// Set in a command's request if its preview has named a pause, and the operator has confirmed the change.
@@ -182,15 +185,16 @@ impl Revisions {
         }
     }
 
-    /// A newer copy with the same revision. No undo takes an import back, because the servers' files would stay.
+    /// A newer copy with these imported values. No undo reverts an import, because the servers' files would stay.
     pub fn import(mut self, imported: Imported) -> Self {
         self.stamp.attempt += 1;
         self.imported = Some(imported);
         self
     }
 
-    /// `None` while a change is on trial. A proposal that never began gives up its number. `highest` is the
-    /// highest number that any machine has begun, which may be ahead of `known` after a restore.
+    /// The copy that proposes the settings `after`; `None` while a change is rolling out. A proposal that never
+    /// began gives up its number. `highest` is the highest number that any machine has begun, which may be ahead
+    /// of `known` after a restore.
     pub fn propose(
         known: Option<&Self>,
         ca: &CaHash,
@@ -344,7 +348,7 @@ impl Progress {
     }
 }
 
-/// The part of a claim about revisions.
+/// What a machine gossips about its revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RevisionClaim {

@@ -1,4 +1,4 @@
-//! Checked settings: newtypes and numbers, no raw fragments left.
+//! Muster's configuration after parsing and validation. A founding is the vote by which machines create a cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -166,9 +166,9 @@ impl fmt::Debug for K3sSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
     pub gossip_interval_ms: u64,
-    /// How long the set of eligible nodes must be unchanged before a node nominates itself, in milliseconds.
+    /// How long the set of eligible nodes must be stable before a node stands as founder, in milliseconds.
     pub settle_ms: u64,
-    /// How long a nominee may take to bring its provisional cluster up before the next one is tried, in
+    /// How long a candidate for founder may take to start its cluster before the next one is tried, in
     /// milliseconds.
     pub nominee_patience_ms: u64,
 }
@@ -202,7 +202,7 @@ impl Default for Limits {
     }
 }
 
-/// Host settings that supplement the table of host requirements.
+/// Host settings that supplement the table of host requirements in `profile`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostSettings {
     /// Rows switched off by name.
@@ -232,11 +232,11 @@ pub enum HealingMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Healing {
     pub mode: HealingMode,
-    /// How long every witness must have seen a server dead before it is replaced.
+    /// How long a server must look dead to every source of evidence before it is replaced.
     pub grace: Duration,
     /// How long a promoted machine may take to become a server before another one is tried.
     pub patience: Duration,
-    /// How long the pods of a machine that changes its role may take to move away.
+    /// How long the drain of a machine that changes its role may take.
     pub drain: Duration,
     /// After how much silence the Node of an agent without volumes is deleted.
     pub forget_agents: Option<Duration>,
@@ -245,7 +245,7 @@ pub struct Healing {
     /// Whether a machine must show that it runs a pod.
     pub tests_pods: bool,
     pub spreading: Spreading,
-    /// `None` means that only a cluster that was created with it has it.
+    /// Whether fast failover is on. With `None`, it is on only in a cluster that was created with it.
     pub fast_failover: Option<bool>,
     pub reboots: Reboots,
 }
@@ -264,9 +264,9 @@ pub enum Spreading {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reboots {
     ByHand,
-    /// Muster, once the machine's pods have moved.
+    /// Muster reboots it, one machine at a time, once it is drained.
     InTurn,
-    /// Muster, even if pods cannot move.
+    /// Muster reboots it, even if the drain cannot finish.
     Forced,
 }
 
@@ -369,7 +369,7 @@ pub struct Settings {
     pub cluster: String,
     /// Wanted servers: at least 1, and odd where k3s's etcd keeps the cluster.
     pub servers: usize,
-    /// Votes a certificate needs.
+    /// How many votes are needed to create the cluster.
     pub founders: usize,
     /// The machines that vote, by address, where the configuration lists them; empty where every machine
     /// does.
@@ -392,7 +392,7 @@ pub struct Settings {
     pub discovery: DiscoverySettings,
     /// The cluster token, or the worker token on a worker-only machine.
     pub token: GroupToken,
-    /// The cluster token that is being replaced: its key opens datagrams and seals none.
+    /// The cluster token that is being replaced. Its key still decrypts gossip, but no longer encrypts any.
     pub previous_token: Option<Secret>,
     /// Node name, when not the host name.
     pub node_name: Option<String>,
@@ -477,9 +477,10 @@ impl Settings {
         self.listed_founders.is_empty() || self.listed_founders.contains(&address.to_canonical())
     }
 
-    /// The values that every node must share. They are compared before any vote and hashed on the
-    /// certificate. Agents of two versions can create a cluster together only if both hash the same values.
-    /// So a new parameter is included only when it differs from its default, and these defaults never change.
+    /// The values that every node must share. They are compared before any vote, and their hash is in the
+    /// cluster's founding record. Two versions of Muster can create a cluster together only if both hash the same
+    /// values. So a new parameter is included only when it differs from its default, and these defaults never
+    /// change.
     pub fn parameters(&self) -> Parameters {
         let mut map = BTreeMap::new();
         let mut put = |key: &str, value: String| {

@@ -1,4 +1,4 @@
-//! The observed state of the database.
+//! The observed state of the external database (PostgreSQL or MySQL) that k3s uses instead of etcd.
 
 /// The keys of a cluster, which k3s keeps in its database, encrypted with the token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,9 +41,9 @@ pub enum Fault {
     },
     /// The server has another database, or this database has another table, whose name differs only in case.
     Case(String),
-    /// The user lacks the right to do this.
+    /// The database user lacks the privilege for the named action.
     Rights(String),
-    /// The database does not exist, and the user lacks the right to do this to create it.
+    /// The database does not exist, and the user lacks the privilege for the named action that would create it.
     Missing(String),
 }
 
@@ -66,7 +66,7 @@ pub struct DatabaseSeen {
     pub release: String,
     /// kine's revision, kept until it has been compared with the previous one.
     pub revision: i64,
-    /// The revision that Muster last raised it to after a restore; 0 if it never did.
+    /// The value to which Muster last raised kine's revision after a restore; 0 if it never did.
     pub raised: i64,
     /// Whether the database was restored to an earlier state under this machine's k3s.
     pub restored: bool,

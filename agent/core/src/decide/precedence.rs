@@ -1,7 +1,7 @@
-//! What a machine does when its cluster meets another one of its lineage, after a restore or a recovery.
+//! Decides what a machine does when a restore or a recovery has left two clusters of the same origin (lineage).
 //!
-//! Both keep their data until a person chooses. Meanwhile the other one leaves the floating address to the one that
-//! counts, so that clients write to one of them only.
+//! Both keep their data until an operator chooses. Meanwhile one of them prevails, and the other leaves the
+//! floating address to it, so that clients write to only one. Peers are known by their claims (gossiped state).
 
 use super::observed::Observed;
 use super::plan::{FAST_TICK, Plan};
@@ -11,14 +11,14 @@ use crate::gossip::{Claim, PeerView, Role};
 use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
-/// A machine that is parked for one of these reasons still has a ledger that it may write.
+/// The reasons for being parked (doing nothing) under which a machine may still write its ledger.
 const DISPUTES: [Rule; 3] = [Rule::TwoClusters, Rule::TwoRecoveries, Rule::RecoveryAgainstQuorum];
 
 fn descent_of(claim: &Claim) -> Option<LineagePosition> {
     Some(LineagePosition::new(claim.certificate.as_ref()?, claim.annulment.as_ref(), claim.recovery.as_ref()))
 }
 
-/// Whether this machine's cluster or a peer's counts.
+/// Whether this machine's cluster or the peer's cluster prevails.
 pub(crate) fn compare(record: &Record, peer: &Claim) -> Precedence {
     match (record.descent(), descent_of(peer)) {
         (Some(own), Some(theirs)) => own.compare(&theirs),
@@ -32,7 +32,7 @@ pub(super) fn find_server<'a>(record: &Record, peers: &'a PeerView, wanted: Prec
     servers.min_by_key(|claim| &claim.name)
 }
 
-/// Whether another cluster counts instead of this machine's.
+/// Whether another cluster prevails over this machine's.
 pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
     let Some(own) = record.descent() else { return false };
     let is_remembered =
@@ -41,10 +41,10 @@ pub fn is_outranked(record: &Record, peers: &PeerView) -> bool {
     is_remembered || find_server(record, peers, Precedence::Theirs).is_some()
 }
 
-/// Keeps the cluster that counts in the ledger, so that a reboot on either side moves neither clients nor agents.
+/// Saves the prevailing cluster in the ledger, so that a reboot on either side moves neither clients nor agents.
 pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
     let is_parked = plan.phase == Phase::Parked && !plan.why.iter().any(|why| why.is_any(&DISPUTES));
-    // The other write may change the cluster, so this one waits a tick.
+    // A ledger write that is already planned may change the cluster, so this write waits a tick.
     if is_parked || plan.commit.is_some() {
         return;
     }
@@ -56,8 +56,8 @@ pub(super) fn save(seen: &Observed, settings: &Settings, plan: &mut Plan) {
     }
 }
 
-/// A cluster prevails from the moment that it meets a rival. A copy that was only tried while the original was off
-/// never does.
+/// The cluster to remember as prevailing. A cluster prevails only once it meets a rival, so a copy that was only
+/// tried while the original was off never does.
 fn find_prevailing(seen: &Observed, settings: &Settings) -> Option<LineagePosition> {
     let record = &*seen.record;
     let own = record.descent()?;
@@ -101,7 +101,8 @@ fn may_return(seen: &Observed, settings: &Settings, cluster: &LineagePosition) -
     servers.any(|server| !is_reset(server) && seen.age(seen.silent_since(server)) < grace)
 }
 
-/// The alarm of a restored cluster, and of one that waits for its rival. An original reports `annulment-refused`.
+/// Warns of two clusters, on the restored one or on one that waits for its rival. The original cluster reports
+/// `annulment-refused` instead.
 pub(super) fn warn(seen: &Observed, settings: &Settings) -> Option<Why> {
     let record = &*seen.record;
     let own = record.certificate.as_ref()?;

@@ -9,16 +9,16 @@ use super::plan::{Plan, STEADY_TICK, waits};
 use crate::config::Settings;
 use crate::types::{Instant, Limit, Phase, Rule, Why};
 
-/// The number of failed join attempts that may follow each other without a pause.
+/// The number of consecutive failed join attempts at which the backoff begins.
 const FREE_ATTEMPTS: u32 = 3;
-/// The pause after those attempts. It doubles with each further failure.
+/// The first backoff. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(15);
 const LONGEST_PAUSE: Duration = Duration::from_secs(600);
 /// Twice the time after which etcd removes a learner that is stuck, which is the slowest remedy.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
 
-/// Pauses before the next attempt to join, if the last ones all ended with the data moved aside.
+/// Backs off before the next attempt to join, if the last attempts all ended with the data moved aside.
 pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     let failed = seen.watch.failed_joins;
     let doublings = failed.checked_sub(FREE_ATTEMPTS)?;
@@ -32,8 +32,7 @@ pub(super) fn backs_off(seen: &Observed) -> Option<Plan> {
     Some(waits(Phase::Joining, Why::new(Rule::NoProgress, detail, next), STEADY_TICK))
 }
 
-/// Calls for a person when a machine does not become Ready, however often its reason changes. The plan's steps are
-/// unchanged.
+/// Escalates to the operator when a machine does not become Ready, however often its reason for waiting changes.
 pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
     let waited = seen.age(seen.watch.stalled_since);
     if waited < STALL_TIMEOUT || matches!(plan.phase, Phase::Serving | Phase::Parked) {
@@ -43,12 +42,12 @@ pub(super) fn stalled(seen: &Observed, plan: &Plan) -> Option<Why> {
     Some(call_for_person(first, waited))
 }
 
-/// When each reason that has a limit was first given, by its rule and the machine that it is about.
+/// When each wait with a time limit began, by the rule of its reason and the machine that the reason is about.
 #[derive(Debug, Default)]
 pub struct Waits(BTreeMap<(Rule, Option<Box<str>>), Instant>);
 
 impl Waits {
-    /// Remembers the reasons of a tick. Much waits for a pause, so every limit begins again after one.
+    /// Records the reasons of a tick. Much work waits while the cluster is paused, so a pause resets every timer.
     pub fn record<'a>(&mut self, seen: &Observed, reasons: impl IntoIterator<Item = &'a Why>) {
         let earlier = std::mem::take(&mut self.0);
         if seen.is_paused() {
@@ -64,7 +63,7 @@ impl Waits {
         }
     }
 
-    /// The call for a person, if one of these reasons has outlasted the limit of its rule.
+    /// The escalation to the operator, if one of these reasons has outlasted the time limit of its rule.
     pub fn find_overdue<'a>(
         &self,
         seen: &Observed,
@@ -78,14 +77,15 @@ impl Waits {
         })
     }
 
-    /// Adds that call to a plan, in any phase.
+    /// Adds the escalation of an overdue reason to the plan, unless the machine is parked or has escalated
+    /// already.
     pub fn enforce_limits(&self, seen: &Observed, settings: &Settings, plan: &mut Plan) {
         if plan.phase == Phase::Parked || plan.why.iter().any(|why| why.rule == Rule::NoProgress) {
             return;
         }
         let overdue = self.find_overdue(seen, settings, &plan.why);
 
-        // The first reason of a machine that serves says so.
+        // On a machine that serves, the first reason must remain the one that says so.
         let place = if plan.phase == Phase::Serving { plan.why.len() } else { 0 };
         plan.why.splice(place..place, overdue);
     }

@@ -30,7 +30,7 @@ use crate::types::{
 pub struct Readings {
     pub now: Instant,
     pub fresh_cluster: ClusterId,
-    /// Random bits that spread the pause after an overtaken ballot.
+    /// Random bits for the jitter of the backoff after this machine's attempt to found a cluster was overtaken.
     pub dice: u64,
     pub node: NodeFacts,
     pub record: Arc<Record>,
@@ -58,7 +58,7 @@ pub struct HealReadings {
     pub drains: Drains,
     pub mute: BTreeSet<IpAddr>,
     pub node: Known<OwnNode>,
-    /// Whether that Node has an order to become a server which the admission policy does not protect.
+    /// Whether the Node has an order to become a server, and the admission policy does not protect that order.
     pub has_unprotected_promotion: bool,
     pub wal: Known<()>,
     pub tombstone: Known<()>,
@@ -70,10 +70,10 @@ pub struct HealReadings {
     /// `None` in the simulator, which has no workloads and sets `restart.wellness` itself.
     pub trial: Option<TrialReading>,
     pub requests: Requests,
-    /// The wall clock, in seconds since 1970. It only ends a pause.
+    /// The wall clock, in seconds since 1970. It is used to end a pause of the cluster.
     pub now_unix: i64,
     pub restore: RestoreSeen,
-    /// Without `since`.
+    /// The adoption of another installer's k3s. [`Memory::observe`] fills in its `since`.
     pub adoption: AdoptionSeen,
 }
 
@@ -97,7 +97,7 @@ pub struct Drains {
     pub held: BTreeMap<String, HeldDrain>,
 }
 
-/// Muster's marks on this machine's Node.
+/// What Muster has written on this machine's Node object.
 #[derive(Debug)]
 pub struct OwnNode {
     pub identity: Option<String>,
@@ -105,7 +105,7 @@ pub struct OwnNode {
     pub order: Option<Order>,
 }
 
-/// The input of the [`Trial`] and the [`SettingsTrial`].
+/// The input of the health checks that follow a restart of k3s: the [`Trial`] and the [`SettingsTrial`].
 #[derive(Debug)]
 pub struct TrialReading {
     /// The release that this machine's Node shows.
@@ -125,6 +125,7 @@ pub struct Memory {
     departures: Departures,
     terminated: TerminatedPollers,
     store_read_since: Option<Instant>,
+    /// The current step of an adoption, and when that step began.
     adopting: (Option<AdoptionStep>, Instant),
     pause: PauseTimer,
     stalls: StallTimer,
@@ -137,7 +138,7 @@ pub struct Memory {
     pub retries: super::Retries,
     /// The verdict on k3s's settings, until it is saved.
     pub settings_verdict: Option<SettingsVerdict>,
-    /// The workloads that run, while they differ from the saved list.
+    /// The running workloads, if they differ from the saved list.
     pub unsaved_workloads: Option<BTreeSet<String>>,
 }
 
@@ -169,6 +170,7 @@ impl Memory {
         self.trial.wants_check(now)
     }
 
+    /// Lets the features take over their memory from the previous tick, and adds them to `seen`.
     fn add_features(&mut self, seen: &mut Observed, mut features: Features) {
         features.recall(&self.features, seen.view());
         self.features = Arc::new(features);
@@ -223,6 +225,7 @@ impl Memory {
         *Arc::make_mut(&mut seen.heal) = HealSeen { pause, ..heal.interpret(&seen) };
         self.add_features(&mut seen, readings.features);
 
+        // The healing facts are taken out of `seen`, so that they can be changed while the rest is borrowed.
         let mut heal = std::mem::take(Arc::make_mut(&mut seen.heal));
         heal.restart.settings.runs_failed |= seen.condition.revision.runs_failed;
         if let Some(trial) = trial {

@@ -9,7 +9,7 @@ use super::plan::{FAST_TICK, Plan, WAITING_TICK, waits};
 use crate::gossip::{Claim, Role};
 use crate::types::{Datastore, Known, Phase, ResolvedBy, Rule, Why};
 
-/// Why the host is not ready, if it is not.
+/// Why the host is not prepared for k3s yet, if it is not.
 pub(super) fn lacks_host(seen: &Observed) -> Option<Why> {
     let detail = "setting up swap, kernel modules and sysctls";
     (!seen.host.prepared).then(|| Why::new(Rule::PreparingHost, detail, "continues by itself"))
@@ -39,11 +39,11 @@ pub(super) fn waits_to_run(seen: &Observed) -> Option<Plan> {
     host.or_else(|| Some(waits(Phase::Preparing, lacks_binary(seen)?, WAITING_TICK)))
 }
 
-/// Names the one fact that k3s has not shown yet.
+/// The status of a starting k3s, with the first sign of readiness that is still missing.
 pub(super) fn starting(seen: &Observed, role: Role) -> Why {
     let k3s = &seen.k3s;
-    let blocked = k3s.faults.iter().any(|fault| fault.rule().resolved_by() == ResolvedBy::Person);
-    let next = if blocked {
+    let needs_operator = k3s.faults.iter().any(|fault| fault.rule().resolved_by() == ResolvedBy::Person);
+    let next = if needs_operator {
         "k3s tries again every few seconds"
     } else {
         "continues by itself; k3s tries again every few seconds"

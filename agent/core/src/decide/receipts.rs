@@ -1,4 +1,5 @@
-//! This machine's answers to the orders that it carries out. `order/` combines the answers of all machines.
+//! Reports how far this machine is with each order that it carries out, such as an order to leave. Such a report
+//! is a receipt. `order/` combines the receipts of all machines.
 
 use super::admission::{admit_now, hazard, leave_operation};
 use super::heal::LeaveRequest;
@@ -14,7 +15,7 @@ use crate::types::{Phase, Rule, Why};
 pub const UPGRADE_FAILURES: [Rule; 4] =
     [Rule::K3sUpgradeRefused, Rule::K3sUpgradeHalted, Rule::K3sUnavailable, Rule::K3sImagesMissing];
 
-/// The receipts of one tick. `warnings` has the problems that the edge found.
+/// The receipts of one tick. `warnings` has the problems that were found outside the pure core.
 pub fn issue_receipts(
     seen: &Observed,
     settings: &Settings,
@@ -56,7 +57,7 @@ fn leave_state(seen: &Observed, settings: &Settings, report: &Report, request: &
     State::Waiting(find_leave_blocker(seen, settings).unwrap_or_else(|| describe_other_work(plan)))
 }
 
-/// The blocker of a member that the rules for leaving keep in the cluster.
+/// What keeps this member from leaving, according to the rules in `leaves`.
 fn find_leave_blocker(seen: &Observed, settings: &Settings) -> Option<Blocker> {
     let Data::Member { role, .. } = seen.record.data else { return None };
     if seen.k3s.stopped_by_hand {
@@ -82,6 +83,7 @@ fn describe_other_work(plan: &Plan) -> Blocker {
     }
 }
 
+/// The receipt for a healing step (a remedy) that was refused in this tick.
 fn answer_remedy(report: &Report) -> Option<Receipt> {
     report.done.iter().find_map(|done| {
         let (Act::Heal { remedy, .. }, Outcome::Refused(cause)) = done else { return None };

@@ -1,4 +1,4 @@
-//! Which of the data that was moved aside may be deleted without a person.
+//! Decides which of the k3s data that Muster has moved aside may be deleted without an operator.
 //!
 //! **Only data that other servers held when it was moved, and only while the same cluster serves without a
 //! recovery in between.** Everything else may be the only copy.
@@ -8,11 +8,11 @@ use super::plan::{Act, Plan, RepairCause};
 use crate::ledger::{Branch, Data, Record, Redundant};
 use crate::types::Rule;
 
-/// These rules give data up only if the other servers keep their quorum, or if this one never served.
+/// These rules discard data only if the other servers keep their quorum, or if this server never served.
 const OTHERS_HOLD_IT: [Rule; 4] =
     [Rule::DataDamaged, Rule::ServerStartFailed, Rule::ServersFull, Rule::Leaving];
 
-/// Adds the fact to the write that gives the data up.
+/// If the plan's ledger write begins to discard data that other servers hold, marks that data as redundant.
 pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     let is_discarding = |record: &Record| matches!(record.data, Data::Discarding { .. });
     let Some(next) = plan.commit.as_mut().filter(|next| is_discarding(next)) else { return };
@@ -20,7 +20,8 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
         return;
     }
 
-    // The other side of a split does not list this server either. A tombstone comes from its own side.
+    // Being unlisted is no proof, because the other side of a split does not list this server either. etcd's
+    // tombstone is, because it comes from this server's own side.
     let was_removed = seen.has_tombstone() && plan.discarded_by == Some(Rule::Rejoining);
     let others_hold_it = was_removed || plan.discarded_by.is_some_and(|rule| OTHERS_HOLD_IT.contains(&rule));
     let is_disputed = seen.record.kept_against.is_some() || !seen.heal.since.strangers.is_empty();
@@ -32,13 +33,13 @@ pub(super) fn record_redundancy(seen: &Observed, plan: &mut Plan) {
     }
 }
 
-/// The branch that also holds what this step moves aside.
+/// The branch (a cluster between two recoveries) that also holds the data which this step moves aside.
 pub fn find_holder(act: &Act, record: &Record) -> Option<Branch> {
     match act {
         Act::Discard { number } => {
             record.redundant.as_ref().filter(|data| data.number == *number).map(|data| data.branch.clone())
         }
-        // It moves only files that can be made again.
+        // This repair moves only files that can be recreated.
         Act::Repair { cause: RepairCause::DamagedFiles, .. } => record.branch(),
         _ => None,
     }

@@ -1,8 +1,8 @@
 //! Decides which k3s release this machine should have.
 //!
 //! Servers move to the newest release that an operator names, in the configuration or with `muster upgrade
-//! k3s`. If none is named, they keep their current k3s: this program's own default is for new clusters. All
-//! other machines take the release that the servers run.
+//! k3s`. If none is named, they keep their current k3s, because Muster's default is only for new clusters. All
+//! other machines take the release that the servers report in their claims (gossiped state).
 
 use std::net::IpAddr;
 
@@ -44,7 +44,7 @@ pub struct ReleaseFacts<'a> {
     pub halted: Option<Halted<'a>>,
 }
 
-/// A release that failed its trial.
+/// A release that failed the health check after its start, which halts the upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Halted<'a> {
     /// Empty if it is not known.
@@ -61,7 +61,7 @@ pub struct Halted<'a> {
 pub enum BinaryGoal {
     /// Install this release.
     Have(String),
-    /// Stage this release until this server's turn.
+    /// Download this release, and install it only when it is this server's turn to restart.
     Prepare(String),
     /// No release is configured and no cluster exists: use any local file's release, or else this one.
     First(String),
@@ -83,7 +83,7 @@ pub struct OwnRelease<'a> {
     pub runs: Option<&'a str>,
     /// The servers that k3s on an agent knows.
     pub listed: &'a [IpAddr],
-    /// The release that the backup needs which this machine restores.
+    /// The release that a backup needs, if this machine is restoring one.
     pub of_backup: Option<&'a str>,
     /// How many servers the cluster should have.
     pub servers: usize,
@@ -95,18 +95,21 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
         return BinaryGoal::Have(release.to_owned());
     }
 
-    let cluster = record.certificate.is_some();
-    // A server that waits to join may still have its image's release. Two of them would keep each other on it.
+    let knows_cluster = record.certificate.is_some();
+    // A joining server may still have its image's release. Ignore it if an established server is live, or two
+    // joining servers would keep each other on that release.
     let is_new = |claim: &Claim| claim.phase == Phase::Joining && !claim.votes();
-    let has_better_example =
+    let ignores_new_servers =
         !record.is_member() && peers.live().any(|claim| claim.role == Role::Server && !is_new(claim));
     let servers: Vec<String> = peers
         .live()
-        .filter(|claim| cluster && claim.role == Role::Server && !(has_better_example && is_new(claim)))
+        .filter(|claim| {
+            knows_cluster && claim.role == Role::Server && !(ignores_new_servers && is_new(claim))
+        })
         .filter_map(|claim| claim.k3s_version.clone())
         .collect();
     let place = match &record.data {
-        Data::None | Data::Discarding { .. } if cluster => DataRole::Joins,
+        Data::None | Data::Discarding { .. } if knows_cluster => DataRole::Joins,
         Data::None | Data::Discarding { .. } => DataRole::New,
         Data::Joining { .. } | Data::Member { role: Role::Agent, .. } => DataRole::Follows,
         Data::Provisional { .. } | Data::Recovering { .. } | Data::Member { .. } => DataRole::Server,
@@ -157,23 +160,24 @@ pub fn choose(here: &OwnRelease<'_>, record: &Record, peers: &PeerView) -> Binar
     })
 }
 
-pub fn aim(scene: &ReleaseFacts<'_>) -> BinaryGoal {
-    match (scene.place, scene.installed) {
-        (DataRole::New, _) if scene.named => BinaryGoal::Have(scene.version.to_owned()),
-        (DataRole::New, _) => BinaryGoal::First(scene.version.to_owned()),
+/// The goal for the binary, given the collected facts.
+pub fn aim(facts: &ReleaseFacts<'_>) -> BinaryGoal {
+    match (facts.place, facts.installed) {
+        (DataRole::New, _) if facts.named => BinaryGoal::Have(facts.version.to_owned()),
+        (DataRole::New, _) => BinaryGoal::First(facts.version.to_owned()),
         // Ignore its own configuration: a newer k3s must not join older servers, and an older k3s must not
         // join newer data.
         (DataRole::Joins, _) | (_, None) => {
             let lowest =
-                scene.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
-            BinaryGoal::Have(lowest.or_else(|| newest(scene)).unwrap_or(scene.version).to_owned())
+                facts.servers.iter().map(String::as_str).min_by_key(|version| Release::parse(version));
+            BinaryGoal::Have(lowest.or_else(|| newest(facts)).unwrap_or(facts.version).to_owned())
         }
-        (DataRole::Follows, Some(kept)) => follows(scene, kept),
-        (DataRole::Server, Some(kept)) => server(scene, kept),
+        (DataRole::Follows, Some(kept)) => follows(facts, kept),
+        (DataRole::Server, Some(kept)) => server(facts, kept),
     }
 }
 
-/// The operator's latest request. Only servers keep it, so other machines take it from their claims.
+/// The operator's latest upgrade request. Only servers store it, so other machines read it from their claims.
 pub fn requested<'a>(record: &'a Record, peers: &'a PeerView) -> Option<&'a Upgrade> {
     if record.is_member_server() {
         return record.wanted();
@@ -215,36 +219,37 @@ pub fn upcoming<'a>(own: &'a ReleaseSeen, record: &'a Record, peers: &'a PeerVie
 }
 
 /// The newest release that an operator names.
-fn newest<'a>(scene: &ReleaseFacts<'a>) -> Option<&'a str> {
-    let named = scene.named.then_some(scene.version);
-    named.into_iter().chain(scene.wanted).max_by_key(|version| Release::parse(version))
+fn newest<'a>(facts: &ReleaseFacts<'a>) -> Option<&'a str> {
+    let named = facts.named.then_some(facts.version);
+    named.into_iter().chain(facts.wanted).max_by_key(|version| Release::parse(version))
 }
 
 /// An agent moves to the release that all servers run.
-fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
-    let reported = || scene.servers.iter().map(String::as_str);
+fn follows(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
+    let reported = || facts.servers.iter().map(String::as_str);
     let by_age = |version: &&str| Release::parse(version);
     let (Some(lowest), Some(highest)) = (reported().min_by_key(by_age), reported().max_by_key(by_age)) else {
         return BinaryGoal::Keep(None);
     };
-    if let Some(halted) = scene.halted.filter(|halted| halted.release == lowest) {
-        return match halted.back.filter(|back| *back != kept) {
+    if let Some(halted) = facts.halted.filter(|halted| halted.release == lowest) {
+        return match halted.back.filter(|back| *back != installed) {
             Some(back) => BinaryGoal::Have(back.to_owned()),
             None => BinaryGoal::Keep(Some(halted_on_agent(halted.on, lowest, halted.cause))),
         };
     }
-    let own = Release::parse(kept);
-    let all = Release::parse(lowest) == Release::parse(highest);
-    let taken_back = || all && Release::parse(lowest) < own && step(kept, lowest).is_ok();
-    if scene.unreported.is_none() && (Release::parse(lowest) > own || taken_back()) {
+    let own = Release::parse(installed);
+    let servers_agree = Release::parse(lowest) == Release::parse(highest);
+    let servers_rolled_back =
+        || servers_agree && Release::parse(lowest) < own && step(installed, lowest).is_ok();
+    if facts.unreported.is_none() && (Release::parse(lowest) > own || servers_rolled_back()) {
         return BinaryGoal::Have(lowest.to_owned());
     }
-    let named = scene.named.then_some(scene.version);
+    let named = facts.named.then_some(facts.version);
     let newest = named.into_iter().chain([highest]).max_by_key(by_age).unwrap_or(highest);
     if Release::parse(newest) <= own {
         return BinaryGoal::Keep(None);
     }
-    let unreported = scene
+    let unreported = facts
         .unreported
         .as_ref()
         .map(|server| format!("{server} has not reported which k3s it runs, or is unhealthy with it"));
@@ -254,10 +259,10 @@ fn follows(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
 }
 
 /// A server takes the newest release that is configured or requested, so an old file causes no downgrade.
-fn server(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
-    let Some(wanted) = newest(scene) else { return BinaryGoal::Keep(None) };
-    if let Some(halted) = scene.halted.filter(|halted| halted.release == wanted) {
-        if let Some(back) = halted.back.filter(|back| *back != kept) {
+fn server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
+    let Some(wanted) = newest(facts) else { return BinaryGoal::Keep(None) };
+    if let Some(halted) = facts.halted.filter(|halted| halted.release == wanted) {
+        if let Some(back) = halted.back.filter(|back| *back != installed) {
             return BinaryGoal::Have(back.to_owned());
         }
         let detail = did_not_work(halted.on, wanted, halted.cause);
@@ -269,25 +274,25 @@ fn server(scene: &ReleaseFacts<'_>, kept: &str) -> BinaryGoal {
         };
         return BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeHalted, detail, next)));
     }
-    if kept == wanted {
+    if installed == wanted {
         return BinaryGoal::Have(wanted.to_owned());
     }
-    let servers = scene.servers.iter().map(String::as_str);
-    match std::iter::once(kept).chain(servers).find_map(|from| upgrades(from, wanted).err()) {
+    let servers = facts.servers.iter().map(String::as_str);
+    match std::iter::once(installed).chain(servers).find_map(|from| upgrades(from, wanted).err()) {
         Some(reason) => {
             let next =
                 "k3s stays as it is; name that release in k3s.version, or run muster upgrade k3s with it";
             BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
-        None if scene.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
+        None if facts.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.
         None => BinaryGoal::Have(wanted.to_owned()),
     }
 }
 
-/// A server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
-/// binary on disk, which may be newer. `listed` are the servers that the local k3s balancer knows; without
-/// them, gossip counts.
+/// Names a server that has not reported which k3s it *runs*. Until it has read its Node, a server reports the
+/// binary on disk, which may be newer. `listed` are the servers that the local k3s load balancer knows; if it is
+/// empty, only the servers in gossip are checked.
 pub fn unreported(listed: &[IpAddr], peers: &PeerView) -> Option<String> {
     let servers = || peers.live().filter(|claim| claim.role == Role::Server);
     if let Some(address) = listed.iter().find(|address| servers().all(|claim| claim.address != **address)) {
@@ -311,7 +316,7 @@ fn find_older_release<'a>(here: &OwnRelease<'_>, live: &'a [String], peers: &'a 
     silent.or(is_ahead.then_some(lowest))
 }
 
-/// The release of a silent server, if it is one step behind the `lowest` live one. Its API may still serve.
+/// The release of an unreachable server, if it is one upgrade behind `lowest`. That server's API may still serve.
 fn of_a_silent_server<'a>(lowest: &str, peers: &'a PeerView) -> Option<&'a str> {
     let silent = peers.peers.values().filter(|peer| !peer.live && peer.claim.role == Role::Server);
     let is_behind =

@@ -22,13 +22,15 @@ pub struct ReadAt {
 }
 
 impl ReadAt {
-    /// A clock that was set back does not make a request last longer.
+    /// Whether `unix` is within the lifetime in either direction, so that a clock set back extends no request
+    /// much.
     fn is_recent(&self, unix: i64) -> bool {
         self.unix.abs_diff(unix) <= REQUEST_LIFETIME
     }
 }
 
 pub trait Expires {
+    /// Whether the request is still valid, given this machine's ledger (`record`).
     fn counts(&self, record: &Record, at: ReadAt) -> bool;
 }
 
@@ -52,7 +54,7 @@ impl Expires for RecoverRequest {
 }
 
 impl Expires for FoldRequest {
-    /// Another server may be named while the first one does not serve.
+    /// Valid until the ledger names the same server, so the operator may name another if the first does not serve.
     fn counts(&self, record: &Record, at: ReadAt) -> bool {
         record.fold.as_ref().is_none_or(|fold| !fold.is(&self.into)) && at.is_recent(self.asked_unix)
     }

@@ -1,5 +1,5 @@
-//! Handles a machine whose token its cluster no longer uses. It comes from an old image, or was off while the
-//! token was changed.
+//! Handles a machine whose cluster token is retired, which means replaced by a rotation. Such a machine comes from
+//! an old image, or was off during the rotation.
 
 use std::collections::BTreeSet;
 
@@ -15,24 +15,25 @@ const NEXT: &str = "write the new token into this machine's token file, then: sy
                     On a server of the cluster, muster token show prints it, or muster token worker for a \
                     worker. Change the image or template that this machine comes from, too";
 
-/// Parks this machine if it must not create a cluster. That is saved first, because the cluster may be
-/// unreachable after the next boot.
+/// Parks (idles) a machine that has a retired token and knows no cluster, so that it creates no second one. The
+/// finding is saved in the ledger first, because the cluster may be unreachable after the next boot.
 pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
     if record.certificate.is_some() {
         return None;
     }
-    // Servers pass on the claims of machines that have another token than this one.
+    // Servers also relay the claims (gossiped state) of machines with other tokens, so compare the token's ID.
     let shares_token = |claim: &Claim| claim.token.uses.as_ref().is_none_or(|id| *id == settings.token_id());
-    let heard = seen.peers.retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
-    if !heard && record.retired_token.is_none() {
+    let is_reported =
+        seen.peers.retired || seen.live().any(|claim| claim.token.retired && shares_token(claim));
+    if !is_reported && record.retired_token.is_none() {
         return None;
     }
     let own = settings.token_id();
-    let noted = record.retired_token.as_ref() == Some(&own);
+    let is_saved = record.retired_token.as_ref() == Some(&own);
     let detail = "the cluster's token was changed, and this machine has the old one. It creates no cluster";
     let why = Why::new(Rule::TokenRetired, detail, NEXT);
-    match (noted, heard) {
+    match (is_saved, is_reported) {
         (true, _) => Some(waits(Phase::Parked, why, STEADY_TICK)),
         (false, true) => {
             let next = Record { retired_token: Some(own), ..Record::clone(record) };
@@ -47,15 +48,15 @@ pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
     parks(seen, settings).is_some()
 }
 
-/// The same reason on a machine that knows its cluster, where it blocks nothing.
+/// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn named(seen: &Observed) -> Option<Why> {
     let detail = "the cluster's token was changed, and this machine has the old one. The others ignore its messages; k3s keeps running";
     let knows = seen.peers.retired && seen.record.certificate.is_some();
     knows.then(|| Why::new(Rule::TokenRetired, detail, NEXT))
 }
 
-/// Whether most servers use this server's token. A single machine that got another token by mistake retires
-/// nothing.
+/// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
+/// got another token by mistake from retiring the right one.
 pub fn is_used_by_most(seen: View<'_>, settings: &Settings) -> bool {
     let live =
         seen.peers.peers.values().filter(|peer| peer.live && !peer.quiet && peer.claim.role == Role::Server);

@@ -1,4 +1,4 @@
-//! The runner's memory of the features' steps: whose job runs, what has failed, and when it may be tried again.
+//! Tracks the steps that features take: which run as background jobs, which have failed, and their backoff.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::types::Instant;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// A step that is not tried for this long after its pause is no longer needed.
+/// A step that is not retried for this long after its backoff is no longer needed.
 const FORGET_AFTER: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,9 +21,10 @@ enum State {
 #[derive(Debug)]
 pub struct Attempt {
     pub step: FeatureStep,
-    /// It stays during the next attempt, until one succeeds.
+    /// The cause of the last failure. It stays during later attempts, until one succeeds.
     pub failure: Option<String>,
     state: State,
+    /// The backoff after this attempt.
     pause: Duration,
 }
 
@@ -66,6 +67,7 @@ impl Retries {
         self.attempts.retain(|attempt| !attempt.is_over(now - FORGET_AFTER));
     }
 
+    /// Records that the step has begun as a background job.
     pub fn record_job(&mut self, step: FeatureStep) {
         let attempt = match self.forget(&step) {
             Some(earlier) => Attempt { step, state: State::Running, ..earlier },
@@ -83,6 +85,7 @@ impl Retries {
         std::mem::take(&mut self.ended_jobs)
     }
 
+    /// Records how a step ended, and sets the backoff that its `Retry` declares.
     pub(crate) fn record_outcome(&mut self, step: &FeatureStep, outcome: &Outcome, now: Instant) {
         let failure = match outcome {
             Outcome::Begun | Outcome::Refused(_) => return,

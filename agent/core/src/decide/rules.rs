@@ -1,4 +1,4 @@
-//! How rules are run: each is a short named function, and a list gives their order.
+//! How the rules that decide a tick's plan are run: each is a short named function, and a list gives their order.
 
 use super::observed::Observed;
 use super::plan::Plan;
@@ -32,7 +32,7 @@ impl RuleResult {
 /// A rule for any machine.
 pub(super) type Check = fn(&Observed, &Settings) -> Option<RuleResult>;
 
-/// A machine that has a role in a cluster, or is joining one.
+/// The input of a rule on a machine that has a role in a cluster, or is joining one.
 pub(super) struct Case<'a> {
     pub(super) seen: &'a Observed,
     pub(super) settings: &'a Settings,

@@ -1,8 +1,9 @@
-//! The number of servers that the cluster should have while a refresh changes `servers`.
+//! The number of servers that the cluster should have while an instance refresh changes the setting `servers`.
 //!
-//! All machines take the highest number of those that stay and may be servers. So it rises with the first new
-//! machine and falls with the last old one, whichever server does the healing. A spare that has failed as a server
-//! does not count: each of its tries would otherwise promote another spare, and demote it again.
+//! All machines use the highest setting among the machines that stay and may be servers. So the number rises with
+//! the first new machine and falls with the last old one, whichever server does the healing. A spare (an agent
+//! that can be promoted) is ignored once it has failed as a server, because each of its attempts would otherwise
+//! promote another spare, and demote it again.
 
 use super::join::give_up;
 use super::new_settings::{Verdict, judge};
@@ -27,6 +28,7 @@ fn read_number(seen: &Observed, claim: &Claim) -> Option<usize> {
     seen.peers.peers.get(&claim.owner)?.parameters.as_ref()?.0.get("servers")?.parse().ok()
 }
 
+/// Whether this peer's `servers` setting counts, judged by its claim (the state that it gossips).
 fn counts(claim: &Claim) -> bool {
     if claim.role == Role::Server {
         return !claim.is_departing();
@@ -34,7 +36,7 @@ fn counts(claim: &Claim) -> bool {
     claim.may_become_server() && !claim.has_given_up && !claim.checks_settings && claim.unusable.is_none()
 }
 
-/// Whether the servers count this machine. They do not get the parameters of a machine that polls.
+/// Whether the servers count this machine's setting. They lack it if it polls them (`asks`) instead of gossiping.
 fn counts_itself(seen: &Observed, settings: &Settings) -> bool {
     let requests = &seen.heal.requests;
     if requests.leave.is_some() || requests.notice.is_some() {

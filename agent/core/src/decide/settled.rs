@@ -1,4 +1,4 @@
-//! Rules for settled facts: data that must be moved aside, and a second certificate.
+//! Rules that act on what is already settled: data that the ledger says to move aside, and a second cluster.
 
 use super::database;
 use super::observed::Observed;
@@ -10,10 +10,11 @@ use crate::gossip::Ask;
 use crate::ledger::Data;
 use crate::types::{Phase, Rule, Why};
 
-/// An era has one certificate, so two of them need an operator.
+/// Parks this machine if peers know another certificate (founding record) of the same era. An era (one generation
+/// of the cluster) has only one, so an operator must choose.
 pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let (record, known) = (&seen.record, seen.record.certificate.as_ref()?);
-    // A second restore that was switched off has left nothing to decide.
+    // Ignore a rival restore whose machines are switched off, because it leaves nothing to decide.
     let claims = seen.claims().filter(|(claim, live)| *live || !compare(record, claim).is_rival());
     let heard = claims.filter_map(|(claim, _)| claim.certificate.as_ref());
     let mut certificates = heard.filter(|c| c.era == record.era);
@@ -32,11 +33,11 @@ pub(super) fn two_clusters(seen: &Observed, settings: &Settings) -> Option<RuleR
 
 pub(super) fn moves_data_aside(seen: &Observed) -> Option<RuleResult> {
     let Data::Discarding { reason } = &seen.record.data else { return None };
-    // The configuration must be gone, too: a nominee may have died after it wrote that and before k3s wrote
-    // any data.
+    // The configuration must be gone, too, because a founder may have died after it wrote the configuration and
+    // before k3s wrote any data.
     let gone = seen.k3s.has_no_data() && seen.k3s.configuration.is_absent();
     let why = |rule: Rule| Why::new(rule, reason.to_owned(), MOVED_ASIDE);
-    // A server that has left has no role meanwhile, and must not look like one that joins.
+    // A server that has left has no role meanwhile, so it announces that it leaves, and is not taken for a joiner.
     let asks = seen.heal.requests.leave.as_ref().map(|_| Ask::Leaving);
     if gone {
         let mut next = seen.record.with_data(Data::None);

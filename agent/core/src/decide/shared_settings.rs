@@ -1,5 +1,5 @@
-//! Compares the revisions of the cluster's settings that machines have. One that is behind neither joins nor is
-//! promoted.
+//! Compares the revisions (numbered versions) of the cluster's settings that machines report in their claims
+//! (gossiped state). A machine that is behind neither joins nor is promoted to server.
 
 use std::borrow::Cow;
 
@@ -8,10 +8,12 @@ use crate::feature::View;
 use crate::gossip::{Claim, Role};
 use crate::types::{Rule, Why};
 
+/// What this machine reports about its revision.
 pub fn own(seen: View<'_>) -> Option<&RevisionClaim> {
     seen.condition.revision.claim.as_ref()
 }
 
+/// What a peer reports about its revision.
 pub fn of(claim: &Claim) -> Option<&RevisionClaim> {
     claim.restart.revision.as_deref()
 }
@@ -46,8 +48,9 @@ pub fn lacks(seen: View<'_>) -> Option<Why> {
     Some(Why::new(Rule::SettingsChanging, detail, next))
 }
 
-/// Whether a spare has the settings that it needs as a server.
+/// Whether a spare (an agent that can be promoted) has the settings that it needs as a server.
 pub fn is_current(seen: View<'_>, spare: &Claim) -> bool {
+    // The last revision whose rollout has begun. A revision that is only proposed does not count.
     let begun = |stamp: Option<&Stamp>| {
         stamp.map_or(0, |stamp| stamp.number.saturating_sub((stamp.stage == Stage::Proposed).into()))
     };
@@ -65,8 +68,8 @@ pub(super) fn is_shared_with(seen: View<'_>, other: &Claim) -> bool {
         && runs_with_it(of(other))
 }
 
-/// A server restarts after the one before it has passed its trial: k3s is ready for a moment before its kubelet
-/// refuses an argument. Agents restart after all servers.
+/// Names the server that this machine's restart waits for. A server waits until the previous one has passed its
+/// health check, because k3s is briefly ready even if its kubelet then rejects an argument. Agents go last.
 pub fn waits_for_servers(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let rolling = own(seen)?.stamp.as_ref().filter(|stamp| stamp.stage == Stage::Rolling)?;
     let is_behind = |its: &RevisionClaim| match its.progress {

@@ -1,4 +1,4 @@
-//! Compares a machine's measurements with their limits.
+//! Checks a machine's disk, clock and network measurements against their limits.
 
 use crate::config::Limits;
 use crate::types::Why;

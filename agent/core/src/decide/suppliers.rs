@@ -1,4 +1,5 @@
-//! Decides whether a machine takes a file of k3s from the servers, waits for them, or uses its own sources.
+//! Decides whether a machine fetches a k3s binary or image file from the servers (its suppliers), waits until a
+//! server has the file, or downloads it from its own configured sources.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,7 +10,7 @@ use crate::types::{NodeId, Sha256};
 
 /// How long a new machine looks for a cluster before it downloads.
 const DISCOVERY_TIME: Duration = Duration::from_secs(5);
-/// The same, once a peer has reported a cluster.
+/// How long it looks once a peer has reported a cluster.
 const CONFIRMATION_TIME: Duration = Duration::from_secs(20);
 /// In this time all servers hear of an upgrade, and one that has the files on its disk offers them.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(10);
@@ -21,7 +22,7 @@ pub struct Supplier {
     pub name: String,
     pub address: SocketAddr,
     pub shares: SharedFiles,
-    /// Whether this machine leaves a download to that server. No two servers wait for each other.
+    /// Whether this machine waits for that server's download. No two servers wait for each other.
     pub goes_first: bool,
 }
 
@@ -29,7 +30,7 @@ pub struct Supplier {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Suppliers {
     pub servers: Vec<Supplier>,
-    /// How long more offers are expected, from the start of an attempt.
+    /// How long to wait for offers, from the start of an attempt.
     pub listening_time: Duration,
 }
 
@@ -37,7 +38,7 @@ pub struct Suppliers {
 #[derive(Debug, Clone, Copy)]
 pub struct Need<'a> {
     pub release: &'a str,
-    /// The names of the file's forms, the best first.
+    /// The file names of the acceptable formats, the best first.
     pub names: &'a [String],
     /// The name of the release's binary.
     pub binary: &'a str,
@@ -61,10 +62,11 @@ pub enum Supply {
 }
 
 impl Suppliers {
-    /// `has_discovery` says whether this machine has any way to find a cluster.
+    /// Lists the servers that may supply files. `has_discovery` says whether this machine can find a cluster at
+    /// all.
     pub fn find(own: &NodeId, record: &Record, peers: &PeerView, has_discovery: bool) -> Self {
         let is_server = record.is_member_server();
-        // A machine that polls may have only a worker token.
+        // Exclude `quiet` peers, which poll instead of gossiping, because they may have only a worker token.
         let is_our_server = |peer: &&Peer| {
             let is_ours = record.certificate.as_ref().is_some_and(|ours| peer.claim.is_of(&ours.cluster_id));
             peer.live && !peer.quiet && peer.claim.role == Role::Server && is_ours
@@ -117,7 +119,7 @@ impl Suppliers {
         }
     }
 
-    /// There is none if the servers name different checksums.
+    /// The servers that offer this file, with its checksum. `None` if they report different checksums.
     fn find_offer(&self, need: &Need<'_>, name: &str) -> Option<Offer> {
         let mut agreed = None;
         let mut from = Vec::new();

@@ -1,4 +1,5 @@
-//! What the take-over of another tool's k3s waits for, and what waits for it.
+//! Decides when Muster takes over a k3s that another tool installed. Muster first only watches it. On an
+//! operator's order, the machines then switch to Muster's service one at a time, servers first.
 
 use std::borrow::Cow;
 
@@ -8,15 +9,15 @@ use crate::gossip::Role;
 use crate::types::AdoptionStep::{Switching, Watching};
 use crate::types::{Known, Rule, Switch, Why};
 
-/// Whether this machine asks for its turn to restart, or is using it.
+/// Whether this machine asks for its turn to restart k3s under Muster, or is using that turn.
 pub(in crate::decide) fn is_due(seen: &Observed) -> bool {
     let Some((adoption, role)) = seen.record.adoption.as_ref().zip(seen.record.role()) else { return false };
     let is_ordered = adoption.step == Watching && adoption.order > 0 && adoption.failed.is_none();
-    let is_proved = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
-    adoption.step == Switching(Switch::Service) || is_ordered && is_proved()
+    let is_unblocked = || seen.heal.adoption.obstacle.is_absent() && held(seen, role).is_none();
+    adoption.step == Switching(Switch::Service) || is_ordered && is_unblocked()
 }
 
-/// Why an ordered machine does not ask for its turn yet. The first failure stops everybody.
+/// Why a machine that has the order does not ask for its turn yet. A failure on one server stops all machines.
 pub(in crate::decide) fn held(seen: &Observed, role: Role) -> Option<Cow<'static, str>> {
     if let Some(next) = admission::waits_to_ask(seen, Operation::TakeOver) {
         return Some(next);

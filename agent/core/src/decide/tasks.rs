@@ -5,7 +5,7 @@ use crate::config::Settings;
 use crate::gossip::{PeerView, Role, WantedRole};
 use crate::ledger::Record;
 
-/// Whether this machine surveys the cluster, competes for the healer's Lease and answers balancers.
+/// Whether this machine surveys the cluster, competes for the Lease to heal it, and answers load balancers.
 pub fn surveys(seen: &Observed) -> bool {
     seen.serves()
 }
@@ -15,7 +15,8 @@ pub fn reads_vitals(seen: &Observed) -> bool {
     seen.record.is_member_server() && seen.k3s.voter.yes().is_some()
 }
 
-/// Whether it reads the newest backup and the heartbeat from the store: it knows no cluster, or may have lost it.
+/// Whether this machine reads the newest backup and the heartbeat from the bucket. It does if it knows no cluster,
+/// or if the cluster may be lost and this machine is a candidate to restore it.
 pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
     if seen.record.certificate.is_none() {
         return true;
@@ -30,7 +31,7 @@ pub fn searches_store(seen: &Observed, settings: &Settings) -> bool {
     !is_agent || super::loss::count_candidates_ahead(seen, settings) < settings.founders
 }
 
-/// Whether it asks the machines that its cloud lists for a cluster. One that is about to join does not.
+/// Whether this machine asks the machines that its cloud lists if they run a cluster. One about to join does not.
 pub fn asks_neighbours(seen: &Observed, settings: &Settings) -> bool {
     const LISTEN_PERIOD: std::time::Duration = std::time::Duration::from_secs(5);
 
@@ -40,12 +41,12 @@ pub fn asks_neighbours(seen: &Observed, settings: &Settings) -> bool {
     !knows_cluster && (could_vote || seen.age(seen.watch.started) >= LISTEN_PERIOD)
 }
 
-/// Whether it inspects the external database: it is a server, or may become one.
+/// Whether this machine inspects the external database: it is a server, or may become one.
 pub fn inspects_database(record: &Record, settings: &Settings) -> bool {
     record.role() != Some(Role::Agent) && settings.role != WantedRole::Agent
 }
 
-/// Whether it reads etcd's log: its member does not vote, and it has joined or has no server left to join.
+/// Whether this machine reads etcd's log: its member does not vote, and it has joined or has no server to join.
 pub fn reads_etcd_log(record: &Record, k3s: &K3sSeen, peers: &PeerView) -> bool {
     let is_stranded = || record.is_joining_server() && !peers.live().any(|claim| claim.serves());
     !k3s.votes() && k3s.server_data.yes().is_some() && (record.is_member_server() || is_stranded())

@@ -1,4 +1,7 @@
-//! Queries on the observation, each implemented in one place. Rules call them; they never call a rule.
+//! Queries on what a tick has observed, each implemented in one place. Rules call them; they never call a rule.
+//!
+//! A claim is the state that a peer gossips. A `Certificate` is a cluster's founding record, and identifies the
+//! cluster. A `Record` is the content of this machine's ledger (its state file). To vote is to vote in etcd.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -81,12 +84,13 @@ impl Observed {
         number(theirs) > number(own) && !self.holds_data()
     }
 
-    /// A machine that was ordered to fold into a server joins only through that server, unless that server is
-    /// itself joining.
+    /// Whether this machine may join through this peer. After `muster fold --into SERVER` it joins only through
+    /// that server, unless that server has become an agent or is itself joining.
     pub(super) fn may_join_through(&self, claim: &Claim) -> bool {
         let Some(fold) = &self.record.fold else { return true };
-        let left = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
-        fold.address == claim.address || self.live().any(|one| one.address == fold.address && left(one))
+        let no_longer_serves = |one: &Claim| one.role == Role::Agent || one.phase == Phase::Joining;
+        fold.address == claim.address
+            || self.live().any(|one| one.address == fold.address && no_longer_serves(one))
     }
 
     /// A server of the cluster that can admit a newcomer, preferably the founder. While k3s's passwords
@@ -184,7 +188,7 @@ impl Observed {
         Some(nodes.iter().any(|node| node.identity.as_deref() == Some(id.as_str()) && votes(&node.name)))
     }
 
-    /// The request with which an operator allowed this era's founding on this machine.
+    /// The request with which an operator allowed this machine to found a cluster in the current era (generation).
     pub(super) fn open_request(&self) -> Option<&OpenRequest> {
         let request = self.permission.opened.as_ref().filter(|request| request.era == self.record.era);
         self.record.pending_lone_restore().or(request)
@@ -284,8 +288,9 @@ impl Observed {
         member.node == self.node.name || (member.node.is_empty() && member.address == Some(self.node.address))
     }
 
-    /// Whether it has run as a member without a vote for a long time. k3s does not always log a removal: an
-    /// etcd that learns of it during its start may exit silently, and k3s then waits forever.
+    /// Whether this server has run without a vote for a long time, which may mean that it was removed. k3s does
+    /// not always log a removal: an etcd that learns of it during its start may exit silently, and k3s then waits
+    /// forever.
     pub(super) fn is_voteless(&self) -> bool {
         // This applies while joining, too: its etcd has run, so it was added and may have been removed since.
         self.record.role() == Some(Role::Server) && self.age(self.watch.voteless_since) >= VOTELESS_TIMEOUT
@@ -321,12 +326,12 @@ impl K3sSeen {
         self.faults.iter().any(|fault| fault.rule() == rule)
     }
 
-    /// Its faults, as reasons for a plan.
+    /// k3s's faults, as reasons for a plan.
     pub(super) fn reasons(&self) -> impl Iterator<Item = Why> {
         self.faults.iter().map(K3sFault::why)
     }
 
-    /// Whether it votes, and the API is ready.
+    /// Whether the local etcd member votes, and the API is ready.
     pub fn serves(&self) -> bool {
         self.service(Role::Server).serves()
     }
@@ -340,7 +345,7 @@ impl K3sSeen {
         }
     }
 
-    /// The request that follows from k3s's refusal of this machine's name.
+    /// The request to free this machine's node name, if k3s was refused because the name is taken.
     pub(super) fn ask_for_name(&self) -> Option<Ask> {
         self.has_fault(Rule::NameHeld).then_some(Ask::Name)
     }

@@ -1,4 +1,5 @@
-//! The voters of a server's etcd. Without a quorum, etcd cannot list them.
+//! The voting members of this server's etcd. Without a quorum etcd cannot list them, so they come from the list in
+//! the ledger, completed from the peers' claims (gossiped state).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use crate::gossip::{Claim, Role};
 use crate::types::recovery::number;
 use crate::types::{Datastore, Known};
 
-/// How long a server may be without its vote before an unlisted server is taken for the cause.
+/// How long this server must lack its vote before a voter that the ledger lacks is assumed to be the cause.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Observed {
@@ -28,8 +29,8 @@ impl Observed {
     }
 }
 
-/// A server may get its vote and fail before this one has saved the new list. That is assumed of those that fell
-/// silent when this server lost its vote, and of one that has stopped its etcd for a recovery.
+/// The voters that the ledger may lack, because a server can get its vote and fail before this one saves the list:
+/// servers that became unreachable when this one lost its vote, and one that has stopped its etcd for a recovery.
 fn list_late_voters(seen: &Observed) -> impl Iterator<Item = &Claim> {
     let lost_at = seen.watch.stalled_since.filter(|at| {
         seen.k3s.voter == Known::Yes(false)

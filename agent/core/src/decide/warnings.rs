@@ -1,4 +1,4 @@
-//! Derives the warnings from the readings of one tick, so that none lasts longer than its reading.
+//! Derives the warnings in the status from what one tick has observed, so that each disappears with its cause.
 
 use super::{ClosedPort, Observed};
 use crate::k3s::StartHazard;

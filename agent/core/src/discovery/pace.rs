@@ -1,4 +1,5 @@
-//! Decides when to query a source, when to greet, and when to stop. Time and randomness are arguments.
+//! The backoff of peer discovery: when to query a source of addresses, when to greet (send a first datagram to)
+//! those addresses, and when to stop. Time and randomness are arguments.
 
 use std::time::Duration;
 
@@ -31,9 +32,9 @@ impl Pace {
 /// Longest pause that a source can ask for.
 const MAX_PAUSE: Duration = Duration::from_secs(600);
 
-/// The pause after a request. It doubles each time since the group was last complete; in a complete group it
-/// is `settled`. It varies by a fifth at random, so that machines that start together do not ask together. It
-/// is never shorter than the source asked for, up to ten minutes.
+/// The pause after a request. It doubles with each of the `times` requests since enough peers were last live, and
+/// is `pace.settled` while they are. `dice` adds 20% of jitter, so that machines that start together do not ask
+/// together. It is never shorter than the source's `retry_after`, up to ten minutes.
 pub fn pause(pace: &Pace, times: u32, settled: bool, retry_after: Option<Duration>, dice: u64) -> Duration {
     let doubled = pace.first.saturating_mul(1 << times.min(16)).min(pace.longest);
     let base = if settled { pace.settled } else { doubled };

@@ -1,4 +1,4 @@
-//! Builds this node's claim from the record on disk and the current plan.
+//! Builds this node's claim (the signed state that it gossips) from its ledger on disk and the current plan.
 
 use std::borrow::Cow;
 
@@ -23,11 +23,11 @@ pub struct OwnFacts {
     pub receipts: Vec<Receipt>,
     pub pods_by_route: bool,
     pub reserves_memory: bool,
-    /// The keys of retired tokens, sealed with the present one.
+    /// The keys of retired tokens, encrypted with the current token.
     pub past_tokens: Vec<String>,
 }
 
-/// Builds the whole claim; its publisher only numbers it. `record` must be the one on disk.
+/// Builds the whole claim; its publisher only numbers it. `record` must be the ledger as it is on disk.
 pub fn build_claim(
     seen: &Observed,
     settings: &Settings,
@@ -39,8 +39,8 @@ pub fn build_claim(
     let role = claimed_role(record);
     let in_cluster = record.role().is_some();
     let server = in_cluster && role == Role::Server;
-    // A machine that was configured to join counts as having begun, whatever is on its disk: the
-    // founder's member list may show it.
+    // A machine that was configured to join counts as having begun, whatever is on its disk, because the founder's
+    // member list may already show it.
     let begun = matches!(record.data, Data::Joining { .. }) && seen.k3s.configured_server.yes().is_some();
     let certified = record.certificate.is_some();
     let asks = plan.asks;
@@ -70,8 +70,8 @@ pub fn build_claim(
         is_excused: (server && !seen.k3s.serves()).then(|| crate::decide::damage::is_excused(seen)),
         annulment: record.annulment.clone(),
         recovery: record.recovery.clone(),
-        // k3s may still serve data that is being moved aside. The node is fenced only once the move is
-        // complete.
+        // Fenced means that no server from before the recovery can run here. k3s may still serve data that is
+        // being moved aside, so that holds only once the move is complete.
         fenced: record.recovery.is_some()
             && !matches!(record.data, Data::Discarding { .. } | Data::Recovering { .. }),
         permission: permission_claim(seen, settings, record),

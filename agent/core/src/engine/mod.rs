@@ -1,8 +1,8 @@
-//! The only loop: observe, decide, write the ledger, publish, act, report. It wakes on a change or at the
-//! plan's deadline.
+//! Muster's control loop: observe, decide, write the ledger (its state file), publish its claim (the state that it
+//! gossips), act, report. It wakes on a change or at the plan's deadline.
 //!
-//! Safety depends on writing before publishing: a claim is built from the record that [`World::commit`]
-//! returned, never from the one that was planned.
+//! Safety depends on writing before publishing: a claim is built from the record that [`World::commit`] returned,
+//! never from the one that was planned.
 
 mod claim;
 mod remedy;
@@ -28,6 +28,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
     let mut plan = decide(&seen, settings);
     world.waits().enforce_limits(&seen, settings, &mut plan);
     world.keep_up(&seen);
+    // A failed write may still have reached the disk, so rewrite the known record.
     if plan.commit.is_none() && world.is_ledger_in_doubt() {
         plan.commit = Some(Box::new(Record::clone(&seen.record)));
     }
@@ -40,6 +41,7 @@ pub async fn tick<W: World>(world: &mut W, settings: &Settings) -> Report {
             Ok(written) => plan.commit = Some(Box::new(written)),
             Err(why) => {
                 plan.why.insert(0, why);
+                // Without the write, only steps that have no precondition may run.
                 plan.acts
                     .retain(|act| matches!(act, Act::Feature(step) if step.declare().guard == Guard::None));
                 plan.wake = Duration::from_secs(1);

@@ -1,7 +1,8 @@
-//! Carries out a remedy through a small trait, so that the real and the simulated cluster get the same steps.
+//! Carries out a remedy: one healing action, such as removing a dead member or promoting an agent. It goes through
+//! a small trait, so that the real and the simulated cluster get the same steps.
 //!
-//! The guard of [`crate::decide::Act::Heal`] has just allowed the remedy. The Node and the members are read
-//! once more here, so that it cannot affect another one of the same name.
+//! The preconditions of [`crate::decide::Act::Heal`] have just been checked. The Node and the etcd members are
+//! read once more here, so that the remedy cannot hit a replacement of the same name.
 
 use std::net::IpAddr;
 
@@ -51,9 +52,9 @@ pub trait ClusterOps {
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome;
     /// Changes a Node, unless it has been replaced.
     async fn change_node(&mut self, node: &NodeSeen, change: NodeChange<'_>) -> Outcome;
-    /// Begins to move a machine's pods away, in the background.
+    /// Begins to drain a Node, in the background.
     async fn drain(&mut self, node: &NodeSeen, purpose: DrainFor) -> Outcome;
-    /// Whether this agent has moved a machine's pods away.
+    /// Whether this agent has finished draining the Node.
     fn is_drained(&self, name: &str) -> bool;
 }
 

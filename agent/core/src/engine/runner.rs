@@ -1,4 +1,5 @@
-//! Guards, admits, performs and retries every step, the core's and the features'.
+//! Runs the steps (`Act`) of a plan, both the core's and the features'. Before each step, its guard checks the
+//! preconditions on fresh facts, and admission checks that no other operation or hazard forbids it.
 
 use super::world::World;
 use crate::decide::admission::admit_act;
@@ -7,8 +8,9 @@ use crate::decide::{Act, Attempt, Observed, Outcome, Plan};
 use crate::ledger::Record;
 use crate::types::{Rule, Why};
 
-/// Takes the steps of a plan in their order. A failure is added to its reasons, and stops the later steps of the same
-/// owner: k3s must not start without its configuration.
+/// Takes the steps of a plan in order. A failure is added to the plan's reasons, and skips the steps that depend
+/// on it: k3s must not start without its configuration. Returns the outcomes of finished background jobs, then
+/// those of this tick's steps.
 pub(super) async fn run_steps<W: World>(
     world: &mut W,
     seen: &Observed,
@@ -22,7 +24,7 @@ pub(super) async fn run_steps<W: World>(
             continue;
         }
 
-        // A step that waits for its job or its pause holds nothing up.
+        // Skip a step whose job still runs or that is in backoff. It does not block later steps.
         if let Some(attempt) = find_attempt(world, &act)
             && !attempt.is_over(seen.now)
         {
@@ -40,7 +42,7 @@ pub(super) async fn run_steps<W: World>(
             report_failure(plan, &act, cause);
             failed.push(act.clone());
         } else if let Some(Attempt { failure: Some(cause), .. }) = find_attempt(world, &act) {
-            // The new job has not succeeded yet.
+            // A new job has begun. Report the earlier failure until it succeeds.
             report_failure(plan, &act, cause);
         }
         done.push((act, outcome));
@@ -58,7 +60,7 @@ pub(super) async fn run_steps<W: World>(
 }
 
 fn report_failure(plan: &mut Plan, act: &Act, cause: &str) {
-    // A feature that quotes the cause has better advice.
+    // If a feature already reports this cause, its advice is better than the generic one below.
     if matches!(act, Act::Feature(_)) && plan.why.iter().any(|why| why.detail.contains(cause)) {
         return;
     }

@@ -1,4 +1,5 @@
-//! The readings and effects that the loop needs.
+//! The readings and effects that the control loop needs. The ledger is Muster's state file, and the claim is the
+//! state that this machine gossips.
 
 use std::time::Duration;
 
@@ -16,14 +17,14 @@ use crate::types::Why;
 pub trait World {
     /// Reads everything that a decision needs. It writes nothing, and starts no task.
     async fn observe(&mut self) -> Observed;
-    /// Saves the facts that the gate of k3s and the next start need, deletes expired requests, and steers the
-    /// background tasks. The next tick retries any failure.
+    /// Saves the facts for the gate (the check before each start of k3s) and for Muster's next start, deletes
+    /// expired requests, and starts or stops the background tasks. The next tick retries any failure.
     fn keep_up(&mut self, _seen: &Observed) {}
     /// The ages of this machine's reasons. They are only displayed.
     fn waits(&mut self) -> &mut Waits;
     fn retries(&mut self) -> &mut Retries;
 
-    /// Answers a guard's questions just before its step. An unknown answer makes the guard refuse.
+    /// Reads the fresh facts for a step's preconditions (its guard). An unknown answer makes the guard refuse.
     async fn answer(&mut self, questions: &[Question], seen: &Observed) -> GuardFacts;
     /// Writes and syncs the ledger, and returns what was written: counters may be higher, and this node's own
     /// decision is signed.

@@ -1,4 +1,5 @@
-//! The parts of a claim that belong to features. A feature has one at most, and no other field is in its reach.
+//! The parts of a claim (the state that a machine gossips) that features write. A feature has one part at most,
+//! and can change no other field.
 
 use crate::config::revisions::RevisionClaim;
 use crate::gossip::{

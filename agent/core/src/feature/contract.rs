@@ -1,4 +1,4 @@
-//! All that the core asks a feature.
+//! The trait through which Muster's core consults a feature, such as backups or upgrades, on every tick.
 
 use std::fmt::Debug;
 
@@ -43,7 +43,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
 
     // Its messages.
 
-    /// Its part of this machine's claim.
+    /// Its part of this machine's claim (the state that the machine gossips).
     fn claim(_seen: View<'_, Self>, _role: Role) -> Option<ClaimPart> {
         None
     }
@@ -51,7 +51,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
     /// Adds its figures and warnings to the status.
     fn show(_seen: View<'_, Self>, _status: &mut Status) {}
 
-    /// Answers the orders that it carries out, given the reasons and warnings of this tick.
+    /// Reports the progress of the operator's orders that it carries out, given this tick's reasons and warnings.
     fn issue_receipts(_seen: View<'_, Self>, _reasons: &[&Why]) -> Vec<Receipt> {
         Vec::new()
     }
@@ -66,7 +66,8 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         None
     }
 
-    /// The state of its planned operation in the whole cluster. Only servers ask. It must not ask the table.
+    /// The state of its planned operation in the whole cluster. Only servers call this. It must not query
+    /// `admission`.
     fn find_planned(_seen: View<'_, Self>) -> Known<QueueEntry> {
         Known::Absent
     }
@@ -81,7 +82,7 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         None
     }
 
-    /// Why this machine must not tell its group that it may go. `then` says what it does meanwhile.
+    /// Why this machine must not tell its autoscaling group to terminate it. `then` says what it does meanwhile.
     fn object_to_end(_seen: View<'_, Self>, _then: &str) -> Option<Objection> {
         None
     }
@@ -91,7 +92,8 @@ pub trait Feature: Debug + Clone + Default + Send + Sync + 'static {
         false
     }
 
-    /// Asks the healer for a remedy. The healer admits and guards it like its own.
+    /// Asks the healer (the server that repairs the cluster) for an action, which is checked like the healer's
+    /// own.
     fn advise_healer(_seen: View<'_, Self>, _occasion: HealerPhase<'_>) -> Option<Advice> {
         None
     }

@@ -1,4 +1,4 @@
-//! The values by which a feature influences the core.
+//! The values by which a feature influences the core. The healer is the one server that repairs the cluster.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct Condition {
     pub is_etcd_full: bool,
     /// Whether its pods must stay away after a drain.
     pub needs_drain: bool,
-    /// Whether an order on a Node would be ignored, so that no spare can be promoted.
+    /// Whether machines would ignore an order written on their Node, so that no agent can be promoted to server.
     pub are_orders_ignored: bool,
     pub revision: RevisionSeen,
     /// The ID of k3s's newest server password, if there is more than one.
@@ -28,9 +28,9 @@ pub struct Condition {
     pub has_token_leaked: bool,
     /// The backups on its disk. `None` if it keeps none.
     pub backups: Option<BackupClaim>,
-    /// The instances whose fate the cloud must be asked for.
+    /// The instances whose state must be looked up in the cloud.
     pub missed_instances: Vec<Instance>,
-    /// The claims whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
+    /// The PVCs whose only copy is on a node's own disk, by that node. `None` unless this server has listed them.
     pub local_claims: Option<BTreeMap<String, Vec<String>>>,
 }
 
@@ -53,7 +53,7 @@ pub struct RevisionSeen {
     pub claim: Option<RevisionClaim>,
     /// Whether the settings in force have yet to be applied here. An operator has then agreed to the restart.
     pub ordered: bool,
-    /// Whether k3s is unhealthy, and restarts without a turn for settings that may cure it.
+    /// Whether k3s is unhealthy, and restarts at once, outside the rolling restart, for settings that may cure it.
     pub runs_failed: bool,
 }
 
@@ -88,7 +88,7 @@ impl<S> Hold<S> {
     }
 }
 
-/// Why a machine does not agree to its end.
+/// Why a machine does not agree to be terminated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Objection {
     HasData(Why),
@@ -115,7 +115,7 @@ pub enum HealerPhase<'a> {
 #[derive(Debug, Clone, Copy)]
 pub struct HealerSeen<'a> {
     pub unhealthy_server: Option<&'a str>,
-    /// This machine comes first.
+    /// The unhealthy machines by name, with this machine first.
     pub unhealthy: &'a [(&'a str, &'a Unhealthy)],
     pub drained: Option<&'a str>,
 }

@@ -1,4 +1,5 @@
-//! The features of one tick, in a form that the core can ask without knowing them.
+//! A type-erased list of the features (backups, upgrades and so on) with their facts of one tick, so that the core
+//! can call them without knowing them.
 
 use std::any::Any;
 use std::fmt::Debug;

@@ -1,4 +1,4 @@
-//! A feature's step, and all that the runner must know about it.
+//! A feature's step, and what the runner (the part of the control loop that executes steps) must know about it.
 
 use std::any::Any;
 use std::fmt::{self, Debug};
@@ -17,13 +17,13 @@ use crate::types::Rule;
 pub trait Step: Debug + Clone + PartialEq + Send + Sync + 'static {
     fn declare(&self) -> Declaration;
 
-    /// Two such steps never run at the same time, and one waits for the other's pause.
+    /// Whether two steps count as one job: they never run at the same time, and share their backoff.
     fn is_same_work(&self, other: &Self) -> bool {
         self == other
     }
 }
 
-/// It has no default, so a step does not compile until every question is answered.
+/// How the runner treats a step. It has no default, so a step does not compile until every field is decided.
 #[derive(Debug, Clone)]
 pub struct Declaration {
     /// Its row in the table of `admission`. `None` if it interrupts nothing, or continues a change that is on disk.
@@ -38,7 +38,7 @@ pub struct Declaration {
     pub writes: &'static [Write],
 }
 
-/// The condition that is checked again just before a step. Each but the first includes `Managed`.
+/// The precondition that is checked again just before a step. Each but the first includes `Managed`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Guard {
     /// It runs even if the ledger cannot be written, or k3s belongs to another tool.
@@ -51,7 +51,7 @@ pub enum Guard {
     Server,
     ServerWithQuorum,
     OnlyVoter,
-    /// This server holds the healer's Lease.
+    /// This server holds the Lease that lets it repair the cluster.
     Healer,
     ServerDown,
     /// k3s would start again, and the cluster can do without this machine meanwhile.
@@ -61,7 +61,7 @@ pub enum Guard {
 /// When a step is tried again after a failure, if it is still planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
-    /// A job backs off instead, because its end causes the next tick.
+    /// On the next tick. A background job backs off instead, because its end causes a tick at once.
     NextTick,
     /// After a pause that doubles with each failure, up to a minute.
     BackOff,
@@ -79,7 +79,7 @@ pub struct LogEntry {
     pub event: Option<Event>,
 }
 
-/// An Event once the step is done: on the subject's Node if that is a machine, or else on this one's.
+/// A Kubernetes Event for a finished step: on the subject's Node if that is a machine, or else on this machine's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub reason: &'static str,
@@ -120,8 +120,8 @@ impl<S: Step> AnyStep for S {
 #[derive(Clone)]
 pub struct FeatureStep {
     pub feature: &'static str,
-    /// Whether it stands in for a step of the core, in a turn or a hold. The core's earlier steps must then
-    /// succeed: a machine does not reboot without k3s's configuration.
+    /// Whether it stands in for a step of the core, during a rolling restart or while joining or leaving. The
+    /// core's earlier steps must then succeed: a machine does not reboot without k3s's configuration.
     pub needs_core: bool,
     step: Arc<dyn AnyStep>,
 }

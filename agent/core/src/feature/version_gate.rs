@@ -1,4 +1,4 @@
-//! The gate behind which a new feature waits until the cluster is upgraded.
+//! Checks which versions of Muster the machines gossip, so that a new feature waits until all are upgraded.
 
 use std::time::Duration;
 
@@ -74,8 +74,8 @@ impl Status {
     }
 }
 
-/// A protection may be waived only where no server can provide it. So this is not the opposite of [`View::all_run`]:
-/// an unknown version, or no server at all, makes both false.
+/// Whether there is a server, and all report an older version. This is not the opposite of [`View::all_run`]: an
+/// unknown version makes both false, because a protection may be waived only where no server can provide it.
 fn are_all_older<'a>(version: Version, reported: impl Iterator<Item = Option<&'a str>>) -> bool {
     let mut has_server = false;
     for text in reported {

@@ -1,4 +1,5 @@
-//! All that a feature can see.
+//! The read-only view that a feature decides on. A claim is the state that a peer gossips, `Record` is this
+//! machine's state file (the ledger), and the healer is the one server that repairs the cluster.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -37,7 +38,7 @@ pub struct View<'a, F = ()> {
 
 impl<F: Clone> Copy for View<'_, F> {}
 
-/// The questions that the core answers for itself, too. A feature asks them, and has no rule of its own for them.
+/// Questions that the core answers for its own rules, too, so that no feature needs a second implementation.
 pub trait Core {
     // This machine.
     fn serves(&self) -> bool;
@@ -66,7 +67,7 @@ pub trait Core {
     fn find_target(&self) -> Option<&Claim>;
     fn find_held_drain(&self, name: &str) -> Option<&HeldDrain>;
 
-    // The table of `admission`.
+    // Admission: whether an operation may begin despite the current hazards.
     fn is_paused(&self) -> bool;
     fn hazard(&self, hazard: Hazard) -> Known<Why>;
     /// The reason why an operation waits. `None` if it is admitted.
@@ -77,12 +78,12 @@ pub trait Core {
 
     // This machine's departure.
     fn departing_for(&self) -> Duration;
-    /// Whether it ends without a person's order, after a cloud's notice or at a power-off.
+    /// Whether it is going down without an operator's order, after a cloud's notice or at a power-off.
     fn is_unattended(&self) -> bool;
     fn is_short_of_time(&self) -> bool;
     fn can_wait_for_pods(&self) -> bool;
     fn has_staying_server(&self) -> bool;
-    /// Whether it will not agree to its end, so that its group may keep it.
+    /// Whether it refuses to be terminated, so that its autoscaling group may keep it.
     fn objects_to_end(&self) -> bool;
 }
 

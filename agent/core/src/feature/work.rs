@@ -1,4 +1,5 @@
-//! A feature's part of a plan.
+//! What a feature adds to the plan of a tick: steps, reasons for the status, and changes to the ledger (state
+//! file).
 
 use crate::gossip::Role;
 use crate::ledger::Record;
@@ -49,7 +50,11 @@ impl<S> Work<S> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Saved {
     Upgrade(Upgrade),
-    LocalClaims { claims: Vec<String>, are_unknown: bool },
+    /// The PVCs whose volumes are on this machine's disk.
+    LocalClaims {
+        claims: Vec<String>,
+        are_unknown: bool,
+    },
 }
 
 impl Saved {

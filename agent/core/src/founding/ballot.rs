@@ -1,7 +1,7 @@
-//! The data of a vote: ballots, registers, proposals and the birth certificate.
+//! The data of the Paxos vote that creates a cluster. It chooses one `Certificate`, the cluster's founding record
+//! (not a TLS certificate), for each era. An era ends when its cluster is annulled (abandoned).
 //!
-//! A register is written only by its owner, synced to the owner's disk before it is published, and read by
-//! all.
+//! A register is written only by its owner, synced to the owner's disk before it is published, and read by all.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -65,8 +65,8 @@ impl Register {
     }
 }
 
-/// A nominee's request: for promises while `certificate` is `None`, then for votes. It is durable before it
-/// is published. The certificate of a ballot is written once and never changed.
+/// A proposer's request: for promises while `certificate` is `None`, then for votes. It is durable before it is
+/// published. The certificate of a ballot is written once and never changed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Proposal {
     pub ballot: Ballot,
@@ -80,7 +80,7 @@ pub struct Proposal {
 pub struct Parameters(pub BTreeMap<String, String>);
 
 impl Parameters {
-    /// SHA-256 over the canonical JSON: keys sorted, no white space.
+    /// SHA-256 over the sorted keys and their values, each with a length prefix.
     pub fn hash(&self) -> ParametersHash {
         let mut context = ring::digest::Context::new(&ring::digest::SHA256);
         context.update(b"muster parameters v1\n");

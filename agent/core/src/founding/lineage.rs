@@ -1,7 +1,7 @@
-//! The one rule for which of two clusters counts.
+//! The one rule for which of two clusters prevails.
 //!
 //! A lineage is all clusters with one CA: the original, and those that restores and recoveries have made of it. If
-//! two of them run, the one that counts gets the floating address and the folder in the store.
+//! two of them run, the one that prevails gets the floating address and the folder in the backup bucket.
 
 use std::cmp::Ordering;
 
@@ -25,7 +25,7 @@ pub struct LineagePosition {
     pub survivor: Option<NodeId>,
 }
 
-/// Whether our cluster or theirs counts. Both sides come to the same result.
+/// Whether our cluster or theirs prevails. Both sides come to the same result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Precedence {
     SameCluster,
@@ -36,6 +36,7 @@ pub enum Precedence {
 }
 
 impl LineagePosition {
+    /// `certificate` is the cluster's founding record, and `opened_by` the record that abandoned its predecessor.
     pub fn new(
         certificate: &Certificate,
         opened_by: Option<&Annulment>,
@@ -51,8 +52,8 @@ impl LineagePosition {
         }
     }
 
-    /// The later cluster counts, unless it only presumes the loss of the earlier one. Of two with the same right,
-    /// the one with the lower ID counts.
+    /// The later cluster prevails, unless it only presumes the loss of the earlier one. In a tie, the lower ID
+    /// does.
     pub fn compare(&self, other: &Self) -> Precedence {
         if self.ca != other.ca {
             return Precedence::Unrelated;

@@ -2,8 +2,8 @@
 //!
 //! New machines cannot tell a group without a cluster from one whose machines are away, so an autoscaling
 //! group could create a second cluster. A cluster is normally created within days of its token. An older
-//! token therefore needs an operator's request. Machines that took part in time may finish: that adds no
-//! voter, and the bound on voters is what prevents a second certificate.
+//! token therefore needs an operator's request. Machines that joined the founding vote in time may finish it: that
+//! adds no voter, and the bound on voters is what prevents a second cluster.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl FoundingDays {
 /// An operator's request on this machine to allow creating a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct OpenRequest {
-    /// The era that it allows.
+    /// The era (the generation number of the cluster) that it allows.
     pub era: u64,
     /// When it expires, in milliseconds since boot. The file does not outlive a boot either: no wall clock is
     /// needed.
@@ -57,7 +57,7 @@ pub struct OpenRequest {
     pub is_alone: bool,
 }
 
-/// The part of a claim about the permission to create a cluster.
+/// What a machine gossips about its permission to create a cluster.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -92,7 +92,7 @@ pub struct PermissionSeen {
     pub today: Known<Date>,
     /// An operator's local request, if it has not expired.
     pub opened: Option<OpenRequest>,
-    /// Absent if there is no store.
+    /// The contents of the backup bucket. Absent if there is none.
     pub store: Known<Arc<StoreContents>>,
 }
 

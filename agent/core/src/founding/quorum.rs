@@ -1,4 +1,6 @@
-//! The arithmetic of single-decree Paxos over registers that are read, not sent.
+//! The arithmetic of the single-decree Paxos that chooses a cluster's founding record, its `Certificate`.
+//! Acceptors send no replies: each publishes its state, a register, which the others read. `founders` is the
+//! quorum size.
 //!
 //! Agreement rests on three facts, each of which has a control in the tests that must break without it: a
 //! register is synced before it is published; a ballot is never used twice; two sets of `founders` voters out
@@ -75,6 +77,7 @@ pub fn free<'a>(registers: &Registers<'a>, ballot: &Ballot, founders: usize) -> 
     let mut votes: Vec<&'a Accepted> =
         promised.iter().filter_map(|register| register.accepted.as_ref()).collect();
     votes.sort();
+    // `empty` counts the promises without a vote, and `below` the votes that sort before the current one.
     let empty = promised.len() - votes.len();
     let mut adopt: Vec<&'a Arc<Certificate>> = Vec::new();
     for (below, vote) in votes.iter().enumerate() {

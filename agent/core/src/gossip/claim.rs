@@ -1,4 +1,5 @@
-//! A node's published description of itself: typed, versioned, small, signed by its owner, and never secret.
+//! A node's claim: the state that it gossips about itself. It is typed, versioned, small, signed, and never
+//! secret.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -189,7 +190,7 @@ pub struct RestartClaim {
     pub revision: Option<Box<RevisionClaim>>,
 }
 
-/// Orders the defragmentation of running members, which cannot take a Lease while etcd is full.
+/// A member's place in the queue for defragmentation. Gossip orders it, because a full etcd grants no Lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Defragmentation {
@@ -229,7 +230,7 @@ pub struct PodNetworkClaim {
     pub is_isolated: bool,
 }
 
-/// An agent whose turn left it unhealthy, or that tries a release before the others.
+/// The agent that the others wait for: its restart left it unhealthy, or it is the canary for a release.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AgentsWait {
     pub name: String,
@@ -349,7 +350,7 @@ pub struct Claim {
     pub pool: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub instance: Option<Instance>,
-    /// The latest silent machines that no longer have a Node. Published by the healer.
+    /// The latest unreachable machines that no longer have a Node. Published by the server that heals the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub departed: Vec<NodeId>,
     /// Identities that `muster remove` has revoked: the latest, and those that still run. Published by servers.
@@ -357,14 +358,15 @@ pub struct Claim {
     pub removed: Vec<NodeId>,
     /// Hash of its parameters; the values travel under their own key.
     pub parameters: ParametersHash,
+    /// The generation number of its cluster. It grows whenever a cluster is annulled (abandoned).
     pub era: u64,
-    /// Its acceptor's register; left out once it knows the certificate.
+    /// Its Paxos acceptor state in the vote that creates the cluster; left out once it knows the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub register: Option<Register>,
     /// Its proposal, while it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proposal: Option<Proposal>,
-    /// The certificate it knows to be chosen.
+    /// The cluster's founding record (not a TLS certificate), once it knows that the vote has chosen it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<Arc<Certificate>>,
     /// The end of etcd's log on its disk, while it is a server whose member does not vote.
@@ -408,7 +410,7 @@ pub struct Claim {
     /// The k3s release that it runs, or will run, such as `v1.36.3+k3s1`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub k3s_version: Option<String>,
-    /// Published by servers.
+    /// The k3s files that it offers for download. Published by servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shares: Option<Box<super::SharedFiles>>,
     /// Its version of Muster.

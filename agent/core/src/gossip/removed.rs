@@ -1,4 +1,4 @@
-//! How the view of the peers treats the identities that `muster remove` has revoked.
+//! How the gossip view treats the identities that `muster remove` has revoked.
 //!
 //! They stay in the view, because a removed server counts for the quorum until it has left.
 
@@ -9,8 +9,8 @@ use super::{PeerView, Role};
 use crate::types::{ClusterId, NodeId};
 
 impl PeerView {
-    /// Notes the identities in this server's own record, and those that the cluster's live servers announce. Their
-    /// backups count as no copies.
+    /// Marks as removed the identities in this server's own record (`None` if unread), and those that the
+    /// cluster's live servers announce. Their backups are hidden, so that they do not count as copies.
     pub fn revoke(&mut self, cluster: &ClusterId, recorded: Option<&BTreeSet<NodeId>>) {
         self.are_removals_unknown = recorded.is_none();
         let recorded = recorded.cloned().unwrap_or_default();
@@ -29,7 +29,7 @@ impl PeerView {
         self.removed = removed;
     }
 
-    /// The addresses at which only removed machines run. `None` if any machine may be a removed one.
+    /// The addresses at which only removed machines run. `None` if the record of removals has not been read.
     pub fn list_removed_addresses(&self) -> Option<BTreeSet<IpAddr>> {
         if self.are_removals_unknown {
             return None;

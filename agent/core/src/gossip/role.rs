@@ -32,8 +32,8 @@ pub enum Role {
     Server,
     /// Runs `k3s agent`.
     Agent,
-    /// A value from a newer version, allowed only in claims. Such a machine counts neither as serving nor as
-    /// empty. A ledger with this value is refused.
+    /// A value from a newer version, allowed only in gossip. Such a machine counts neither as serving nor as
+    /// empty. Muster refuses its own state file if that has this value.
     #[serde(skip_deserializing)]
     Unknown,
 }

@@ -44,7 +44,7 @@ impl Signer {
         &self.node
     }
 
-    /// Signs a text under a key of a cluster. The same input gives the same value.
+    /// Signs `text` as the value of the gossip entry `key` in a cluster. The same input gives the same value.
     pub fn sign(&self, cluster: &str, key: &str, text: &str) -> String {
         let signature = self.key.sign(&statement(cluster, key, text));
         let mut value = String::with_capacity(PUBLIC_KEY_CHARS + SIGNATURE_CHARS + 2 + text.len());

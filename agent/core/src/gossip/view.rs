@@ -1,4 +1,5 @@
-//! The gossip view: every other node's latest validly signed claim, and whether the node is live.
+//! The gossip view: every other node's latest validly signed claim (the state it publishes), and whether it is
+//! live.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -57,7 +58,7 @@ pub struct GossipCounters {
     pub received_bytes: u64,
     pub sent_datagrams: u64,
     pub received_datagrams: u64,
-    /// Dropped: they did not open under any key (another token, or noise).
+    /// Dropped: no key decrypted them (another token, or noise).
     pub dropped_unopened: u64,
     /// Dropped: seen before, or from a session that did not answer its challenge.
     pub dropped_replayed: u64,
@@ -69,7 +70,7 @@ pub struct GossipCounters {
     pub ignored_claims: u64,
     /// Restarts of the gossip task after it died.
     pub restarts: u64,
-    /// Dropped after opening: not a message that this version understands.
+    /// Dropped after decryption: not a message that this version understands.
     pub dropped_undecoded: u64,
     /// Messages dropped because they list more than 600 members: such a cluster does not gossip.
     pub dropped_crowded: u64,
@@ -113,8 +114,8 @@ impl PeerView {
         self.peers.values().filter(|peer| peer.live).map(|peer| &*peer.claim)
     }
 
-    /// The last era of which a peer, live or silent, knows a cluster. A restore needs a later one, or its machine
-    /// would join that cluster, which may be the copy of a drill.
+    /// The highest era (generation number) of any cluster that a peer knows, live or not. A restore needs a higher
+    /// one, or its machine would join that cluster, which may be a copy from a restore drill.
     pub fn find_last_era(&self) -> Option<u64> {
         self.peers.values().filter_map(|peer| Some(peer.claim.certificate.as_ref()?.era)).max()
     }

@@ -1,4 +1,4 @@
-//! Names and seals the files from which a holder of the cluster token gets a kubeconfig.
+//! Names and encrypts (seals) the files from which a holder of the cluster token gets a kubeconfig.
 //!
 //! The keys do not depend on the cluster's name, because a workstation has only the token. They change with
 //! every rotation.
@@ -24,7 +24,7 @@ pub enum AccessFile {
 }
 
 impl AccessFile {
-    /// Part of the format.
+    /// The input for deriving the file's name and key, so it must never change.
     fn label(self) -> &'static str {
         match self {
             Self::ServerCa => "server ca",

@@ -1,5 +1,4 @@
-//! The day on which a cluster token was made, and for how many days it creates clusters. Both are in the
-//! token itself.
+//! The date in a cluster token: the day on which it was made, and for how many days it may create a new cluster.
 //!
 //! `muster-2026-12-17-3d-<64 hexadecimal digits>`. The whole text is the secret, so a program that does not
 //! know about the date treats it like any other token, and derives the same keys. Only the digits are random:

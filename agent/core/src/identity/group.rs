@@ -10,7 +10,7 @@ use crate::types::Secret;
 pub enum GroupToken {
     /// A machine with it can become a server, or add one.
     Cluster(Secret),
-    /// A machine with it can only be a worker: it opens neither the servers' data nor a backup.
+    /// A machine with it can only be a worker: it can decrypt neither the servers' data nor a backup.
     Worker(WorkerToken),
 }
 
@@ -66,11 +66,11 @@ impl GroupToken {
 }
 
 impl KeyRing {
-    /// The ring of the gossip between server-eligible nodes. The current token's key seals. The previous
-    /// token's key also opens, if it is given and differs.
+    /// The keys for gossip between server-eligible nodes. The current token's key encrypts (seals). The previous
+    /// token's key also decrypts, if it is given and differs.
     ///
-    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key,
-    /// and accepts only answers that the directory key signed.
+    /// A machine with a worker token takes no part in that gossip. It polls members under the workers' key, and
+    /// accepts only answers signed with the directory key, which only holders of the cluster token have.
     pub fn gossip(cluster: &str, current: &GroupToken, previous: Option<&Secret>) -> Self {
         let key = |token: &Secret| SealingKey::for_gossip(cluster, token);
         let sealing = current.cluster().map_or_else(|| current.worker_keys(cluster).gossip, key);

@@ -1,4 +1,4 @@
-//! Identity hashes: short keyed hashes, published in a claim, of the values that no two machines may share.
+//! Identity hashes: short keyed hashes, published in gossip, of the values that no two machines may share.
 //! Two live nodes with an equal hash have a copied disk or are copies of one virtual machine. Without the
 //! cluster token, a hash reveals nothing about its input.
 

@@ -1,4 +1,5 @@
-//! Keys from the cluster token: HKDF-SHA256 (RFC 5869), one label for each use.
+//! Keys from the cluster token: HKDF-SHA256 (RFC 5869), one label for each use. To seal is to encrypt and
+//! authenticate, and to open is the reverse. A backup's age identifies the token that sealed it.
 //!
 //! | input | label | output |
 //! |---|---|---|
@@ -207,7 +208,7 @@ impl ProofKey {
         Self(ring::hmac::Key::new(ring::hmac::HMAC_SHA256, key))
     }
 
-    /// Computes the proof. `said` is never the same twice.
+    /// Computes the proof, an HMAC. `message` must never repeat, or the proof could be replayed.
     pub fn proof(&self, message: &str) -> String {
         hex::encode(ring::hmac::sign(&self.0, message.as_bytes()))
     }
@@ -267,8 +268,7 @@ impl BackupKey {
         ProofKey::new(&derive::<32>(&self.ages[0][..], "backup exchange", "")[..])
     }
 
-    /// Proves possession of the token to another machine without revealing it. `said` is never the same
-    /// twice.
+    /// Proves possession of the token to another machine without revealing it. `message` must never repeat.
     pub fn proof(&self, message: &str) -> String {
         self.exchange().proof(message)
     }

@@ -1,9 +1,7 @@
-//! This node's identity: an Ed25519 key stored in the ledger, and nothing else. A wiped machine is a new
-//! node.
+//! This node's identity: an Ed25519 key stored in the ledger (Muster's state file). A wiped machine is a new node.
 //!
-//! The key is never derived from machine-id, MAC or instance id. But the ledger is bound to a fingerprint of
-//! the machine, so that a cloned disk gets a new identity instead of becoming a second writer of one
-//! register.
+//! The key is never derived from machine-id, MAC or instance id. But the ledger is bound to a fingerprint of the
+//! machine, so that a cloned disk gets a new identity instead of voting a second time under the original's.
 
 use ring::rand::SecureRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair};

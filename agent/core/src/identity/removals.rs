@@ -10,12 +10,13 @@ use crate::types::NodeId;
 /// The record forgets the oldest entries beyond this number.
 pub const MAX_ENTRIES: usize = 1_000;
 
-/// An administrator's last word about one identity. Of two entries, the greater one counts.
+/// An administrator's last decision about one identity. In a merge, the greater entry (the later one) wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Entry {
     /// When it was given, in seconds since 1970, but always later than the entry that it replaced.
     pub unix: i64,
-    /// An entry stays when it is cancelled, because an older copy of the record may come back.
+    /// `false` if the removal was cancelled. The entry stays, so that an older copy of the record cannot revive
+    /// it.
     pub removed: bool,
     pub name: String,
 }
@@ -37,7 +38,7 @@ impl Removals {
         }
     }
 
-    /// Keeps the bound. The machines that are still around are forgotten last.
+    /// Drops the oldest entries beyond [`MAX_ENTRIES`]. Machines that are still around are dropped last.
     pub fn trim(&mut self, is_around: impl Fn(&NodeId) -> bool) {
         let surplus = self.0.len().saturating_sub(MAX_ENTRIES);
         if surplus == 0 {

@@ -1,6 +1,6 @@
-//! The key with which a holder of the token asks a machine for its status, and with which the answer is sealed.
+//! The key with which a holder of the token asks a machine for its status, and with which the answer is encrypted.
 //!
-//! A question is `NONCE:PROOF`. An answer opens only with its question, so an old answer cannot be replayed.
+//! A question is `NONCE:PROOF`. An answer decrypts only with its question, so an old answer cannot be replayed.
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use zeroize::Zeroizing;

@@ -1,5 +1,5 @@
-//! A token that follows others of the same cluster. It carries the first one, so that a machine needs nothing
-//! but the new token.
+//! The format of a rotated cluster token. Each rotation adds a generation, called an age. The token also carries
+//! the earlier ages and the cluster's first token, so that a machine needs nothing but the new token.
 //!
 //! ```text
 //! muster-next-<digits>-<digits of the one before>-<...>.<the first token>
@@ -30,13 +30,13 @@ fn parts(token: &Secret) -> (Vec<&str>, &str) {
         let (digits, first) = whole.strip_prefix(PREFIX)?.split_once('.')?;
         let digits: Vec<&str> = digits.split('-').collect();
         let random = |one: &&str| one.len() == DIGITS && one.bytes().all(is_lower_hex);
-        let holds = digits.iter().all(random) && token::parse(first).is_ok() && !first.starts_with(PREFIX);
-        holds.then_some((digits, first))
+        let is_valid = digits.iter().all(random) && token::parse(first).is_ok() && !first.starts_with(PREFIX);
+        is_valid.then_some((digits, first))
     };
     split().unwrap_or((Vec::new(), whole))
 }
 
-/// Allocate the full size: a growing string leaves copies in memory.
+/// Builds a token from its parts. It allocates the full size, because a growing string leaves copies in memory.
 fn join(digits: &[&str], first: &str) -> Secret {
     let mut text = String::with_capacity(PREFIX.len() + digits.len() * (DIGITS + 1) + first.len());
     text.push_str(PREFIX);
@@ -88,6 +88,7 @@ pub fn password_sources(token: &Secret) -> Vec<Secret> {
 /// Creates a successor that keeps k3s's passwords; `None` if the first token is too long for that. The bytes
 /// are wiped.
 pub fn next(token: &Secret, mut random: [u8; 32]) -> Option<Secret> {
+    // Random digits must not happen to begin with the mark for new passwords.
     if random[..NEW_PASSWORDS.len() / 2].iter().all(|byte| *byte == 0) {
         random[0] = 1;
     }
@@ -100,7 +101,7 @@ pub fn next_with_passwords(token: &Secret, mut random: [u8; 32]) -> Option<Secre
     with_generation(token, random)
 }
 
-/// Whether the next change drops an age, so that the backups of that age no longer open.
+/// Whether the next rotation drops an age, so that the backups of that age can no longer be decrypted.
 pub fn is_full(token: &Secret) -> bool {
     token.expose().len() + DIGITS + 1 > LONGEST
 }

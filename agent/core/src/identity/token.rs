@@ -10,8 +10,8 @@ use zeroize::Zeroize;
 
 use crate::types::{NodeId, Secret};
 
-/// Minimum length of a cluster token, in characters. Sealed datagrams can be collected and tested against
-/// guesses, so the token must be too long to guess.
+/// Minimum length of a cluster token, in characters. Encrypted gossip can be collected and tested against guesses,
+/// so the token must be too long to guess.
 pub const SHORTEST: usize = 16;
 
 /// Maximum length of a token, in bytes. A longer file is not a token.

@@ -18,27 +18,27 @@ pub struct DamagedFile {
 /// The state of this machine's files, and its past repairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DamageSeen {
-    /// While k3s is Ready, only its programs are checked.
+    /// The damaged files. While k3s is Ready, only its binaries are checked.
     pub files: Vec<DamagedFile>,
     /// The first file that could not be read. It is neither whole nor damaged.
     pub unread: Option<Unread>,
-    /// Whether etcd's log may have lost its end. A cut log looks whole, so only the database can confirm it.
+    /// Whether etcd's log may be truncated. A truncated log looks whole, so only etcd's database can confirm it.
     pub is_log_in_doubt: bool,
     /// The repairs of the last hour in this boot.
     pub recent_repairs: usize,
     /// How often this machine was damaged in the last week.
     pub times_damaged: usize,
-    /// The same, with hangs and replacements.
+    /// How often this machine was repaired in the last week, also counting hangs and replacements.
     pub times_repaired: usize,
     /// Whether the file system of k3s's data is read-only.
     pub is_read_only: bool,
     /// Whether a repair waits for the pods to end, or cleans up after them.
     pub is_ending_pods: bool,
-    /// Why the last such repair has failed.
+    /// Why the last repair that stops the pods has failed.
     pub repair_failure: Option<String>,
     /// The size of etcd's database.
     pub etcd_bytes: u64,
-    /// The size of the copies of it that a k3s is writing before it is Ready.
+    /// The size of the copies of etcd's database that a starting k3s has written so far.
     pub copied_bytes: u64,
     /// Whether healing is off.
     pub only_reports: bool,
@@ -57,7 +57,8 @@ impl DamageSeen {
         self.files.iter().find(|file| file.is_etcd)
     }
 
-    /// k3s takes its certificate authorities from etcd, so they stay while etcd is damaged or unreadable.
+    /// Whether a repair must leave the other damaged files in place. It must while etcd is or may be damaged,
+    /// because k3s could restore its certificate authorities only from etcd.
     pub fn keeps_files(&self) -> bool {
         self.of_etcd().is_some() || self.is_log_in_doubt && self.unread.is_some()
     }

@@ -1,4 +1,4 @@
-//! Facts about k3s's files on this machine, as the gate judges them.
+//! Facts about k3s's files on this machine, for the gate: the check that runs before every start of k3s.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 
 use crate::types::{CaHash, Datastore, Known, Rule, Why};
 
-/// Where a key or variable that Muster did not write was found.
+/// The kind of file that has a key or variable which Muster did not write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ForeignKind {
     /// A file in `config.yaml.d`: k3s reads it after config.yaml.
@@ -59,7 +59,7 @@ pub struct MissingMount {
 }
 
 impl MissingMount {
-    /// Whether the machine's data is, or may be, on it. Data that is visible meanwhile may be an old copy.
+    /// Whether the machine's data is, or may be, on the missing mount. Data visible meanwhile may be an old copy.
     pub fn hides_data(&self, is_member: bool, has_data: bool) -> bool {
         self.recorded_in.is_some() || is_member && !has_data
     }

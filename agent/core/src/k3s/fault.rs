@@ -10,7 +10,7 @@ use crate::types::{CaHash, Rule, Unread, Why, plain};
 pub enum K3sFault {
     /// A line of k3s's journal, and the rule that recognised it.
     Logged(Rule, String),
-    /// The gate's verdict on the last start.
+    /// The verdict of the gate (Muster's check before every start of k3s) on the last start.
     Gated(Why),
     /// A file that k3s cannot parse.
     Unreadable(Unread),
@@ -62,6 +62,7 @@ impl K3sFault {
 
 /// Explains a line of k3s's journal with the texts of its rule.
 pub fn logged(rule: Rule, line: &str) -> Why {
+    // A rule's first text explains the fault, and its second is the advice.
     let text = |column: usize| plain(rule.texts().get(column).copied().unwrap_or_default());
     Why::new(rule, format!("{} (k3s says: {line})", text(0)), text(1))
 }

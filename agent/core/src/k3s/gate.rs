@@ -1,4 +1,5 @@
-//! The local facts by which the gate decides whether k3s may start. The rule is in `decide/gate.rs`.
+//! The local facts for the gate, the check before every start of k3s that keeps it from creating a second cluster.
+//! They include the ledger (Muster's state file). The rule is in `decide/gate.rs`.
 
 use super::facts::{DiskFacts, Foreign, MissingMount};
 use super::{ConfigFile, K3sRole, TokenFile};
@@ -8,14 +9,14 @@ use crate::types::{Adoption, CaHash, Known};
 /// The ledger's facts that matter for starting k3s.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GateLedger {
-    /// The CA hash of the certificate this node knows to be chosen.
+    /// The CA hash from the cluster's founding record (its certificate), if this node knows one.
     pub certificate: Option<CaHash>,
-    /// The node may run a provisional cluster: written before its first start, cleared when it is chosen or
-    /// discarded.
+    /// The node may run a new cluster that the other founders have not approved yet. Set before its first start,
+    /// and cleared when it is approved or discarded.
     pub provisional_armed: bool,
     /// The node has been seen as a member of the certificate's cluster.
     pub member: bool,
-    /// The certificate was annulled and no later one is known.
+    /// The cluster was annulled (abandoned), and no later one is known.
     pub annulled: bool,
     /// The role the node has taken.
     pub role: Option<K3sRole>,

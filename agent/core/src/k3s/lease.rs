@@ -1,4 +1,5 @@
-//! Leases in `kube-system` that pick the machine that heals, and the one that restarts k3s.
+//! Leader election on Leases in `kube-system`: one picks the server that heals, one the server that may restart
+//! k3s.
 //!
 //! As in Kubernetes' own leader election, no clock is compared between machines. A holder that has not
 //! changed its Lease for a whole duration, by the observer's own monotonic clock, has lost it; a holder stops

@@ -29,7 +29,7 @@ impl K3sRole {
         }
     }
 
-    /// Its subcommand, and the word that `muster gate` takes.
+    /// Its k3s subcommand, which is also the argument of `muster gate`.
     pub fn word(self) -> &'static str {
         match self {
             K3sRole::Server => "server",

@@ -1,4 +1,4 @@
-//! Which releases of k3s may follow each other. Pure.
+//! Which upgrades and rollbacks between releases of k3s are safe.
 //!
 //! An upgrade goes one minor release at a time, and into etcd 3.6 only from etcd 3.5.26 or later: older
 //! releases bring back members that were removed long ago, as voters (etcd's CHANGELOG-3.5, k3s's notes on
@@ -86,7 +86,7 @@ impl Release {
 #[error("{0}")]
 pub struct StepError(String);
 
-/// Whether one release may open another's data. Unofficial releases are the operator's responsibility.
+/// Checks that release `to` can run on the data of `from`. Unofficial releases are the operator's responsibility.
 pub fn step(from: &str, to: &str) -> Result<(), StepError> {
     let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else { return Ok(()) };
     if new.minor < old.minor {
@@ -159,8 +159,8 @@ pub fn may_go_back(
     cluster: Option<u32>,
 ) -> bool {
     let etcd = |version: &str| Release::parse(version).and_then(Release::etcd);
-    let opens = etcd(from).is_some() && (etcd(from) == etcd(to) || etcd(from) == cluster);
-    opens || others.any(|other| Release::parse(&other) <= Release::parse(from))
+    let etcd_accepts = etcd(from).is_some() && (etcd(from) == etcd(to) || etcd(from) == cluster);
+    etcd_accepts || others.any(|other| Release::parse(&other) <= Release::parse(from))
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ impl TokenFile {
         Secret::new(read(content.trim()).1.to_owned())
     }
 
-    /// Replaces the pinned CA.
+    /// Replaces the pinned CA hash with the result of `of`. Only the full form has one.
     pub fn with_ca(mut self, of: impl FnOnce(CaHash) -> CaHash) -> Self {
         if let TokenForm::Full { ca, user } = self.form {
             self.form = TokenForm::Full { ca: of(ca), user };

@@ -1,4 +1,7 @@
-//! The node's own durable facts, outside k3s's data directory.
+//! The content of the ledger: the file with the node's own durable facts, outside k3s's data directory.
+//!
+//! Machines create a cluster by a Paxos vote, the founding, which chooses a `Certificate`: the record that the
+//! cluster exists. An annulment abandons a cluster and opens the next era, which has its own founding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +22,7 @@ pub enum Data {
     /// Muster has created no data, so the data directory must be empty.
     #[default]
     None,
-    /// A provisional cluster that no other machine may join. It has no value until its certificate is chosen.
+    /// A new cluster that no other machine may join. Its data is worthless until the vote chooses its certificate.
     Provisional {
         /// The ballot under which it was started.
         ballot: Ballot,
@@ -71,7 +74,7 @@ pub enum RecoveryStep {
     Starting,
 }
 
-/// The only server through which this machine may join, at an operator's request.
+/// The only server through which this machine may join, after `muster fold --into`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Fold {
     pub name: String,
@@ -105,6 +108,7 @@ pub struct Branch {
     pub recovery: u64,
 }
 
+/// Data that was moved aside, and that other servers of `branch` also hold.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Redundant {
     /// The number of the data, as in [`Record::discarded`].
@@ -158,7 +162,7 @@ pub struct Record {
     pub certificate: Option<Arc<Certificate>>,
     /// The annulment that opened this era.
     pub annulment: Option<Annulment>,
-    /// The cluster that counts, after this machine's has met another one of its lineage.
+    /// The cluster that prevails, after this machine's cluster has met another one with the same CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub prevailing: Option<Box<LineagePosition>>,
     /// The highest recovery decision known about the cluster of the certificate.
@@ -227,10 +231,10 @@ pub struct Record {
     /// The newest `muster pause` or `muster resume` for the cluster that it names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pause: Option<Pause>,
-    /// The claims whose volumes are on this machine's disk, as its Node last named them.
+    /// The PVCs whose volumes are on this machine's disk, as its Node last listed them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub local_claims: Vec<String>,
-    /// Whether this machine ends, and no server has confirmed that list.
+    /// Whether this machine is going down, and no server has confirmed `local_claims`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub are_claims_unknown: bool,
     pub peers: BTreeMap<NodeId, Remembered>,
@@ -338,6 +342,7 @@ impl Record {
         Some(Branch { cluster, recovery: crate::types::recovery::number(self.recovery.as_ref()) })
     }
 
+    /// The place of this machine's cluster among those that restores and recoveries have made of one original.
     pub fn descent(&self) -> Option<LineagePosition> {
         Some(LineagePosition::new(
             self.certificate.as_ref()?,

@@ -1,11 +1,11 @@
-//! The blockers that several kinds of orders share.
+//! Finds blockers that several commands share. A blocker says why an operator's order makes no progress.
 
 use super::{Blocker, Cause, OrderId};
 use crate::gossip::Role;
 use crate::status::{Status, StatusPeer};
 use crate::types::{Hazard, Phase, Rule};
 
-/// The blocker of any order on a machine that needs a person.
+/// The blocker of any order on a parked machine: one that does nothing until an operator fixes the cause.
 pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
     if status.phase != Phase::Parked {
         return None;
@@ -13,7 +13,7 @@ pub fn find_parked_blocker(status: &Status) -> Option<Blocker> {
     Some(Blocker::from_reason(Cause::Parked, status.why.first()?).needing_person())
 }
 
-/// A pause or a silent server. Both stop every change that takes turns.
+/// A paused cluster or an unreachable server. Both stop every rolling change.
 pub fn find_cluster_blocker(status: &Status) -> Option<Blocker> {
     if let Some(why) = status.paused().and_then(|pause| pause.reasons().next()) {
         return Some(Blocker::from_hazard(Hazard::Paused, &why));
@@ -26,7 +26,7 @@ pub(super) fn describe_silence(name: &str) -> Blocker {
     Blocker::new(Cause::Silent, format!("{name} does not answer")).on(name)
 }
 
-/// Why a machine that has its share of the work ahead does not begin it.
+/// Why a machine that still has work to do does not begin it.
 pub(super) fn describe_idle_machine(machine: &StatusPeer) -> Blocker {
     let name = &machine.name;
     if !machine.live {
@@ -64,7 +64,7 @@ pub(super) fn find_reported_blocker(
     blockers.into_iter().min_by_key(|blocker| !blocker.needs_person)
 }
 
-/// Names the machine that reports a blocker. Its claim has no advice.
+/// Adds the name of the machine that reports a blocker, and advice, because gossip does not carry the advice.
 pub(super) fn attribute(blocker: Blocker, name: &str) -> Blocker {
     let next = if blocker.needs_person {
         format!("run muster why on {name}. The request stays in force")

@@ -1,4 +1,4 @@
-//! The receipts of `muster leave` and `muster remove`.
+//! Builds the receipts (progress reports) of `muster leave` and `muster remove` from a machine's status.
 
 use super::blockers::{attribute, describe_silence, find_parked_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step};
@@ -51,6 +51,7 @@ impl LeaveOrder {
             }
         };
 
+        // The index of the current step below; 2 means that both are done.
         let current = match state {
             State::Done => 2,
             State::Running => 1,
@@ -81,7 +82,8 @@ impl LeaveOrder {
         (self.was_received || receipt.state == State::Done).then(|| receipt.state.clone())
     }
 
-    /// A Muster that has just restarted gives no answer for a moment, so this is never final.
+    /// The blocker for a machine with no receipt. It is never final, because a restarted Muster has none for a
+    /// moment.
     fn describe_missing_answer(&self, name: &str) -> Blocker {
         if self.was_received {
             let detail = format!("the request to leave was taken back on {name}");

@@ -1,4 +1,5 @@
-//! The receipt of `muster reboot`. A machine forgets the order when it boots, so its Node shows the progress.
+//! The progress report (receipt) of `muster reboot`. A machine forgets the order when it boots, so the progress is
+//! read from its Node.
 
 use super::blockers::{describe_idle_machine, find_cluster_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
@@ -12,7 +13,7 @@ pub struct RebootNode {
     /// Whether it still has the operator's order.
     pub is_ordered: bool,
     pub is_cordoned: bool,
-    /// Whether the healer has given it the turn, and has not taken that back yet.
+    /// Whether the server that coordinates reboots has told it to reboot now, and has not withdrawn that yet.
     pub has_turn: bool,
     pub has_booted: bool,
 }

@@ -1,4 +1,5 @@
-//! The receipts of `muster recover`, `muster fold` and `muster founding annul`.
+//! The progress reports (receipts) of `muster recover`, `muster fold` (move to the other side of a split cluster)
+//! and `muster founding annul` (abandon a cluster). A blocker says why an order makes no progress.
 
 use super::blockers::{describe_idle_machine, find_own_blocker, find_parked_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, State, Step, find_cluster_blocker};
@@ -35,8 +36,8 @@ fn describe_start(status: &Status) -> Blocker {
     blocker.on(&status.node.name)
 }
 
-/// The recovery that follows the one with the number `after`. `record` is the survivor's ledger, if it can be read.
-/// The request expires after some minutes.
+/// The receipt of the recovery that follows number `after`. `record` is the surviving server's ledger (state
+/// file), if it can be read. `is_requested` says whether the request still exists; it expires after some minutes.
 pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_requested: bool) -> Receipt {
     const STEPS: [&str; 3] =
         ["Inform the other machines", "Start the cluster on this server", "Let the others join"];
@@ -77,7 +78,7 @@ pub fn read_recovery(status: &Status, record: Option<&Record>, after: u64, is_re
     Receipt::from_steps(id, steps, refusal.or(late.first().map(describe_idle_machine)))
 }
 
-/// `muster recover --destroyed` in a cluster with a quorum. `is_free` tells whether a Node has lost its volumes.
+/// The receipt of `muster recover --destroyed` with a quorum. `is_free` tells whether a Node's volumes are freed.
 pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) -> bool) -> Receipt {
     let step = |name: &String| Step::new(is_free(name), &format!("Free the pods and volumes of {name}"), "");
     let refusal = find_reported_blocker(status, |id| id.kind == OrderKind::Heal && names.contains(&id.key));
@@ -97,7 +98,7 @@ pub fn read_destroyed(status: &Status, names: &[String], is_free: impl Fn(&str) 
     }
 }
 
-/// `has_moved` is whether this machine has given up its side since the order.
+/// The receipt of `muster fold`. `has_moved` is whether this machine has given up its side since the order.
 pub fn read_fold(status: &Status, into: &str, has_moved: bool) -> Receipt {
     let current = match status.phase {
         _ if !has_moved => 0,

@@ -1,4 +1,5 @@
-//! The receipts of orders that every machine carries out: upgrades, the take-over, rotations and the pause.
+//! The progress reports (receipts) of orders that every machine carries out: upgrades, the take-over of another
+//! installer's k3s, rotations and the pause. A blocker says why an order makes no progress.
 
 use super::blockers::{describe_idle_machine, find_cluster_blocker, find_own_blocker, find_reported_blocker};
 use super::{Blocker, Cause, OrderId, OrderKind, Receipt, Stage, State, Step};
@@ -35,7 +36,7 @@ fn explain_standstill(
     Some(known.unwrap_or_else(|| describe_idle_machine(next)))
 }
 
-/// A Muster that has just started may not know the machines that have their work still ahead.
+/// Holds back `Done` while Muster has just started, because it may not know all machines that still have work.
 fn hold_until_all_are_heard(status: &Status, receipt: Receipt) -> Receipt {
     if receipt.state != State::Done || !status.has_just_begun() {
         return receipt;
@@ -209,7 +210,7 @@ pub enum Rotation {
     Passwords,
 }
 
-/// A server drives one rotation of each kind at a time. Only its secret files show whether that `is_over`.
+/// The receipt of a rotation. The caller passes `is_over`, because only the server's secret files show that.
 pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Receipt {
     let (kind, rule, step) = match rotation {
         Rotation::Key => (OrderKind::RotateKey, Rule::SecretsKeyChanging, "Change the key"),
@@ -224,7 +225,8 @@ pub fn read_rotation(status: &Status, rotation: Rotation, is_over: bool) -> Rece
     Receipt::from_steps(OrderId::new(kind, &status.node.name), vec![Step::new(is_over, step, "")], blocker)
 }
 
-/// The request also ends when its server leaves. Only the keys that it has `now` show that `from` was replaced.
+/// The receipt of a rotation of the key for Secrets. The request also ends when its server leaves, so only the
+/// keys that the server has `now` prove that `from` was replaced.
 pub fn read_key_rotation(status: &Status, is_over: bool, from: &KeyState, now: Option<&KeyState>) -> Receipt {
     let mut receipt = read_rotation(status, Rotation::Key, is_over);
     if receipt.state == State::Done && !now.is_some_and(|now| now.is_finished_since(from)) {

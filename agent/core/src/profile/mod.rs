@@ -1,4 +1,5 @@
-//! The wanted host, as one table. The probes, the changes and the documentation all follow from it.
+//! What Muster wants of the host, as one table with a row for each requirement, such as a sysctl or a free port.
+//! The probes, the changes and the documentation all follow from it.
 //!
 //! Sources: k3s's own behaviour (it loads modules, sets forwarding and tolerates swap by itself), the
 //! kubelet's `protect-kernel-defaults` list, k3s's documented requirements, and operators' advice. Each row
@@ -18,8 +19,8 @@ pub const MODULES_FILE: &str = "/etc/modules-load.d/muster.conf";
 pub const SYSCTL_FILE: &str = "/etc/sysctl.d/90-muster.conf";
 /// The file that makes NetworkManager leave k3s's interfaces alone.
 pub const NETWORK_MANAGER_FILE: &str = "/etc/NetworkManager/conf.d/90-muster.conf";
-/// The file that makes logind wait for pods before a shutdown. The last name wins, and Ubuntu's own begins
-/// with a `u`.
+/// The file that makes logind wait for pods before a shutdown. It begins with `zz` because the last name wins, and
+/// Ubuntu's own file begins with a `u`.
 pub const LOGIND_FILE: &str = "/etc/systemd/logind.conf.d/zz-muster.conf";
 
 /// The row that keeps pods away from a cloud's metadata service.
@@ -129,7 +130,7 @@ pub enum Check {
     NodeAddress,
     /// Whether the kubelet reserves memory.
     MemoryReserve,
-    /// Whether another program reboots the machine out of turn.
+    /// Whether another program reboots the machine outside Muster's rolling reboots.
     AutomaticReboot,
     /// Whether sudo finds the binaries.
     SudoPath,

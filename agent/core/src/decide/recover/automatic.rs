@@ -1,4 +1,5 @@
-//! Recovers a lost quorum without a person, once the cloud has confirmed the end of the missing servers.
+//! Recovers a lost etcd quorum without an operator, once the cloud confirms that the missing servers are
+//! terminated. It relies on the roster: the list of servers that the cluster writes to the backup bucket.
 
 use std::collections::BTreeSet;
 
@@ -15,6 +16,7 @@ use crate::ledger::GivenUp;
 use crate::types::recovery::number;
 use crate::types::{Instance, Rule, Why};
 
+/// Begins a recovery with this server as the survivor, if it has the newest data of all live voters.
 pub(super) fn recover_on_proof(
     seen: &Observed,
     settings: &Settings,
@@ -30,14 +32,14 @@ pub(super) fn recover_on_proof(
     let terminated = loss::list_gone_servers(seen);
     let (own, voters) = (this(seen), seen.voters());
     let others = witnesses(seen, certificate);
-    // The roster has accounted for a voter that the ledger lacks: it is terminated, or no server any more.
-    let late = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
-    let accounted = terminated.iter().chain(late).cloned().collect();
+    // A voter that the ledger lacks is covered by the roster: it is terminated, or no longer a server.
+    let late_voters = voters.keys().filter(|name| !seen.record.voters.contains_key(*name));
+    let accounted = terminated.iter().chain(late_voters).cloned().collect();
     let mut ended = lost(&own, &voters, &others, &accounted, false).ok()?.silent;
     ended.retain(|name| terminated.contains(name));
 
-    let is_best = newest(&own, &voters, &others)?.name == own.name;
-    if ended.is_empty() || !is_best || admit_now(seen, Operation::Recover).is_err() {
+    let has_newest_data = newest(&own, &voters, &others)?.name == own.name;
+    if ended.is_empty() || !has_newest_data || admit_now(seen, Operation::Recover).is_err() {
         return None;
     }
 
@@ -76,8 +78,8 @@ fn has_current_data(seen: &Observed, certificate: &Certificate) -> bool {
         && seen.heard().all(|claim| claim.era <= certificate.era)
 }
 
-/// Why the survivor must not reset etcd. Until the other servers had moved their data aside, they could write a
-/// roster without it. Machines that do not reach it would then restore a backup next to its cluster.
+/// Why the survivor must not reset etcd yet, or at all. Until the other servers moved their data aside, they could
+/// write a roster without it. Machines that cannot reach it would then restore a backup as a second cluster.
 pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
     if seen.record.last_given_up()?.awaited.is_empty() {
         return None;
@@ -100,8 +102,8 @@ pub(super) fn find_roster_doubt(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::RecoveryRefused, detail, next))
 }
 
-/// A server that was live at the decision, and may still have its data. No person has ruled out that it continues
-/// the old cluster, so its silence does not end the wait.
+/// The name of a server that the survivor still waits for: it was live at the decision, and may still have its
+/// data. No operator has ruled out that it continues the old cluster, so being unreachable does not end the wait.
 pub(super) fn awaited_server(seen: &Observed) -> Option<&str> {
     let recovery = seen.record.recovery.as_ref()?;
     let has_followed =

@@ -1,4 +1,6 @@
-//! Repairs a split cluster: on an operator's request, a machine moves from the abandoned side to the other.
+//! Repairs a split cluster with `muster fold --into SERVER`: this machine moves its data aside, and joins the
+//! cluster of that server. A `Claim` is a peer's gossiped state, and a `Certificate` is a cluster's founding
+//! record.
 
 use std::sync::Arc;
 
@@ -17,8 +19,8 @@ use crate::types::{Known, Phase, Rule, Why};
 /// Handles a `muster fold` request: returns a plan, or the reason for a refusal.
 pub(in crate::decide) fn decide(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let request = seen.heal.requests.fold.as_ref()?;
-    let named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
-    let Some(server) = seen.live().filter(named).max_by_key(|claim| claim.voter == Some(true)) else {
+    let is_named = |claim: &&Claim| claim.name == request.into || claim.address.to_string() == request.into;
+    let Some(server) = seen.live().filter(is_named).max_by_key(|claim| claim.voter == Some(true)) else {
         return refused(format!("{} does not answer", request.into));
     };
     if seen.record.fold.as_ref().is_some_and(|fold| fold.address == server.address) {
@@ -54,7 +56,8 @@ fn refused(cause: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::FoldRefused, cause, EXPIRES))
 }
 
-/// Returns a refusal or a probe until the server works and shows the certificate's CA.
+/// Returns a refusal or a probe until the server works and shows the certificate's CA. `whose` and `next` are
+/// parts of the messages.
 fn unproven(
     seen: &Observed,
     server: &Claim,
@@ -97,8 +100,9 @@ fn into_same(
     if is_server(&seen.record) && !matches!(seen.record.data, Data::Provisional { .. }) {
         // The two are separate clusters only if this server's own list lacks the other server.
         let lists_me = lists(theirs, &seen.node.name);
-        let apart = seen.k3s.members.yes().is_some_and(|mine| !mine.is_empty() && !lists(mine, &server.name));
-        if lists_me && !apart {
+        let are_separate =
+            seen.k3s.members.yes().is_some_and(|mine| !mine.is_empty() && !lists(mine, &server.name));
+        if lists_me && !are_separate {
             return refused(format!(
                 "{} lists this machine among its members, and no list of this machine's own shows another cluster: muster leave \
                  takes a member out",
@@ -118,7 +122,7 @@ fn into_same(
     RuleResult::plan(commits(Phase::Joining, Why::new(Rule::Folding, reason, then), next))
 }
 
-/// Moves a machine of an earlier era to the cluster that replaced its own, such as a restored one.
+/// Moves this machine to a cluster of a later era (generation) that replaced its own, such as a restored one.
 fn into_later(seen: &Observed, server: &Claim, theirs: &Arc<Certificate>) -> Option<RuleResult> {
     if let Some(refusal) = unproven(seen, server, theirs, "its", "it must show the certificate's CA") {
         return Some(refusal);

@@ -1,4 +1,6 @@
-//! Whether this machine accepts a recovery that others announce.
+//! Whether this machine accepts a recovery that peers announce in their claims (the state that they gossip). A
+//! recovery is a numbered decision that one server, the survivor, continues the cluster alone. The cluster is
+//! identified by its `Certificate`, which is its founding record and not a TLS certificate.
 //!
 //! Anyone with the cluster token can gossip anything. So a server discards its data only if the survivor
 //! signed or announces the decision, the local ledger lists that survivor as a voter, and the local etcd has
@@ -20,12 +22,13 @@ use crate::ledger::{Data, Record, RecoveryStep};
 use crate::types::recovery::number;
 use crate::types::{Known, Phase, Recovery, Rule, Why};
 
-/// A higher number must be forged. Adopting it could leave no number for a real decision.
+/// A number this high must be forged. Accepting it could leave no number for a real decision.
 const MAX_RECOVERY_NUMBER: u64 = 1 << 32;
 
 /// A decision and the machines that announce it.
 struct Announced<'a> {
     recovery: &'a Recovery,
+    /// Each announcer's claim, and whether the announcer is live.
     by: Vec<(&'a Claim, bool)>,
 }
 
@@ -33,12 +36,12 @@ struct Announced<'a> {
 fn announced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Vec<Announced<'a>> {
     let own = seen.record.recovery.as_ref();
     let mut found: Vec<Announced<'a>> = Vec::new();
-    // A machine that was ordered to fold into a server considers only that server.
-    let counts = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
+    // After `muster fold --into SERVER`, a machine listens only to that server.
+    let is_relevant = |claim: &Claim| claim.is_of(&certificate.cluster_id) && seen.may_join_through(claim);
     for (claim, live) in seen.claims() {
-        let Some(recovery) = claim.recovery.as_ref().filter(|_| counts(claim)) else { continue };
-        let news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
-        if recovery.cluster != certificate.cluster_id || !news || recovery.number >= MAX_RECOVERY_NUMBER {
+        let Some(recovery) = claim.recovery.as_ref().filter(|_| is_relevant(claim)) else { continue };
+        let is_news = recovery.number >= number(own).max(1) && own.is_none_or(|own| !own.is(recovery));
+        if recovery.cluster != certificate.cluster_id || !is_news || recovery.number >= MAX_RECOVERY_NUMBER {
             continue;
         }
         match found.iter_mut().find(|announced| announced.recovery.is(recovery)) {
@@ -62,7 +65,7 @@ pub(in crate::decide) fn highest(seen: &Observed, certificate: &Certificate) -> 
     heard.max(number(seen.record.recovery.as_ref()))
 }
 
-/// A decision of others that conflicts with the cluster in which this server votes.
+/// The highest decision of others, if it is later than this server's own and so conflicts with its cluster.
 pub(in crate::decide) fn against<'a>(
     seen: &'a Observed,
     certificate: &'a Certificate,
@@ -101,32 +104,34 @@ fn drops_decision(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     Some(commits(seen_phase(seen), why, record))
 }
 
-/// Returns a plan, or the reason why a decision is not accepted here.
+/// Acts on the announced decisions. Returns a plan, a note on why a decision is not accepted, or `None` if there
+/// is nothing to do.
 pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     if let Some(plan) = drops_decision(seen, certificate).or_else(|| completes(seen, certificate)) {
         return RuleResult::plan(plan);
     }
     let own = seen.record.recovery.as_ref();
-    let (mut counts, mut doubt) = (Vec::new(), None);
+    let (mut credible, mut doubt) = (Vec::new(), None);
     for announced in announced(seen, certificate) {
         match credit(seen, certificate, &announced) {
-            Ok(()) => counts.push(announced),
+            Ok(()) => credible.push(announced),
             // Ignore an invalid decision that has this node's own number.
             Err(why) if announced.recovery.number > number(own) => doubt = doubt.or(Some(why)),
             Err(_) => {}
         }
     }
-    let Some(first) = counts.first() else { return doubt.map(RuleResult::Note) };
+    let Some(first) = credible.first() else { return doubt.map(RuleResult::Note) };
     let highest = first.recovery.number;
     let is_live = |announced: &&Announced<'_>| announced.by.iter().any(|(_, live)| *live);
-    let rivals = counts.iter().filter(|one| one.recovery.number == highest).filter(is_live);
-    let mine = own.filter(|own| own.number == highest);
-    let rivals: Vec<&Recovery> = rivals.map(|announced| announced.recovery).chain(mine).collect();
+    // Different decisions with the highest number are rivals, and only one of them can be followed.
+    let rivals = credible.iter().filter(|one| one.recovery.number == highest).filter(is_live);
+    let own_if_highest = own.filter(|own| own.number == highest);
+    let rivals: Vec<&Recovery> = rivals.map(|announced| announced.recovery).chain(own_if_highest).collect();
     let mut chosen = first.recovery;
     if let [one, other, ..] = rivals.as_slice() {
         match outranks(seen, certificate, &rivals) {
             Some(winner) => chosen = winner,
-            // Once it serves, an operator can keep it or give it up.
+            // This survivor finishes its recovery. Once its cluster serves, an operator can keep it or give it up.
             None if matches!(seen.record.data, Data::Recovering { .. }) && !has_not_started(seen) => {
                 return None;
             }
@@ -153,7 +158,7 @@ pub(in crate::decide) fn judge(seen: &Observed, certificate: &Certificate) -> Op
 /// The progress of a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum RecoveryStage {
-    /// Its survivor is silent, or has accepted another decision.
+    /// It is only announced: its survivor is unreachable, or has accepted another decision.
     Spoken,
     /// Its survivor has changed nothing yet.
     Decided,
@@ -166,10 +171,10 @@ enum RecoveryStage {
 ///
 /// Two survivors never both yield: a decision only advances, and identities do not change.
 fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recovery]) -> Option<&'a Recovery> {
-    let stands = rivals.iter().map(|one| (stand(seen, certificate, one), Reverse(&one.survivor), *one));
-    let mut stands: Vec<_> = stands.collect();
-    stands.sort_by(|one, other| (other.0, &other.1).cmp(&(one.0, &one.1)));
-    match stands.as_slice() {
+    let ranked = rivals.iter().map(|one| (stand(seen, certificate, one), Reverse(&one.survivor), *one));
+    let mut ranked: Vec<_> = ranked.collect();
+    ranked.sort_by(|one, other| (other.0, &other.1).cmp(&(one.0, &one.1)));
+    match ranked.as_slice() {
         [(RecoveryStage::Serves, ..), (RecoveryStage::Serves, ..), ..]
         | []
         | [(RecoveryStage::Spoken, ..), ..] => None,
@@ -177,19 +182,20 @@ fn outranks<'a>(seen: &Observed, certificate: &Certificate, rivals: &[&'a Recove
     }
 }
 
+/// How far a decision has come, judged by the ledger and the live machines that announce it.
 fn stand(seen: &Observed, certificate: &Certificate, recovery: &Recovery) -> RecoveryStage {
     let record = &seen.record;
     if seen.holds_data() && record.recovery.as_ref().is_some_and(|own| own.is(recovery)) {
         return if has_not_started(seen) { RecoveryStage::Decided } else { RecoveryStage::Serves };
     }
     let live = seen.live_in(certificate);
-    let speaks = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
-    let stands = speaks.map(|claim| match claim.role {
+    let announcers = live.filter(|claim| claim.recovery.as_ref().is_some_and(|theirs| theirs.is(recovery)));
+    let stages = announcers.map(|claim| match claim.role {
         Role::Server => RecoveryStage::Serves,
         _ if claim.is_recovering() => RecoveryStage::Decided,
         _ => RecoveryStage::Spoken,
     });
-    stands.max().unwrap_or(RecoveryStage::Spoken)
+    stages.max().unwrap_or(RecoveryStage::Spoken)
 }
 
 /// Whether this survivor has decided, and changed nothing yet.
@@ -212,12 +218,13 @@ fn completes(seen: &Observed, certificate: &Certificate) -> Option<Plan> {
     Some(commits(seen_phase(seen), why, record))
 }
 
+/// Checks that an announced decision can be trusted. The error says why it cannot.
 fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>) -> Result<(), Why> {
     let Announced { recovery, by } = announced;
     let (record, name) = (&seen.record, &recovery.name);
     let signed = is_signed(recovery, &record.cluster);
     // A claim is signed by its owner, so the survivor's own announcement needs no other signature.
-    let itself = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
+    let from_survivor = by.iter().any(|(claim, live)| *live && claim.owner == recovery.survivor);
     let doubted = |cause: &str, next: &str| {
         let speaker =
             by.iter().max_by_key(|(_, live)| *live).map_or("somebody", |(claim, _)| claim.name.as_str());
@@ -235,7 +242,7 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
         format!("nothing is changed; if it is true: muster fold --into {name} --yes, once {name} serves");
     // A server whose data is gone has as little to lose as one that never had any.
     if seen.holds_data() && !seen.k3s.server_data.is_absent() {
-        if !signed && !itself {
+        if !signed && !from_survivor {
             return doubted(&unsigned, &fold);
         }
         if !knew(record, certificate, recovery) {
@@ -248,7 +255,7 @@ fn credit(seen: &Observed, certificate: &Certificate, announced: &Announced<'_>)
     if let Some(server) = servers().find(|claim| number(claim.recovery.as_ref()) < recovery.number) {
         return doubted(&format!("{} votes, and does not know of it", server.name), "nothing is changed");
     }
-    if signed || itself || servers().next().is_some() {
+    if signed || from_survivor || servers().next().is_some() {
         return Ok(());
     }
     doubted(&unsigned, "continues when a server votes")
@@ -271,7 +278,7 @@ fn knew(record: &Record, certificate: &Certificate, recovery: &Recovery) -> bool
     if record.voters.is_empty() { founded && noted().next().is_none() } else { listed && (founded || met()) }
 }
 
-/// A decision that counts.
+/// The plan for a trusted decision: save it, and discard a server's data unless that server still has a quorum.
 fn adopt_recovery(seen: &Observed, recovery: &Recovery) -> Plan {
     let (name, highest) = (&recovery.name, recovery.number);
     if recovery.survivor == seen.node.id {
@@ -313,8 +320,8 @@ fn seen_phase(seen: &Observed) -> Phase {
     if seen.record.served { Phase::Serving } else { Phase::Joining }
 }
 
-/// A server whose etcd has a quorum keeps its data. This cluster may be in use, regardless of decisions
-/// elsewhere.
+/// The plan that parks a server whose etcd has, had or may have a quorum. Such a server keeps its data, because
+/// its cluster may be in use regardless of decisions elsewhere.
 fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     // An operator who restores a backup intends to discard all later writes, everywhere.
     if recovery.restores.is_some() {
@@ -324,16 +331,17 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let report = |detail: String, next: String| {
         Some(waits(Phase::Parked, Why::new(Rule::RecoveryAgainstQuorum, detail, next), WAITING_TICK))
     };
-    let has = seen.k3s.votes();
-    let kept = seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
+    let votes_now = seen.k3s.votes();
+    let was_recorded =
+        seen.record.kept_against.is_some_and(|kept| kept > number(seen.record.recovery.as_ref()));
     // The survivor's cluster stops the etcd of a removed member while k3s keeps running. So use the last
     // known state.
-    let ended = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
-    let had = !recovery.keeps && (kept || ended && seen.watch.voted);
+    let was_removed = seen.k3s.voter.is_unknown() && seen.k3s.has_fault(Rule::K3sRemoved);
+    let voted_before = !recovery.keeps && (was_recorded || was_removed && seen.watch.voted);
     match &seen.k3s.voter {
-        _ if has || had => {}
+        _ if votes_now || voted_before => {}
         Known::Yes(_) | Known::Absent => return None,
-        Known::Unknown(_) if ended && !seen.watch.voted => return None,
+        Known::Unknown(_) if was_removed && !seen.watch.voted => return None,
         Known::Unknown(unread) => {
             let detail = format!(
                 "{name} recovered the cluster (recovery {}), and Muster cannot tell whether this server's \
@@ -357,19 +365,20 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     let others: Vec<&str> = members.into_iter().filter(|node| node != own).collect();
     let side = if others.is_empty() { own.clone() } else { format!("{own}, {}", others.join(", ")) };
     let kind = if recovery.keeps { "keeps its cluster" } else { "recovered the cluster alone" };
-    let quorum = if has { "has a quorum, too" } else { "had a quorum at the same time" };
+    let quorum = if votes_now { "has a quorum, too" } else { "had a quorum at the same time" };
     let detail = format!(
         "{name} {kind} (recovery {}), and this server's etcd {quorum}: there are two clusters, and this one's members are {side}",
         recovery.number
     );
     // The command refuses on a server that does not vote.
-    let first = if has { "" } else { "start k3s on its other servers first. When this server votes again: " };
+    let first =
+        if votes_now { "" } else { "start k3s on its other servers first. When this server votes again: " };
     let keep = format!(
         "nothing is changed here; keep one. To keep {name}'s, on every server of this one: muster fold --into {name} --yes. To keep this \
          one: {first}muster recover --survivor {own} --yes, then on {name}: muster fold --into {own} --yes"
     );
     let plan = report(detail, keep)?;
-    if recovery.keeps || kept {
+    if recovery.keeps || was_recorded {
         return Some(plan);
     }
     // This finding must survive a restart of k3s or of this agent.
@@ -377,7 +386,7 @@ fn has_quorum(seen: &Observed, recovery: &Recovery) -> Option<Plan> {
     Some(Plan { commit: Some(Box::new(record)), ..plan })
 }
 
-/// Servers that vote outside the survivor's cluster and do not know of its recovery.
+/// Reports servers that vote outside the survivor's cluster and do not know of its recovery.
 pub(in crate::decide) fn disputed(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let recovery = seen.record.recovery.as_ref()?;
     let members = seen.k3s.members.yes().filter(|_| seen.k3s.votes())?;

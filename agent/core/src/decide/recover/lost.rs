@@ -1,4 +1,5 @@
-//! Decides from the live machines whether the quorum is lost.
+//! Decides whether etcd's quorum is lost, and whether this server may be the survivor: the one server from whose
+//! data `muster recover` rebuilds the cluster. A voter is a voting member of etcd.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,7 +40,7 @@ pub struct FoldRequest {
     pub asked_unix: i64,
 }
 
-/// The state of k3s's reset, read from its unit and its files.
+/// The state of k3s's `--cluster-reset`, read from its unit and its files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ResetSeen {
     #[default]
@@ -54,7 +55,7 @@ pub enum ResetSeen {
     Unknown(String),
 }
 
-/// A machine, as its agent or gossip knows it.
+/// What is known about one machine: from local facts for this machine, and from gossip for the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Witness {
     pub name: String,
@@ -99,8 +100,8 @@ pub fn moved<'a>(
     found
 }
 
-/// The live voter with the newest data; `None` while any of them does not report the end of its log. A server
-/// that reports it counts even if it is not listed, because it may have joined while this one was off.
+/// The live voter with the newest data; `None` while any live voter does not report the end of its log. A server
+/// that reports its log counts even if `voters` lacks it, because it may have joined while this one was off.
 pub fn newest<'a>(
     own: &'a Witness,
     voters: &BTreeMap<String, IpAddr>,
@@ -117,7 +118,7 @@ pub fn newest<'a>(
 /// The voters that a recovery gives up.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Silent voters.
+    /// Unreachable voters.
     pub silent: Vec<String>,
     /// Live voters that cannot form a quorum with this server. They give up their data first.
     pub living: Vec<String>,
@@ -131,7 +132,7 @@ pub enum NotLost {
     OwnVotes,
     #[error("{0} is live and its etcd member votes: the quorum is not lost")]
     Serves(String),
-    /// Its log ends at the removal, and the others may have continued.
+    /// This server's log ends at its removal, and the others may have continued.
     #[error(
         "etcd has removed this server, or its data is damaged: run this on another one. If none is left: muster recover --from latest"
     )]
@@ -184,7 +185,7 @@ fn is_or_are(names: &[String]) -> &'static str {
 pub struct RecoveryPreview {
     /// The obstacle to the recovery.
     pub against: Option<NotLost>,
-    /// Silent voters.
+    /// Unreachable voters.
     pub silent: Vec<String>,
     /// Live voters, which give up their data first.
     pub living: Vec<String>,
@@ -255,6 +256,7 @@ pub fn lost(
         *name == own.name || others.iter().any(|other| other.name == *name && other.holds_data())
     };
     let (live, silent): (Vec<String>, Vec<String>) = voters.keys().cloned().partition(lives);
+    // etcd cannot reach a live voter whose address has changed, so only the others could form a quorum.
     let (living, startable): (Vec<String>, Vec<String>) =
         live.into_iter().partition(|name| moved.contains_key(name.as_str()));
     if startable.len() >= majority(voters.len()) {
@@ -271,8 +273,8 @@ pub fn lost(
             .iter()
             .any(|one| one.live && one.out && one.name == *name && voters.get(name) == Some(&one.address))
     };
-    let returns = |name: &&String| !destroyed.contains(*name) && !gave_up(name);
-    let unconfirmed: Vec<String> = silent.iter().filter(returns).cloned().collect();
+    let may_come_back = |name: &&String| !destroyed.contains(*name) && !gave_up(name);
+    let unconfirmed: Vec<String> = silent.iter().filter(may_come_back).cloned().collect();
     if !may_return && !unconfirmed.is_empty() {
         return Err(NotLost::Unconfirmed(unconfirmed));
     }

@@ -1,5 +1,6 @@
-//! Accepts a recovery decision, and carries it out on the surviving server in steps that resume after a
-//! crash.
+//! Recovers from a lost etcd quorum. A recovery is a numbered decision that one server, the survivor, continues
+//! the cluster alone. The survivor carries it out in steps that resume after a crash. Other machines learn of it
+//! from claims (gossiped state). The `Certificate` is the cluster's founding record.
 //!
 //! ```text
 //!  request --> ledger: decision, Recovering(Fencing) --> every live server gave up its data
@@ -41,14 +42,14 @@ const EXPIRES: &str = "nothing was changed; the request expires after 5 minutes"
 
 type RecoveryRule = fn(&Observed, &Certificate) -> Option<RuleResult>;
 
-/// These rules also apply on a parked machine, which must not keep serving an abandoned cluster. The first
-/// match decides.
+/// These rules also apply on a parked machine (one that otherwise does nothing), because it must not keep serving
+/// an abandoned cluster. The first match decides.
 const URGENT: &[RecoveryRule] = &[
     // An operator's choice between two clusters takes precedence over other machines' announcements.
     |seen, certificate| fold::decide(seen, certificate).filter(RuleResult::is_plan),
     was_asked_to_keep,
     |seen, certificate| heard::judge(seen, certificate).filter(RuleResult::is_plan),
-    // Only its refusal is left.
+    // A plan for `muster fold` was taken above, so this can only return a refusal.
     fold::decide,
 ];
 
@@ -57,7 +58,7 @@ const RECOVERING: &[RecoveryRule] = &[
     survivor::survives,
     was_asked_to_recover,
     moved_alone,
-    // Only notes are left.
+    // A plan of `judge` was taken in `URGENT`, so the remaining rules only return notes.
     heard::judge,
     heard::disputed,
     |seen, _| seen.heal.requests.unread.clone().map(RuleResult::Note),
@@ -78,6 +79,7 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<RuleResult>
     parked::decide(seen, settings).is_none().then_some(recovering)
 }
 
+/// The operator's `muster recover` request, unless another decision was made since.
 fn request(seen: &Observed) -> Option<&RecoverRequest> {
     let known = number(seen.record.recovery.as_ref());
     seen.heal.requests.recover.as_ref().filter(|request| request.after == known)
@@ -105,6 +107,7 @@ fn names_another(seen: &Observed, request: &RecoverRequest) -> Option<RuleResult
     refused(format!("--survivor names {named}, and this machine is {}", seen.node.name))
 }
 
+/// A new recovery decision, with this server as the survivor.
 fn decision(seen: &Observed, certificate: &Certificate, reason: &str) -> Recovery {
     Recovery {
         number: heard::highest(seen, certificate).saturating_add(1),
@@ -141,16 +144,16 @@ fn was_asked_to_keep(seen: &Observed, certificate: &Certificate) -> Option<RuleR
     RuleResult::plan(commits(Phase::Serving, Why::new(Rule::ClusterKept, detail, next), record))
 }
 
-/// Whether another server holds data of this cluster, or has begun to join it. A disk that was copied before
-/// then lists only its own member.
+/// Whether another server holds data of this cluster, or has begun to join it. The local list of voters is not
+/// enough, because a disk that was copied before that join lists only its own member.
 fn is_shared(seen: &Observed, certificate: &Certificate) -> bool {
     let shares =
         |claim: &Claim| claim.role == Role::Server && (has_data_in_use(claim) || has_begun_joining(claim));
     seen.of_cluster(certificate).any(|(claim, _)| shares(claim))
 }
 
-/// A machine with a new address may be a copy, with the original still serving at the old address. Nothing is
-/// decided until that address has been probed. Another machine of the cluster may have it now.
+/// Probes this machine's old address, `was`, and parks if the cluster still serves there: this machine may be a
+/// copy of the original. No probe is needed if a live peer has that address now.
 pub(super) fn may_be_a_copy(
     seen: &Observed,
     certificate: &Certificate,
@@ -180,8 +183,8 @@ pub(super) fn may_be_a_copy(
     }
 }
 
-/// Handles a new address of a cluster's only voter. Its etcd must be updated, and no other machine's data can
-/// be lost.
+/// Begins a recovery when the cluster's only voter has a new address. Its etcd must be updated, and no operator is
+/// needed because no other machine's data can be lost.
 fn moved_alone(seen: &Observed, certificate: &Certificate) -> Option<RuleResult> {
     let voters = &*seen.voters();
     let alone = voters.len() == 1 && is_member(seen, certificate) && seen.k3s.server_data.yes().is_some();

@@ -1,4 +1,6 @@
-//! The steps of the server that survives a recovery. Each resumes after a crash.
+//! The steps of the survivor, the server that continues the cluster alone after a lost quorum: wait until the
+//! other servers have moved their data aside (fencing), reset etcd's membership, start k3s. Each resumes after a
+//! crash.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,26 +33,36 @@ fn survive(
     attempt: u32,
     step: RecoveryStep,
 ) -> Plan {
-    let at = |part: u8, doing: &str| {
+    let describe_step = |part: u8, doing: &str| {
         let detail = format!("recovery {number}, step {part} of 3: {doing}");
         Why::new(Rule::Recovering, detail, "continues by itself, also after a crash or a reboot")
     };
-    let moved = |attempt: u32, step: RecoveryStep, why: Why| {
+    let go_to_step = |attempt: u32, step: RecoveryStep, why: Why| {
         let cluster = certificate.cluster_id.clone();
         let data = Data::Recovering { cluster, number, attempt, step };
         commits(Phase::Degraded, why, seen.record.with_data(data))
     };
     if step == RecoveryStep::Starting {
-        return starts(seen, certificate, attempt, &at(3, "k3s starts as a cluster of one"), moved);
+        return starts(
+            seen,
+            certificate,
+            attempt,
+            &describe_step(3, "k3s starts as a cluster of one"),
+            go_to_step,
+        );
     }
     match &seen.k3s.server_unit {
         Known::Yes(UnitSeen::Inactive | UnitSeen::Failed) => {}
         Known::Yes(UnitSeen::Active | UnitSeen::Starting) => {
             let stop = Act::Stop { role: Role::Server };
-            return acts(Phase::Degraded, at(1, "k3s is stopped"), vec![stop], FAST_TICK);
+            return acts(Phase::Degraded, describe_step(1, "k3s is stopped"), vec![stop], FAST_TICK);
         }
         Known::Absent | Known::Unknown(_) => {
-            return waits(Phase::Degraded, at(1, "Muster cannot tell whether k3s runs"), WAITING_TICK);
+            return waits(
+                Phase::Degraded,
+                describe_step(1, "Muster cannot tell whether k3s runs"),
+                WAITING_TICK,
+            );
         }
     }
     // Finish a reset that has begun. A machine that arrives now learns of the decision, which came first.
@@ -78,19 +90,19 @@ fn survive(
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
     if !begun && seen.age(seen.watch.started) < LISTEN_PERIOD {
-        let why = at(1, "listening for other servers first");
+        let why = describe_step(1, "listening for other servers first");
         return waits(Phase::Degraded, why, WAITING_TICK);
     }
-    let doing = at(2, "k3s resets the members of etcd to this one");
+    let doing = describe_step(2, "k3s resets the members of etcd to this one");
     if step == RecoveryStep::Fencing {
-        return moved(attempt, RecoveryStep::Resetting, doing);
+        return go_to_step(attempt, RecoveryStep::Resetting, doing);
     }
     let reset = Act::ResetEtcd { number, attempt };
     match &seen.heal.restore.reset {
         ResetSeen::NotRun => acts(Phase::Degraded, doing, vec![reset], FAST_TICK),
         ResetSeen::Running => waits(Phase::Degraded, doing, FAST_TICK),
         ResetSeen::Succeeded => {
-            moved(attempt, RecoveryStep::Starting, at(3, "the membership has been reset"))
+            go_to_step(attempt, RecoveryStep::Starting, describe_step(3, "the membership has been reset"))
         }
         ResetSeen::Failed(cause, since) => {
             let next = format!(
@@ -115,7 +127,7 @@ fn starts(
     certificate: &Certificate,
     attempt: u32,
     why: &Why,
-    moved: impl Fn(u32, RecoveryStep, Why) -> Plan,
+    go_to_step: impl Fn(u32, RecoveryStep, Why) -> Plan,
 ) -> Plan {
     if let Known::Yes(members) = &seen.k3s.members
         && !members.is_empty()
@@ -132,7 +144,7 @@ fn starts(
                 return waits(Phase::Degraded, Why::new(Rule::RecoveryNotAlone, detail, next), STEADY_TICK);
             }
             let why = Why::new(Rule::RecoveryNotAlone, detail, "the reset is run again");
-            return moved(attempt.saturating_add(1), RecoveryStep::Resetting, why);
+            return go_to_step(attempt.saturating_add(1), RecoveryStep::Resetting, why);
         }
         if seen.k3s.serves() {
             let mut next = seen.record.with_data(Data::member(Role::Server, certificate));
@@ -150,8 +162,8 @@ fn starts(
     plan
 }
 
-/// The others may have replaced this server before they heard of its restore. They then never follow it, but they
-/// follow one of their own.
+/// The advice while a live server has not moved its data aside. The others may have replaced this server before
+/// they heard of its restore. They then never follow it, so the restore must be repeated on one of them.
 fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
     let backup = seen.record.recovery.as_ref().and_then(|recovery| recovery.restores.as_ref());
     let servers = seen.live_in(certificate).filter(|claim| claim.could_vote() && !seen.is_current(claim));
@@ -172,7 +184,8 @@ fn advise_on_fence(seen: &Observed, certificate: &Certificate) -> String {
 fn unfenced<'a>(seen: &'a Observed, certificate: &'a Certificate) -> Option<&'a Claim> {
     let recovery = seen.record.recovery.as_ref();
     seen.live_in(certificate).filter(|claim| claim.role != Role::Agent).find(|claim| {
-        let took = claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
-        !(claim.fenced && took)
+        let has_accepted =
+            claim.recovery.as_ref().zip(recovery).is_some_and(|(theirs, ours)| theirs.is(ours));
+        !(claim.fenced && has_accepted)
     })
 }

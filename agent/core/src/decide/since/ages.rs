@@ -1,4 +1,4 @@
-//! When each fact about the cluster and its members began.
+//! When each fact about the cluster and its members became true, so that rules can wait for a grace period.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,13 @@ use crate::types::{Instant, NodeId};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Since {
-    /// Each server's verdict, by name.
+    /// Each server's health verdict, by name.
     pub verdicts: BTreeMap<String, (Verdict, Instant)>,
     /// Servers that run and do not serve, by name.
     pub failing: BTreeMap<String, Instant>,
     /// Machines that are joining as servers, by name.
     pub joining: BTreeMap<String, Instant>,
+    /// Peers that are unreachable in gossip.
     pub silent: BTreeMap<NodeId, Instant>,
     /// Live servers that claim to vote and are missing in this server's member list.
     pub strangers: BTreeMap<String, Instant>,
@@ -20,7 +21,8 @@ pub struct Since {
     pub deleting: BTreeMap<String, Instant>,
     /// Nodes whose pods and volumes are being freed, by uid.
     pub freed: BTreeMap<String, Instant>,
-    /// Nodes whose kubelet and Muster are both silent, by uid. Only the healer knows them.
+    /// Nodes whose kubelet and Muster are both unreachable, by uid. Only the server that does the healing knows
+    /// them.
     pub abandoned: BTreeMap<String, Instant>,
     /// There are too many or too few servers.
     pub wrong_count: Option<Instant>,
@@ -30,28 +32,32 @@ pub struct Since {
     pub nodeless: Option<Instant>,
     /// k3s is not ready with a release that is new on this machine.
     pub tried: Option<Instant>,
-    /// Whether no server had unrelated keys when the Nodes were last read.
+    /// Whether no server had unrelated keys for encrypting Secrets when the Nodes were last read.
     pub keys_agreed: bool,
     /// k3s runs with an expired certificate, and is not Ready.
     pub expired: Option<Instant>,
     pub departure: DepartureTimer,
+    /// The cloud has given notice that it will stop or terminate this machine.
     pub(super) notice: Option<Instant>,
+    /// Whether `wrong_count` is about too many servers.
     pub(super) too_many: bool,
+    /// When `strangers` was last updated.
     pub(super) at: Instant,
 }
 
-/// Times since boot. All are `None` while the machine stays.
+/// The timers of this machine's departure from the cluster, as times since boot. All are `None` while it stays.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DepartureTimer {
     pub began: Option<Instant>,
-    /// When the machine ends, whether or not it has left.
+    /// When the machine is stopped or terminated, whether or not it has left.
     pub deadline: Option<Instant>,
-    /// Whether a hook keeps the machine running. It then has no deadline, and up to `HOOK_PERIOD`.
+    /// Whether a lifecycle hook keeps the machine running. It then has no deadline, and may take up to
+    /// `HOOK_PERIOD`.
     pub is_held: bool,
     /// Whether its shutdown has begun.
     pub is_powering_off: bool,
     /// When a possible successor was last seen.
     pub successor_seen: Option<Instant>,
-    /// When a machine was last seen that should be a successor, and cannot.
+    /// When a machine was last seen that should replace this one, but cannot.
     pub failure_seen: Option<Instant>,
 }

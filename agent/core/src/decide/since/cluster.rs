@@ -1,4 +1,4 @@
-//! Keeps the ages of the facts about the cluster up to date.
+//! Updates `Since`, which records when each fact about the cluster became true.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,10 +17,11 @@ use crate::ledger::Data;
 use crate::types::recovery::number;
 use crate::types::{Datastore, Instant, Known};
 
-/// A k3s that keeps crashing looks dead between its starts. After a longer silence, its machine was off.
+/// A k3s in a crash loop looks dead between its starts. If it looks dead for longer, its machine was off.
 const LONGEST_CRASH_PAUSE: Duration = Duration::from_secs(60);
 
-/// The server's mark comes with the label, so only a removal leaves the mark alone.
+/// Whether this server on an external database was removed: its Node has this machine's identity mark, but is not
+/// listed as a server. The mark comes with the server label, so a mark without the label means a removal.
 fn is_unlisted(seen: &Observed, heal: &HealSeen) -> bool {
     seen.datastore() == Datastore::Database
         && heal.own.marked.yes() == Some(&seen.node.id)
@@ -47,22 +48,23 @@ impl Since {
         let abandoned = heal.silent_nodes().filter(|node| !seen.has_live_machine(node));
         track_each(&mut self.abandoned, now, abandoned.map(|node| node.uid.clone()));
         track_since(&mut self.notice, now, heal.requests.notice.is_some());
+        // Turn the cloud's termination notice into a request to leave, once the notice can be trusted.
         if !heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
             && let (Some(notice), Some(since)) = (&heal.requests.notice, self.notice)
         {
             // A machine without data follows the notice at once.
-            let lasts = match seen.record.data {
+            let notice_age = match seen.record.data {
                 Data::None => Duration::MAX,
                 _ => now - since,
             };
             let follows = match &seen.record.certificate {
                 // The cloud's API has confirmed the notice.
-                Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, lasts),
+                Some(_) if seen.discovery.group.hook_holds => notice::await_delay(notice, notice_age),
                 // A server loses nothing by a false alarm if another machine keeps the cluster.
                 Some(_) if seen.record.is_member_server() && has_survivor(seen) => {
-                    notice::await_delay(notice, lasts)
+                    notice::await_delay(notice, notice_age)
                 }
-                Some(certificate) => notice::follow(notice, lasts, &certificate.cluster_id, peers),
+                Some(certificate) => notice::follow(notice, notice_age, &certificate.cluster_id, peers),
                 None => Ok(()),
             };
             match follows {
@@ -87,8 +89,8 @@ impl Since {
                 let judged = judge(own, members, peers, heal);
                 let ordered = nodes.iter().filter(|node| node.order == Some(Order::Server));
 
-                let there = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
-                let coming = on_their_way(seen, certificate, members, there);
+                let keeps_its_place = |peer: &Peer| keeps_place(peer, &self.silent, now, grace);
+                let coming = on_their_way(seen, certificate, members, keeps_its_place);
                 let joining: BTreeSet<&str> = ordered
                     .map(|node| node.name.as_str())
                     .chain(coming.map(|claim| claim.name.as_str()))
@@ -99,14 +101,15 @@ impl Since {
                 heal.judged = Some(judged);
             }
         }
-        // The cause may be one that all servers share, so the others get their whole grace afterwards.
+        // The cause may be common to all servers, so the others get a full grace period once this server serves
+        // again.
         if !seen.serves() {
             self.failing.clear();
         }
         heal.since = self.clone();
     }
 
-    /// Updates the ages of verdicts and newcomers. `uneven` compares the number of voters with the target.
+    /// Updates the ages of verdicts and newcomers. `wrong_count` compares the number of voters with the target.
     fn update_verdicts<'a>(
         &mut self,
         now: Instant,
@@ -126,8 +129,8 @@ impl Since {
         self.update_failing(now);
         track_each(&mut self.joining, now, joining.into_iter().map(str::to_owned));
         if let Some(order) = wrong_count {
-            let turned = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
-            self.wrong_count.take_if(|_| turned);
+            let has_flipped = std::mem::replace(&mut self.too_many, order.is_gt()) != order.is_gt();
+            self.wrong_count.take_if(|_| has_flipped);
             track_since(&mut self.wrong_count, now, order.is_ne());
         }
     }
@@ -145,8 +148,9 @@ impl Since {
         track_each(&mut self.failing, now, failing);
     }
 
-    /// Updates the ages of live voters that this server does not list. They do not grow while the list cannot
-    /// be read: a server that joined just before the quorum was lost stays unlisted until it is back.
+    /// Updates the ages of live voters that this server does not list. The ages are frozen while the list cannot
+    /// be read, because a server that joined just before the quorum was lost stays unlisted until the quorum is
+    /// back.
     fn strangers<'a>(&mut self, now: Instant, strangers: Option<impl IntoIterator<Item = &'a str>>) {
         let passed = now - std::mem::replace(&mut self.at, now);
         let Some(strangers) = strangers else {

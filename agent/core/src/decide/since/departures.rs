@@ -1,7 +1,7 @@
-//! Drops the claims of machines that are gone, so that they cause no warning and hold no place.
+//! Drops the claims (gossiped state) of machines that are gone, so that they cause no warning and hold no place.
 //!
-//! Only the healer lists all Nodes, so it announces these machines to the others. A claim counts again as soon
-//! as its machine answers.
+//! Only the healer (the server that holds the healing Lease) lists all Nodes, so it announces these machines to
+//! the others. A claim counts again as soon as its machine answers.
 
 use std::sync::Arc;
 
@@ -22,7 +22,8 @@ pub struct Departures(Vec<NodeId>);
 
 impl Departures {
     pub fn drop_claims(&mut self, record: &Record, view: &mut Arc<PeerView>) {
-        // A founding must count silent voters, too.
+        // Drop nothing before a cluster exists, because the vote that founds it must count unreachable machines,
+        // too.
         let Some(certificate) = &record.certificate else { return };
         let is_silent = |id: &NodeId| view.peers.get(id).is_some_and(|peer| !peer.live);
         self.0.retain(is_silent);
@@ -44,7 +45,7 @@ impl Departures {
         let (Some(census), Some(members)) = (&heal.census, seen.k3s.members.yes()) else { return Vec::new() };
         let has_departed = |peer: &&Peer| {
             let claim = &peer.claim;
-            // An earlier list may be from before the machine joined.
+            // The census (list of Nodes) must be later than the silence, or it may predate the machine's join.
             let was_silent = heal.since.silent.get(&claim.owner).is_some_and(|since| *since < census.taken);
             was_silent
                 && is_missed(heal, peer)

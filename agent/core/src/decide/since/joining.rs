@@ -1,4 +1,5 @@
-//! The timers for founding and joining. They only decide when to try; safety never depends on them.
+//! The timers for founding and joining a cluster. They only decide when to try; safety never depends on them. A
+//! ballot identifies one machine's attempt to found the cluster.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,12 +11,14 @@ use crate::gossip::{PeerView, Role};
 use crate::ledger::{Data, Record};
 use crate::types::{Instant, Known, NodeId, Rule};
 
-/// Follows the view from tick to tick.
+/// Keeps the timers in `Watch`, by comparing each tick with the previous one.
 #[derive(Debug, Clone, Default)]
 pub struct Watcher {
     watch: Watch,
     live: BTreeSet<NodeId>,
+    /// The highest ballot that a live peer proposes.
     nominee: Option<Ballot>,
+    /// The ballot that this machine proposes.
     own: Option<Ballot>,
     last: Instant,
     progress: super::progress::Progress,
@@ -27,12 +30,12 @@ impl Watcher {
         Self { watch, last: now, ..Self::default() }
     }
 
-    /// The time for which this server has not served counts from now.
+    /// Resets the timer of how long this server has not served.
     pub fn excuse(&mut self, watch: &mut Watch) {
         (self.watch.not_serving_since, watch.not_serving_since) = (None, None);
     }
 
-    /// Updates the timers. `dice` spreads the pause after an overtaken ballot.
+    /// Updates the timers. `wal` says whether etcd's log exists, and `dice` is random jitter for the backoff.
     pub fn update(
         &mut self,
         now: Instant,
@@ -62,8 +65,8 @@ impl Watcher {
             self.nominee = nominee.cloned();
             self.watch.nominee_since = now;
         }
-        // An own proposal that vanished without a certificate was overtaken: pause for 0.5 to 2.5 s, at
-        // random.
+        // If this machine's proposal vanished and no cluster exists, it was overtaken, so back off for 0.5 to 2.5
+        // s.
         let own = record.proposal.as_ref().map(|proposal| &proposal.ballot);
         if self.own.is_some() && own.is_none() && record.certificate.is_none() {
             self.watch.retry_at = now + Duration::from_millis(500 + dice % 2_000);

@@ -10,7 +10,7 @@ use crate::k3s::damage::DamageSeen;
 use crate::ledger::{Data, Record};
 use crate::types::{Instant, Known};
 
-/// A machine that is Ready for less than this has not ended a series of failed joins.
+/// A machine must stay Ready for this long before its count of failed joins is reset.
 const SETTLE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The facts of the previous tick.
@@ -23,7 +23,7 @@ pub(super) struct Progress {
     loading: Loading,
 }
 
-/// Follows the copies of etcd's database that a start writes.
+/// Detects that a starting k3s is still copying etcd's database, so that a slow start is not taken for a hang.
 #[derive(Debug, Clone, Default)]
 struct Loading {
     last_steps: u64,
@@ -31,9 +31,9 @@ struct Loading {
 }
 
 impl Loading {
-    /// A smaller database loads within the usual time on any disk.
+    /// Progress is counted in steps of this size. A smaller database loads within the usual time on any disk.
     const STEP_BYTES: u64 = 64 << 20;
-    /// A start needs up to three copies. A k3s that writes many more keeps beginning again.
+    /// A start needs up to three copies. A k3s that writes many more is in a restart loop, which is no progress.
     const MOST_COPIES: u64 = 4;
 
     fn detect_progress(&mut self, files: &DamageSeen) -> bool {
@@ -68,19 +68,20 @@ impl Progress {
         }
         let stage = (discriminant(&record.data), view.live().any(|claim| claim.serves()));
         let same_stage = self.stage.replace(stage) == Some(stage);
-        let held = matches!(k3s.binary, Binary::Fetching { .. })
+        let is_excused = matches!(k3s.binary, Binary::Fetching { .. })
             || k3s.stopped_by_hand
             || k3s.missing_mount.is_some();
-        track_since(&mut watch.stalled_since, now, joins && same_stage && !held);
-        let tries = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
+        track_since(&mut watch.stalled_since, now, joins && same_stage && !is_excused);
+        let is_started = |unit: &Known<UnitSeen>| unit.yes().is_some_and(|unit| *unit != UnitSeen::Inactive);
         let is_mute = k3s.served_ca.is_unknown() && !ready && !k3s.votes();
         track_since(
             &mut watch.hung_since,
             now,
-            is_mute && (tries(&k3s.server_unit) || tries(&k3s.agent_unit)),
+            is_mute && (is_started(&k3s.server_unit) || is_started(&k3s.agent_unit)),
         );
-        let fails_to_serve = record.is_member_server() && tries(&k3s.server_unit) && !k3s.serves();
-        track_since(&mut watch.not_serving_since, now, fails_to_serve && stage.1 && !held);
+        let fails_to_serve = record.is_member_server() && is_started(&k3s.server_unit) && !k3s.serves();
+        // `stage.1` says whether another server serves.
+        track_since(&mut watch.not_serving_since, now, fails_to_serve && stage.1 && !is_excused);
 
         if watch.hung_since.is_none() && !fails_to_serve {
             self.loading = Loading::default();

@@ -1,4 +1,4 @@
-//! A command's requirements of the other machines. Each function returns the sentence that refuses it.
+//! Checks the other machines before a command gives its order. An error is the message that refuses the command.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use crate::k3s::step::Release;
 use crate::status::{Status, StatusPeer};
 use crate::types::{MusterProgress, MusterStage, Upgrade};
 
-/// `muster reboot` for these Nodes, each with its boot id. With `all`, it returns those that are left out, and why.
+/// Checks `muster reboot` for these Nodes, each with its boot id. With `all`, returns the skipped Nodes and why.
 pub fn reboots(
     status: &Status,
     nodes: &[(&str, Option<&str>)],
@@ -57,7 +57,7 @@ pub fn cancel_k3s(
         ));
     }
     let Some(wanted) = wanted else { return Ok(None) };
-    // A request for an older release goes back by a patch, unless the settings have overtaken it.
+    // A request for an older release is a patch rollback, unless `k3s.version` is newer and so overrides it.
     let is_overtaken = named.is_some_and(|named| Release::parse(named) > Release::parse(&wanted.release));
     if is_overtaken || machines.iter().all(|one| one.k3s_version.as_deref() == Some(&*wanted.release)) {
         return Ok(None);

@@ -16,7 +16,7 @@ const NOT_RUNNING: &str =
 const NO_SERVER: &str =
     "this machine is not a server of a cluster. Nothing was changed. To find one: muster status";
 
-/// The commands that change the whole cluster.
+/// Checks that this machine is a healthy server, as commands that change the whole cluster require.
 pub fn serving_server<'a>(
     record: &'a Record,
     status: Option<&Status>,
@@ -27,7 +27,7 @@ pub fn serving_server<'a>(
     }
 }
 
-/// `muster pause` and `resume`. A degraded server takes the order, too, because a pause needs no quorum.
+/// Checks `muster pause` and `resume`. A degraded server takes the order, too, because a pause needs no quorum.
 pub fn pause(status: Option<&Status>) -> Result<(), String> {
     let status = status.ok_or(NOT_RUNNING)?;
     if !matches!(status.phase, Phase::Serving | Phase::Degraded) || status.node.role != Role::Server {
@@ -66,7 +66,7 @@ pub fn address_drill(status: &Status, api_address: Option<&String>) -> Option<St
     }
 }
 
-/// `muster secrets repair`.
+/// Checks that `muster secrets repair` can run here.
 pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static str> {
     if !record.is_member_server() {
         Err(NO_SERVER)
@@ -79,7 +79,7 @@ pub fn key_repair(record: &Record, settings: &Settings) -> Result<(), &'static s
     }
 }
 
-/// `muster founding open`.
+/// Checks that `muster founding open`, which allows creating a new cluster, can run here.
 pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
     Err(if let Some(known) = &record.certificate {
         format!(
@@ -100,8 +100,8 @@ pub fn opening(record: &Record, settings: &Settings) -> Result<(), String> {
     })
 }
 
-/// The machines that object to `muster founding annul`, without those declared destroyed. `None` if the
-/// service could not start. It judges the request when it runs.
+/// The machines that object to `muster founding annul` (abandoning the cluster), without those declared destroyed.
+/// `None` if the service could not start; the service then judges the request once it runs.
 pub fn annulment(
     record: &Record,
     status: Option<&Status>,
@@ -176,7 +176,7 @@ pub enum Exit {
     None,
     /// Muster leaves. It is started for that, if it is only stopped.
     Leave,
-    /// Muster is parked or disabled, so the machine just disappears.
+    /// Muster is disabled or parked (it waits for an operator), so the machine just disappears.
     Stop,
 }
 

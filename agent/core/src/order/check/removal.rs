@@ -1,4 +1,4 @@
-//! `muster remove`. A machine that answers leaves by itself, and its own agent asks the table.
+//! Plans `muster remove`. A machine that answers leaves by itself, and its own Muster checks whether that is safe.
 
 use std::net::IpAddr;
 
@@ -19,7 +19,7 @@ pub enum Removal {
     DeleteSilentNode,
 }
 
-/// The machine with this name or address. Gossip may also list its silent predecessors.
+/// The machine with this name or address. A live one is preferred to unreachable predecessors of the same name.
 pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a StatusPeer>, String> {
     let mut named: Vec<&StatusPeer> =
         known.iter().filter(|one| one.name == wanted || wanted.parse() == Ok(one.address)).collect();
@@ -38,7 +38,7 @@ pub fn machine<'a>(known: &'a [StatusPeer], wanted: &str) -> Result<Option<&'a S
     Ok(named.first().copied())
 }
 
-/// `addresses` are those of the Node.
+/// Decides how to remove the machine, or refuses. `addresses` are those of its Node.
 pub fn plan(
     status: &Status,
     machine: Option<&StatusPeer>,
@@ -47,16 +47,18 @@ pub fn plan(
     record: &Record,
 ) -> Result<Removal, String> {
     let name = node.name;
-    let has_node = |address: IpAddr| addresses.contains(&address.to_string());
-    let is_taken = status.node.address.is_some_and(has_node)
-        || status.peers.iter().any(|peer| peer.name == name && has_node(peer.address));
+    let is_node_address = |address: IpAddr| addresses.contains(&address.to_string());
+    let node_has_known_owner = status.node.address.is_some_and(is_node_address)
+        || status.peers.iter().any(|peer| peer.name == name && is_node_address(peer.address));
     match machine {
-        Some(one) if is_taken && !has_node(one.address) => Err(format!(
+        Some(one) if node_has_known_owner && !is_node_address(one.address) => Err(format!(
             "the Node {name} belongs to the machine at {}, not to the one at {1}. To take that one out, on {1}: muster uninstall",
             addresses.join(", "),
             one.address
         )),
-        Some(one) if one.has_left() && !node.is_voter && has_node(one.address) => Ok(Removal::DeleteNode),
+        Some(one) if one.has_left() && !node.is_voter && is_node_address(one.address) => {
+            Ok(Removal::DeleteNode)
+        }
         Some(one) if one.live && one.phase != Phase::Serving && one.why != Rule::Leaving => Err(format!(
             "{name} is {}, and may not see the request. First, on {name}: muster leave --yes",
             one.phase
@@ -94,6 +96,7 @@ impl SilentNode<'_> {
         admit_removal(record, self.may_run().as_ref())
     }
 
+    /// Why the Node must not be deleted, if its machine may still run.
     fn may_run(&self) -> Option<Why> {
         let name = self.name;
         let declare = format!("only if it is destroyed: muster recover --destroyed {name}");
