@@ -1,8 +1,10 @@
 //! The rules for a machine whose k3s another tool has installed. Until Muster has taken that k3s over, no other
-//! rule applies there, so nothing heals, upgrades, discards or prepares the host.
+//! rule applies there, so nothing heals, upgrades, discards or prepares the host. Muster first only watches k3s.
+//! It then switches the datastore or the systemd unit, checks the result in a trial, and reverts if that fails.
 //!
 //! **k3s starts only on the cluster's whole data, and with either all of the old files or all of the new ones.**
-//! So the ledger closes the gate before the first file changes, and opens it after the last one.
+//! So the ledger (Muster's state file) closes the gate (the check before each start of k3s) before the first file
+//! changes, and opens it after the last one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,13 +34,13 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a watched server may take to vote after a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
-/// The length of any other trial. A move gets one more second for each MiB of sqlite: k3s reads all of it, and
-/// syncs etcd's log for every key.
+/// The length of any other trial. A migration to etcd gets one more second for each MiB of sqlite, because k3s
+/// reads all of it, and syncs etcd's log for every key.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// `None` on a machine that follows the ordinary rules.
 pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
-    let Some(adoption) = &seen.record.adoption else { return begins(seen, settings) };
+    let Some(adoption) = &seen.record.adoption else { return begin_adoption(seen, settings) };
     let (certificate, role) = (seen.record.certificate.as_ref()?, seen.record.role()?);
     let case = &Case { seen, settings, certificate, role };
     Some(match adoption.step {
@@ -64,7 +66,9 @@ pub(super) fn decide(seen: &Observed, settings: &Settings) -> Option<Plan> {
     })
 }
 
-fn begins(seen: &Observed, settings: &Settings) -> Option<Plan> {
+/// Answers `muster adopt` by recording this machine as a member. The first machine also creates the certificate
+/// (the record of the cluster's founding), and the others wait to learn it from a peer.
+fn begin_adoption(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let request = seen.heal.adoption.request.as_ref().filter(|_| seen.record.data == Data::None)?;
     let AdoptRequest::Watch { role, ca, first, sqlite } = request else { return None };
     let certificate = match &seen.record.certificate {
@@ -106,7 +110,8 @@ fn begins(seen: &Observed, settings: &Settings) -> Option<Plan> {
     Some(commits(Phase::Joining, progress(step), next))
 }
 
-/// Saves a newer order from an operator or a server. Servers pass it on for good, for machines that are off.
+/// Saves a newer take-over order from an operator or a server. Servers gossip the order forever, so that it also
+/// reaches machines that are off now.
 fn hears_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
     let seen = case.seen;
     let asked = match seen.heal.adoption.request {
@@ -116,7 +121,7 @@ fn hears_order(case: &Case<'_>, adoption: &Adoption) -> Option<Plan> {
     let gossiped = seen.other_servers().filter_map(|claim| Some(claim.adoption.as_ref()?.order));
     let order =
         gossiped.chain(asked).max().filter(|order| *order > adoption.order && seen.is_ready(case.role))?;
-    let next = with(seen, Adoption { order, failed: None, ..adoption.clone() });
+    let next = with_adoption(seen, Adoption { order, failed: None, ..adoption.clone() });
     Some(commits(Phase::Serving, member::serving(case.settings, case.role), next))
 }
 
@@ -178,8 +183,8 @@ fn watches(case: &Case<'_>, adoption: &Adoption) -> Plan {
     plan
 }
 
-/// A watched server follows no recovery, because its data is not Muster's to move. One that was installed after
-/// the recovery does not know of it either, so a restart must have had its time.
+/// Warns that this watched server may have missed a recovery. Muster does not move a watched server's data, and a
+/// Muster installed after the recovery cannot know of it, so the only sign is a k3s that does not vote in time.
 fn missed_recovery(case: &Case<'_>) -> Option<Why> {
     let seen = case.seen;
     let has_data = case.is_server() && !seen.heal.adoption.wal.is_absent();
@@ -196,7 +201,7 @@ fn missed_recovery(case: &Case<'_>) -> Option<Why> {
     Some(Why::new(Rule::AdoptionBlocked, detail, next))
 }
 
-/// A member without a live server. The take-over waits for it, and nothing heals before the take-over.
+/// An etcd member without a live server. The take-over waits for it, and nothing heals before the take-over.
 fn missing_server(seen: &Observed) -> Option<&str> {
     let is_missing =
         |name: &&str| *name != seen.node.name && seen.other_servers().all(|claim| claim.name != *name);
@@ -215,8 +220,8 @@ fn is_down(case: &Case<'_>) -> Why {
     Why::new(Rule::K3sStopped, "k3s does not run on this machine", next)
 }
 
-/// sqlite is copied while k3s is stopped. The new unit is written while k3s runs, because it is made from the
-/// flags that k3s reports: after a crash in between, the machine goes back and begins again.
+/// Carries out a switch. sqlite is copied while k3s is stopped. The new unit is written while k3s runs, because it
+/// is made from the flags that k3s reports. After a crash in between, the machine reverts and begins again.
 fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let (seen, role) = (case.seen, case.role);
     let AdoptionSeen { work, since, .. } = &seen.heal.adoption;
@@ -232,6 +237,7 @@ fn switches(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     works(case, adoption, Some(act))
 }
 
+/// Runs the trial after a switch: starts k3s, then moves on if it works, or reverts if it fails or times out.
 fn tries(case: &Case<'_>, adoption: &Adoption, switch: Switch) -> Plan {
     let (seen, role) = (case.seen, case.role);
     let AdoptionSeen { obstacle, wal, sqlite, sqlite_mib, since, .. } = &seen.heal.adoption;
@@ -273,7 +279,7 @@ fn files(case: &Case<'_>) -> Act {
     Act::Adopt { wanted: K3sWanted::InCluster { role, server, ca } }
 }
 
-fn with(seen: &Observed, adoption: Adoption) -> Record {
+fn with_adoption(seen: &Observed, adoption: Adoption) -> Record {
     Record { adoption: Some(adoption), ..Record::clone(&seen.record) }
 }
 
@@ -286,7 +292,11 @@ fn phase(seen: &Observed, step: AdoptionStep) -> Phase {
 }
 
 fn goes_to(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep) -> Plan {
-    commits(phase(case.seen, step), progress(step), with(case.seen, Adoption { step, ..adoption.clone() }))
+    commits(
+        phase(case.seen, step),
+        progress(step),
+        with_adoption(case.seen, Adoption { step, ..adoption.clone() }),
+    )
 }
 
 fn fails(case: &Case<'_>, adoption: &Adoption, step: AdoptionStep, cause: &str) -> Plan {
@@ -310,7 +320,7 @@ fn progress(step: AdoptionStep) -> Why {
     Why::new(Rule::Adopting, detail, "continues by itself; pods keep running")
 }
 
-/// `record` is the ledger as it is on disk.
+/// What this machine gossips about its adoption. `record` is the ledger as it is on disk.
 pub fn claim(seen: &Observed, record: &Record) -> Option<Box<AdoptionClaim>> {
     let Adoption { step, order, failed, .. } = record.adoption.as_ref()?;
     let found = seen.heal.adoption.obstacle.yes().filter(|_| *step == Watching);

@@ -1,4 +1,5 @@
-//! The core's answers to the questions of features.
+//! Gives features their read-only `View` of what was observed, and implements `Core`, the trait through which they
+//! query Muster's core. The methods are documented on that trait.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -35,7 +36,7 @@ impl Observed {
         }
     }
 
-    /// The part that one feature sees. `None` if it is not in the list.
+    /// The part that the feature `F` sees. `None` if `F` is not among the observed features.
     pub fn view_of<F: Feature>(&self) -> Option<View<'_, F>> {
         Some(self.view().with(self.features.get()?))
     }

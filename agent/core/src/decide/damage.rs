@@ -1,5 +1,6 @@
-//! Repairs a machine that runs and whose k3s does not work, by the smallest step that helps: new files, a
-//! restart, and a new member of etcd. If none helps, the healer replaces the server.
+//! Repairs a running machine whose k3s does not work, by the smallest step that helps: replacing files, restarting
+//! k3s, or rejoining etcd as a new member. If none helps, the healer (the server that holds the healing Lease)
+//! replaces the server. A claim is the state that a peer gossips.
 //!
 //! **etcd's data moves only on evidence of damage, while a majority of the voters serves without this server, and
 //! while no other server is in trouble.** Nothing is deleted but image layers.
@@ -25,14 +26,14 @@ use crate::types::{Datastore, Known, LogEnd, Phase, Rule, Why};
 const MOST_REPAIRS: usize = 3;
 /// How long k3s may accept connections without answering. It doubles with each repair.
 const HANG_TIMEOUT: Duration = Duration::from_secs(120);
-/// A start of k3s, and its restart after a hang, get this long even if the grace is shorter.
+/// The least time for a start of k3s and its restart after a hang, even if the healing grace period is shorter.
 const SHORTEST_GRACE: Duration = Duration::from_secs(240);
 
 pub(super) fn describe(file: &DamagedFile) -> String {
     format!("{} {}", file.path.display(), file.fault)
 }
 
-/// Why Muster only reports now.
+/// Why Muster may only report damage now, and not repair it.
 pub(super) fn holds_back(seen: &Observed) -> Option<Cow<'static, str>> {
     if seen.k3s.damage.only_reports {
         return Some("Muster changes nothing, because healing.mode is \"off\"".into());
@@ -85,7 +86,7 @@ pub(super) fn replaces_files(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
-/// Names a file that the check could not read, because it may be why k3s is not Ready.
+/// Reports a file that the check could not read, because it may be why k3s is not Ready.
 pub(super) fn reports_unread(case: &Case<'_>) -> Option<RuleResult> {
     let unread = case.seen.k3s.damage.unread.as_ref().filter(|_| !case.seen.is_ready(case.role))?;
     let next = "it may be whole, so Muster leaves it. Check its permissions, and the disk: dmesg";
@@ -116,8 +117,8 @@ pub(super) fn restarts_hung(case: &Case<'_>) -> Option<RuleResult> {
     ))
 }
 
-/// The damage to this server's etcd. A log that was put back to an earlier state is whole, so only the leader's
-/// word shows it.
+/// Describes the damage to this server's etcd, if any. A log that was rolled back passes the check of the files,
+/// so only the fault that k3s logs reveals it.
 pub(super) fn of_etcd(seen: &Observed) -> Option<String> {
     if !seen.record.is_member_server() || seen.k3s.votes() || seen.datastore() != Datastore::Etcd {
         return None;
@@ -157,7 +158,7 @@ pub(super) fn rejoins(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-/// For how long a server may run without serving. All servers have about the same etcd.
+/// How long a server may run without serving. All etcds have about the same size, so the local size is used.
 pub(super) fn time_to_serve(seen: &Observed, settings: &Settings) -> Duration {
     settings.healing.grace.max(SHORTEST_GRACE) + time_to_load(seen.k3s.damage.etcd_bytes)
 }
@@ -173,8 +174,9 @@ pub fn is_excused(seen: &Observed) -> bool {
     seen.k3s.stopped_by_hand || is_on_trial(seen) || is_loading
 }
 
-/// Reports a server that has not served for the grace, although others do. It keeps its data and its member: a
-/// timeout shows no damage, empty data cures neither a firewall nor a slow disk, and the quorum may need its vote.
+/// Reports a server that has not served for the grace period, although others do. It keeps its data and
+/// membership, because a timeout proves no damage, empty data cures neither a firewall nor a slow disk, and the
+/// quorum may need its vote.
 pub(super) fn reports_failure_to_serve(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, settings, .. } = *case;
     if !fails_to_serve(seen, settings)
@@ -248,7 +250,7 @@ pub(super) fn is_needed(case: &Case<'_>) -> Known<Why> {
     Known::Absent
 }
 
-/// The way out when no other server serves.
+/// The advice for the operator when no other server serves.
 fn without_quorum(seen: &Observed) -> String {
     let is_whole = |name: &&String| {
         let is_damaged =
@@ -279,7 +281,7 @@ fn without_quorum(seen: &Observed) -> String {
     format!("Muster changes nothing. {advice}")
 }
 
-/// A backup is verified before any machine claims it, and again before it is restored.
+/// Describes the newest backup that any live member reports. Backups are verified before they are reported.
 fn newest_backup(seen: &Observed) -> Option<String> {
     let own = seen.condition.backups.as_ref()?;
     let all = seen.live_members().filter_map(|claim| claim.backup.as_ref()).chain([own]);
@@ -288,7 +290,7 @@ fn newest_backup(seen: &Observed) -> Option<String> {
     Some(format!("The newest backup is {id}, {minutes} min old"))
 }
 
-/// Why this machine is not chosen as a server.
+/// Reports signs of a failing disk, which keep this machine from being chosen as a server.
 pub(super) fn failing_disk(seen: &Observed) -> Option<Why> {
     let damage = &seen.k3s.damage;
     let sign = match damage.times_damaged {

@@ -1,8 +1,9 @@
 //! An external database: whether it is the right one, and which machine may create the cluster in it.
 //!
-//! A cluster in a database cannot be moved aside. So only the founder starts k3s before the cluster's keys
-//! are saved there; afterwards every k3s with the token continues that cluster. The cluster's id comes from
-//! the UID of the namespace `kube-system`, because an emptied database gets a new UID under the same CA.
+//! A cluster in a database cannot be moved aside. So only the founder (the machine that creates the cluster)
+//! starts k3s before the cluster's keys are saved there; afterwards every k3s with the token continues that
+//! cluster. The cluster's id comes from the UID of `kube-system`, because an emptied database gets a new UID under
+//! the same CA.
 
 use ring::digest::{SHA256, digest};
 
@@ -90,7 +91,7 @@ pub(super) fn find_member_blocker(database: &DatabaseSeen, cluster: &ClusterId) 
     match (&database.cluster, rights) {
         // Ignore which token encrypts the keys: it may have been changed while the cluster served.
         (Some(uid), _) if cluster_of(uid) == *cluster => database.restored.then(restored),
-        // A user without read permission finds nothing.
+        // The cluster may only seem missing, because a database user without read permission finds nothing.
         (None, Some(fault)) => Some(Blocker::Silent(unfit(fault))),
         (found, _) => Some(Blocker::Wrong(replaced(found.as_deref()))),
     }
@@ -173,7 +174,7 @@ pub(super) fn notes(seen: &Observed) -> Option<Why> {
     faults.iter().find(|fault| is_tolerable(fault) || matches!(fault, Fault::Steps(_))).map(unfit)
 }
 
-/// The steps that a nominee takes before it may start k3s on the database.
+/// Acquires the right to create the cluster in the database, or waits for it. `None` once k3s may start.
 pub(super) fn before_founding(seen: &Observed) -> Option<Plan> {
     let holds = |instead: Option<String>| {
         let detail = "this machine asks the database whether it may create the cluster there";
@@ -244,8 +245,8 @@ pub(super) fn parked(seen: &Observed) -> Option<Plan> {
     }
 }
 
-/// An old Node keeps out a new server of the same name. All servers may be new, so the server deletes that
-/// Node itself once its kubelet is silent.
+/// Deletes an old Node that keeps this new server from registering under the same name. All servers may be new, so
+/// the server deletes that Node itself once its kubelet is silent.
 pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
     let held = seen.k3s.has_fault(Rule::NameHeld);
     let serves = seen.datastore() == Datastore::Database && seen.k3s.api == Known::Yes(true);
@@ -258,9 +259,9 @@ pub(super) fn takes_its_name(seen: &Observed) -> Option<Act> {
     })
 }
 
-/// Why a new machine leaves the last places to silent servers: they may only be rebooting. As with etcd, it
-/// joins as an agent, and the healer promotes it once a silent server has been dead for the grace period. If
-/// no server is serving, none could promote it, and the cluster needs it at once.
+/// Why a new machine does not take the place of a silent server, which may only be rebooting. As with etcd, the
+/// machine joins as an agent, and is promoted once the server has been dead for the grace period. This does not
+/// apply while no server serves, because none could promote the machine. `taken` counts the places in use.
 pub(super) fn place_kept(
     seen: &Observed,
     settings: &Settings,
@@ -326,9 +327,9 @@ pub(super) fn starts_alone(seen: &Observed, certificate: &Certificate, running: 
     Some(plan)
 }
 
-/// Whether two certificates belong to the same cluster. When all servers were lost, new machines continue
-/// from the database with a certificate of their own; an old server that returns has the first one. A machine
-/// that is never a server need not know of the database, and has no data that could belong to the wrong
+/// Whether two certificates (records of a founding) belong to the same cluster. They need not be equal: after all
+/// servers were lost, new machines continue from the database with a certificate of their own. A worker may not
+/// know of the database, but can compare as loosely, because it has no data that could belong to the wrong
 /// cluster.
 pub(super) fn is_same(seen: &Observed, settings: &Settings, one: &Certificate, other: &Certificate) -> bool {
     let same = || one.cluster_id == other.cluster_id && one.ca_hash == other.ca_hash;
@@ -359,8 +360,7 @@ pub(super) fn find_blocker(seen: &Observed) -> Option<Why> {
     }
 }
 
-/// Whether a cluster's keys and its `kube-system` are in the database. The cluster then outlives this
-/// machine.
+/// Whether a cluster's keys and its `kube-system` are in the database, so that the cluster outlives this machine.
 pub(super) fn is_saved(database: &DatabaseSeen) -> bool {
     database.keys == Keys::Saved && database.cluster.is_some()
 }

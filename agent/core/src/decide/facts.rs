@@ -1,4 +1,5 @@
-//! The plain facts about this machine, its host, its k3s and its cloud.
+//! The facts about this machine, its host, its k3s and its cloud, which are the input of Muster's decisions. A
+//! group is a cloud's scaling group. `Known` is a value that is present, absent, or could not be read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,9 +18,9 @@ use crate::types::{CaHash, Instant, Known, MemberSeen, NodeId, Pause, Why};
 pub struct GroupSeen {
     /// Whether a cloud is configured whose metadata service has not answered yet.
     pub awaits_metadata: bool,
-    /// Whether its cloud says that a group controls its life. Only AWS does.
+    /// Whether the cloud reports a lifecycle state for this machine. Only AWS does.
     pub has_lifecycle: bool,
-    /// The [`identify_group`](super::group::identify_group) of its group, once the cloud has named that.
+    /// The result of [`identify_group`](super::group::identify_group), once the cloud has named the group.
     pub id: Option<Box<str>>,
     pub in_warm_pool: bool,
     /// Whether Muster's launch hook keeps this machine out of service.
@@ -27,16 +28,16 @@ pub struct GroupSeen {
     /// Whether Muster's termination hook keeps this machine running. The cloud's API has then confirmed the
     /// notice.
     pub hook_holds: bool,
-    /// Set if its heartbeats fail, and the hook is about to run out.
+    /// The time until the hook expires. Set only if its heartbeats fail, and it is about to expire.
     pub hook_expires_in: Option<Duration>,
-    /// The time that this machine's notice leaves it, if the cloud promises one.
+    /// How long this machine runs on after a termination notice, if the cloud promises a period.
     pub notice_period: Option<Duration>,
     /// How long the cloud lets a shutdown take, if it has a fixed limit.
     pub shutdown_period: Option<Duration>,
     /// Set while the group waits for a consent that this machine can give.
     pub due_consent: Option<Consent>,
     pub failure: Option<GroupFailure>,
-    /// Whether this machine has never arrived.
+    /// Whether this machine has never been put in service.
     pub is_new: bool,
     pub settings_check: CheckResult,
     pub neighbours: Neighbours,
@@ -59,7 +60,8 @@ pub enum Neighbours {
 }
 
 impl Neighbours {
-    /// The state after these answers. A server that was found before stays one while it gives no clear answer.
+    /// The state after each neighbour was asked for its CA. A known server stays one while it gives no clear
+    /// answer.
     pub fn update(self, answers: Vec<(IpAddr, Known<CaHash>)>) -> Self {
         let mut silent = BTreeSet::new();
         for (address, answer) in answers {
@@ -82,17 +84,17 @@ impl Neighbours {
     }
 }
 
-/// Lets a group put this machine in service, or end it. It cannot be taken back.
+/// The answer that lets a group put this machine in service, or terminate it. It cannot be taken back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Consent {
-    /// Completes lifecycle hooks on AWS. On the way into a warm pool, AWS does not say which of the two waits.
-    /// The same hook waits again for another `target` state.
+    /// Completes lifecycle hooks on AWS. There may be two, because AWS does not say which one waits on the way
+    /// into a warm pool. `target` is the lifecycle state, which tells two waits of the same hook apart.
     CompleteHooks { group: String, hooks: Vec<&'static str>, target: String },
     /// Approves a termination on Azure.
     ApproveEvent { id: String },
 }
 
-/// Why the group gets no answer.
+/// Why Muster cannot answer the cloud's group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupFailure {
     #[error("its role lacks the permission {permission}")]
@@ -156,10 +158,10 @@ impl SourceSeen {
     }
 }
 
-/// The request that `muster founding annul` left for the agent.
+/// The request to abandon a cluster that `muster founding annul` left for the agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct AnnulRequest {
-    /// The era to end; a request for another one is stale and does nothing.
+    /// The era (the number of the cluster's incarnation) to end. A request for another era is stale and ignored.
     pub era: u64,
     pub reason: String,
     /// Silent machines that the operator declared destroyed.
@@ -175,7 +177,7 @@ pub struct NodeFacts {
     pub address: IpAddr,
     /// Its gossip generation.
     pub generation: u64,
-    /// The counter of its latest published claim.
+    /// The counter of its latest claim (the state that it gossips).
     pub counter: u64,
     pub fitness: u8,
 }
@@ -217,9 +219,9 @@ pub struct ClosedPort {
 pub struct Watch {
     /// When the set of live eligible peers last changed.
     pub settled_since: Instant,
-    /// When the highest proposal of another live node was first seen.
+    /// When another live node's highest proposal to create the cluster was first seen.
     pub nominee_since: Instant,
-    /// This node does not nominate itself before this time.
+    /// This node does not propose to create the cluster before this time.
     pub retry_at: Instant,
     /// When the agent started.
     pub started: Instant,
@@ -246,7 +248,7 @@ pub struct Watch {
     pub failed_joins: u32,
     /// When it last moved its data aside.
     pub discarded_at: Instant,
-    /// Since when this agent has read the store without a failure.
+    /// Since when this agent has read the backup bucket without a failure.
     pub store_read_since: Option<Instant>,
 }
 
@@ -338,8 +340,8 @@ pub struct Learner {
 }
 
 impl Learner {
-    /// Whether it may get its vote before k3s's own timer gives it. A voter that then fails costs a small
-    /// cluster its quorum.
+    /// Whether the learner may be promoted before k3s's own timer does it. It must have started cleanly, because a
+    /// voter that fails costs a small cluster its quorum.
     pub fn has_started(self) -> bool {
         self.runtime_is_up && !self.has_crashed
     }
@@ -352,7 +354,7 @@ pub enum CheckResult {
     Pending,
     /// A check has no result, and is repeated.
     Unknown(String),
-    /// Also without a sandbox, and after too many attempts without a result.
+    /// The checks passed, or were waived for lack of a sandbox or after too many attempts without a result.
     Passed,
     FlagsFail(String),
     ReleaseMissing(String),
@@ -364,8 +366,8 @@ pub enum CheckResult {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdoptRequest {
-    /// Become a member as this machine's k3s is. The `first` machine writes the certificate: the cluster has
-    /// given that right to it alone.
+    /// Become a member in k3s's present role, without changing k3s. Only the `first` machine writes the
+    /// certificate (the record of the cluster's founding).
     Watch {
         role: Role,
         ca: CaHash,
@@ -380,13 +382,13 @@ pub enum AdoptRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdoptionSeen {
     pub request: Option<AdoptRequest>,
-    /// Why k3s would not run as before under Muster, or does not in its trial; absent if that is proved.
+    /// Why k3s would not run as before under Muster, or fails after the switch. Absent once it is proved to work.
     pub obstacle: Known<String>,
     /// etcd's log.
     pub wal: Known<()>,
     /// sqlite's file. k3s renames it when etcd has every key.
     pub sqlite: Known<()>,
-    /// Its size, while k3s moves it.
+    /// The size of sqlite's file, while k3s migrates it to etcd.
     pub sqlite_mib: u64,
     /// How this agent's last [`Act::Adopt`](super::Act::Adopt) in the ledger's step ended.
     pub work: Option<Result<(), String>>,
@@ -394,7 +396,7 @@ pub struct AdoptionSeen {
     pub since: Instant,
 }
 
-/// The newest order that this machine knows.
+/// The newest order to pause or resume the cluster's automation that this machine knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PauseSeen {
     pub order: Pause,
@@ -404,7 +406,7 @@ pub struct PauseSeen {
     pub kept_by: Vec<String>,
 }
 
-/// The machines that block an annulment.
+/// The machines that block an annulment (the decision to abandon a cluster).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Objectors {
     /// This machine itself.

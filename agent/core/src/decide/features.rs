@@ -1,4 +1,5 @@
-//! Asks the features, and takes their answers into the core's plan.
+//! Calls the hooks of all features (optional parts, such as backups), and merges their answers into the core's
+//! plan.
 
 use super::observed::Observed;
 use super::plan::{Act, Plan, WAITING_TICK, waits};
@@ -9,7 +10,7 @@ use crate::gossip::Role;
 use crate::ledger::Record;
 use crate::types::{Hazard, Known, Phase, QueueEntry, Why};
 
-/// Adds the work of any phase to the plan, and returns its steps.
+/// Adds the features' work that applies in every phase to the plan, and returns their steps.
 pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec<FeatureStep> {
     let mut steps = Vec::new();
     for feature in seen.features.iter() {
@@ -27,7 +28,7 @@ pub(super) fn plan(seen: &Observed, settings: &Settings, plan: &mut Plan) -> Vec
     steps
 }
 
-/// The steps next to a k3s that another tool runs.
+/// The features' steps while another tool runs k3s: only those that need no guard (a last check before acting).
 pub(super) fn plan_unmanaged(seen: &Observed, settings: &Settings, of_kernel: &Plan) -> Vec<FeatureStep> {
     let mut steps = plan(seen, settings, &mut of_kernel.clone());
     steps.retain(|step| step.declare().guard == Guard::None);
@@ -41,12 +42,13 @@ pub(super) fn plan_while_serving(seen: &Observed, role: Role, plan: &mut Plan) {
     }
 }
 
+/// Merges a feature's reasons, urgency and saved state into the plan, and returns its steps.
 fn take_work(seen: &Observed, work: Work<FeatureStep>, plan: &mut Plan) -> Vec<FeatureStep> {
     plan.why.extend(work.why);
     if work.is_urgent {
         plan.wake = plan.wake.min(WAITING_TICK);
     }
-    // A parked machine writes nothing.
+    // A parked machine (one that may do nothing) does not write its state file.
     if let Some(saved) = work.saves
         && plan.phase != Phase::Parked
     {
@@ -74,7 +76,7 @@ pub(super) fn find_hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     answers.find(|answer| !answer.is_absent()).unwrap_or(Known::Absent)
 }
 
-/// The plan of a machine that a feature holds here.
+/// The plan to wait, if a feature keeps this machine from passing the checkpoint.
 pub(super) fn hold(seen: &Observed, passage: Checkpoint) -> Option<Plan> {
     let hold = seen.features.iter().find_map(|feature| feature.hold(seen.view(), passage))?;
     let mut plan = waits(hold.phase, hold.why, hold.wake);

@@ -1,11 +1,12 @@
-//! Points to firewalls when machines cannot reach each other.
+//! Adds advice about firewalls to a plan's reasons (the lines of `muster why`) when machines cannot reach each
+//! other.
 
 use super::observed::Observed;
 use super::plan::Plan;
 use crate::types::{Rule, SUPERVISOR_PORT, Why};
 
 /// Rules that indicate a connection problem between machines.
-const APART: [Rule; 6] = [
+const CONNECTION_RULES: [Rule; 6] = [
     Rule::FounderUnproven,
     Rule::NoPeerAnswers,
     Rule::FounderSilent,
@@ -16,23 +17,23 @@ const APART: [Rule; 6] = [
 
 /// Adds known firewall details to the reasons of a plan.
 pub(super) fn explain(seen: &Observed, plan: &mut Plan) {
-    let own = named(seen, plan);
+    let own = suspect_own_firewall(seen, plan);
     // `muster up` shows only the first reason, so that one must not just say that Muster retries.
     let closed = seen.host.closed_ports.iter().find(|closed| closed.port == SUPERVISOR_PORT);
     if let (Some(closed), Some(first)) = (closed, plan.why.first_mut())
-        && first.is_any(&APART)
+        && first.is_any(&CONNECTION_RULES)
     {
         first.next = format!("check the firewalls: {}", closed.why().detail).into();
     }
     plan.why.extend(own);
 }
 
-/// This machine's firewall, if it may be the cause. Machines of a group have the same setup: if a firewall
-/// closes the founder's ports, the others have it, too.
-fn named(seen: &Observed, plan: &Plan) -> Option<Why> {
+/// Reports this machine's firewall, if it may be the cause. It is a suspect even if the closed port is on another
+/// machine, because the machines of a group have the same setup.
+fn suspect_own_firewall(seen: &Observed, plan: &Plan) -> Option<Why> {
     let found = seen.host.firewall.clone()?;
-    let shows_partition = |rule: &str| APART.iter().any(|apart| rule == apart.name());
-    // A founder waits for votes, and the others report why they do not vote.
+    let shows_partition = |rule: &str| CONNECTION_RULES.iter().any(|apart| rule == apart.name());
+    // The machine that creates the cluster only sees missing votes, so check the reasons that its peers gossip.
     let waits = plan.why.first().is_some_and(|why| why.rule == Rule::WaitingForVotes);
     let apart = shows_partition(&plan.why.first()?.rule)
         || waits && seen.live().any(|claim| shows_partition(&claim.why));

@@ -1,4 +1,5 @@
-//! Decides from local facts alone whether k3s may start now. `ExecCondition=` runs this before every start.
+//! The gate: decides from local facts alone whether k3s may start. `ExecCondition=` runs it before every start.
+//! The ledger is Muster's state file, and its certificate is the record that names the cluster's CA.
 //!
 //! Left to itself, k3s creates a cluster, joins one or silently runs alone, depending on what is on disk. So
 //! an empty data directory needs the ledger's permission, and existing data must belong to this cluster. A
@@ -53,7 +54,7 @@ pub fn may_start(role: K3sRole, facts: &GateFacts, data_dir: &Path) -> Result<()
     }
 }
 
-/// The advice for a watched server without data.
+/// The advice for a server without data whose k3s Muster only watches, because another tool manages it.
 pub(super) const WATCHED_EMPTY: &str = "if its disk is not mounted, mount it and start k3s. If the data is gone, make sure that k3s has a \
 server and a token to join with, run muster adopt --undo, and start k3s";
 
@@ -67,7 +68,7 @@ pub fn may_start_watched(role: K3sRole, facts: &GateFacts) -> Result<(), Why> {
     let adoption = facts.ledger.yes().and_then(|ledger| ledger.adoption.as_ref());
     let (disk, may_be_sqlite) = (&facts.disk, adoption.is_none_or(|adoption| adoption.sqlite));
     match (&disk.wal, &disk.sqlite) {
-        // k3s takes any log of etcd for a whole one, and does not copy again.
+        // The migration to etcd broke off. k3s would treat the partial log as complete, and not copy again.
         (Known::Yes(()), Known::Yes(()) | Known::Unknown(_)) if may_be_sqlite => {
             refuse(Rule::GateAdopting, "the move from sqlite to etcd broke off", "Muster goes back to sqlite")
         }
@@ -179,6 +180,7 @@ fn check_foreign(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     Ok(())
 }
 
+/// Checks a server with embedded etcd. `wal` and `tombstone` say whether etcd's log and its tombstone exist.
 fn server(config: &ConfigFile, facts: &GateFacts, wal: bool, tombstone: bool) -> Result<(), Why> {
     check_foreign(facts, wal)?;
     check_token(facts, wal)?;
@@ -277,9 +279,9 @@ fn on_a_database(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     Ok(())
 }
 
-/// With a member's data and a configuration that cannot create a cluster, k3s can only restart the same
-/// member. So an unreadable ledger does not block it. Muster writes `server:`, and a token that pins a CA,
-/// only when it has a certificate.
+/// Decides without the ledger. With a member's data and a configuration that cannot create a cluster, k3s can only
+/// restart the same member, so it may start. Muster writes `server:`, and a token that pins a CA, only once it
+/// knows the cluster.
 fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: &Unread) -> Result<(), Why> {
     let pinned = pin(facts).is_some_and(|(ca, user)| facts.disk.ca.yes() == Some(ca) && user == "server");
     if wal && !config.cluster_init && (config.server.is_some() || pinned) {
@@ -288,6 +290,7 @@ fn unreadable_ledger(facts: &GateFacts, config: &ConfigFile, wal: bool, unread: 
     refuse(Rule::GateLedgerUnreadable, unread.to_string(), LEDGER_NEEDED)
 }
 
+/// Checks that the data on disk belongs to the cluster with this CA.
 fn member(ca: &CaHash, ledger: &GateLedger, facts: &GateFacts) -> Result<(), Why> {
     match &facts.disk.ca {
         Known::Yes(found) if found == ca => Ok(()),
@@ -309,6 +312,7 @@ fn other_cluster(ca: &CaHash, found: &CaHash) -> Result<(), Why> {
     refuse(Rule::GateOtherCluster, detail, "Muster moves the data aside and joins")
 }
 
+/// Checks that a server without data can only join the cluster with this CA.
 fn joining(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     if config.cluster_init {
         let detail = "a certificate exists, and config.yaml still says cluster-init with no data on disk";
@@ -332,6 +336,7 @@ fn joining(ca: &CaHash, config: &ConfigFile, facts: &GateFacts) -> Result<(), Wh
     }
 }
 
+/// Checks the first start of the machine that creates the cluster.
 fn founding(config: &ConfigFile, facts: &GateFacts) -> Result<(), Why> {
     if !config.cluster_init || config.server.is_some() {
         let detail = "this machine creates the cluster, and config.yaml does not say cluster-init alone";
@@ -358,7 +363,7 @@ fn check_token(facts: &GateFacts, has_data: bool) -> Result<(), Why> {
     }
 }
 
-/// A first join pins the CA: a bare password joins whatever cluster answers.
+/// Requires a token that pins the CA, because a bare password joins whatever cluster answers.
 fn check_pinned(ca: &CaHash, facts: &GateFacts, user: &str) -> Result<(), Why> {
     let Some((pinned, named)) = pin(facts) else {
         return refuse(Rule::GateTokenNotPinned, "the token does not pin the cluster's CA", MUSTER_WRITES);

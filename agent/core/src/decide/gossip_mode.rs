@@ -1,4 +1,5 @@
-//! Whether a machine gossips or only polls members. Servers, possible founders and a few spares gossip.
+//! Decides whether a machine gossips or only polls members. Servers, possible founders (machines that may create
+//! the cluster) and a few spares (agents that may become servers) gossip. A claim is a peer's published state.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     if settings.token.cluster().is_none() {
         return false;
     }
-    let speaks_now = !seen.peers.asks;
+    let gossips_now = !seen.peers.asks;
     let undecided = seen.record.data == Data::None;
     if always_gossips(&seen.record) {
         return true;
@@ -46,22 +47,22 @@ pub fn should_gossip(seen: &Observed, settings: &Settings) -> bool {
     let waits = undecided && seen.record.certificate.is_none() && !settings.may_found(seen.node.address);
     if waits && !settings.listed_founders.is_empty() {
         let hears_founder = || live().any(|claim| settings.gives_vote(claim.address));
-        let new = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
-        if new || speaks_now && hears_founder() {
+        let may_founders_boot = seen.age(seen.watch.started) < FOUNDER_BOOT_TIMEOUT;
+        if may_founders_boot || gossips_now && hears_founder() {
             return false;
         }
     }
     let hears_server = || live().any(|claim| claim.role == Role::Server);
-    if seen.peers.unanswered && !(speaks_now && hears_server()) {
+    if seen.peers.unanswered && !(gossips_now && hears_server()) {
         return true;
     }
     if settings.role == WantedRole::Agent {
-        // A balancer has its role before the cluster has all its servers. New servers would not see it for a
-        // while.
+        // A machine with the role `balancer` keeps gossiping until the cluster has all its servers. Otherwise new
+        // servers would not see it for a while.
         let servers = || live().filter(|claim| claim.role == Role::Server).count();
-        return speaks_now && (!hears_server() || settings.balances && servers() < settings.servers);
+        return gossips_now && (!hears_server() || settings.balances && servers() < settings.servers);
     }
-    if !speaks_now {
+    if !gossips_now {
         // Every machine must see a possible founder.
         let founds = seen.record.certificate.is_none() && settings.may_found(seen.node.address);
         return seen.peers.invited || (undecided && founds);

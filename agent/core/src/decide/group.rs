@@ -1,4 +1,5 @@
-//! The two answers that a machine gives its autoscaling group: whether it has arrived, and whether it may go.
+//! The two answers that a machine gives its autoscaling group: whether it has arrived (is ready to be put in
+//! service), and whether it may go (be terminated). A notice is the cloud's announcement of a termination.
 
 use std::time::Duration;
 
@@ -48,7 +49,7 @@ pub struct Answers {
     pub has_arrived: bool,
     /// Whether the group should keep waiting for its arrival.
     pub needs_time: bool,
-    /// Whether it has a notice that its configuration lets it follow.
+    /// Whether it has a termination notice, and its configuration does not ignore notices.
     pub is_ending: bool,
     pub may_go: bool,
 }
@@ -72,7 +73,7 @@ pub fn answer(seen: &Observed, settings: &Settings, plan: &Plan) -> Answers {
     }
 }
 
-/// Whether the cluster loses nothing when this machine ends.
+/// Whether this machine can be terminated without the cluster losing anything.
 pub fn may_go(seen: &Observed) -> bool {
     let is_out = (seen.heal.requests.leave.is_some() && seen.record.data == Data::None)
         || features::have_stored_cluster(seen)
@@ -81,7 +82,7 @@ pub fn may_go(seen: &Observed) -> bool {
     is_out && features::object_to_end(seen, "it stays").is_none()
 }
 
-/// Why this machine will not agree to its end. Its group may then keep it, also after the hook has run out.
+/// Why this machine will not agree to its termination. Its group may then keep it, even after the hook expires.
 pub(super) fn find_objection(seen: &Observed) -> Option<Why> {
     let group = &seen.discovery.group;
     let may_be_kept =
@@ -140,7 +141,7 @@ pub(super) fn waits_in_warm_pool(seen: &Observed) -> bool {
 /// Keeps a new machine out of the cluster while it is in a warm pool, or may be.
 pub(super) fn hold_newcomer(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let requests = &seen.heal.requests;
-    // The warm pool also counts as a notice, which takes a member out of the cluster.
+    // A warm pool also shows up as a notice, and so as a request to leave. Only other requests count here.
     let has_other_request =
         requests.leave.as_ref().is_some_and(|leave| Some(&leave.reason) != requests.notice.as_ref());
     if seen.record.data != Data::None || has_other_request {
@@ -177,7 +178,7 @@ pub(super) fn explain_wait(seen: &Observed, settings: &Settings, plan: &Plan) ->
         | ArrivalBlocker::Vote
         | ArrivalBlocker::SettingsCheck
         | ArrivalBlocker::GroupName => "continues by itself",
-        // It has a reason of its own, also without a hook.
+        // `new_settings::report` explains this case, with or without a hook.
         ArrivalBlocker::UsableSettings => return None,
     };
     Some(Why::new(Rule::GroupWaits, format!("the group waits for this machine, because {lack}"), next))
@@ -194,8 +195,8 @@ pub(super) fn warn_of_failure(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::GroupUnanswered, format!("this machine cannot answer its group: {failure}"), next))
 }
 
-/// Whether etcd has removed this ending server, and no server is left to confirm that. The machine may go, and
-/// keeps its data.
+/// Whether etcd has removed this terminating server, and no server is left to confirm that. The machine may go,
+/// and keeps its data.
 pub(super) fn is_removed_without_witness(seen: &Observed) -> bool {
     let is_ending = seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended);
     is_ending && seen.has_tombstone() && !seen.other_servers().any(|claim| claim.serves())

@@ -1,7 +1,7 @@
-//! The final check before every step, which confirms that the step is still allowed. It is pure, so the agent
-//! and the simulator share it.
+//! The guard: the final check before every step, which confirms with fresh facts and the ledger (Muster's state
+//! file) that the step is still allowed. It is pure, so the agent and the simulator share it.
 //!
-//! Both functions match every step, so a new step does not compile until it has a guard.
+//! `asks` and `holds` match every step, so a new step does not compile until it has a guard.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -28,14 +28,13 @@ pub struct GuardFacts {
     /// This machine's name.
     pub name: String,
     pub address: IpAddr,
-    /// Whether it holds the healer's Lease.
+    /// Whether it holds the Lease that lets one server, the healer, change the cluster's membership.
     pub heals: bool,
     /// Seconds until the first of k3s's certificates expires.
     pub leaf_ends: Known<i64>,
     /// How long this machine has had no Node.
     pub nodeless: Duration,
-    /// Whether this server has no vote to lose: k3s failed with a new release, and the previous one is
-    /// staged.
+    /// Whether k3s is being rolled back to its earlier release or settings, and has no etcd vote to lose.
     pub goes_back: bool,
     /// The answer to [`Question::Quorum`].
     pub quorum: Known<Quorum>,
@@ -134,7 +133,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
     }
     if let Some(step) = record.adopting() {
         return match (act, step) {
-            (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => restarts(facts),
+            (Act::StopInTurn { role: Role::Server }, Switching(Switch::Service)) => may_restart(facts),
             (Act::StopInTurn { .. }, Switching(Switch::Service))
             | (Act::Stop { .. }, Switching(Switch::Datastore) | Stopping(_))
             | (Act::Start { .. }, Trying(_) | Resuming)
@@ -171,7 +170,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             Data::Provisional { .. } => record.has_unproposed_restore(),
             Data::None | Data::Discarding { .. } => false,
         }),
-        // It moves no data of etcd, and reads each file again after k3s has stopped.
+        // A repair is safe, because it moves no data of etcd, and reads each file again after k3s has stopped.
         Act::Repair { role, .. } => {
             ledger(record.role() == Some(*role) || matches!(data, Data::Discarding { .. }))
         }
@@ -179,11 +178,11 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
         Act::Retire { role } => ledger(matches!(data, Data::Joining { role: wanted, .. } if wanted != role)),
         Act::Restart { role, .. } => {
             ledger(matches!(data, Data::Member { role: own, .. } if own == role))?;
-            if *role == Role::Server { restarts(facts) } else { Ok(()) }
+            if *role == Role::Server { may_restart(facts) } else { Ok(()) }
         }
         Act::StopForDrill { costs_quorum } => {
             ledger(record.is_member_server())?;
-            if *costs_quorum { Ok(()) } else { pauses(facts) }
+            if *costs_quorum { Ok(()) } else { may_go_down(facts) }
         }
         // Mark only a Node that this k3s registered.
         Act::Mark => ledger(record.is_member_server()),
@@ -206,7 +205,7 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             ))?;
             is_down(facts)
         }
-        // This deletes the remains of an earlier attempt, so that cluster must have no votes.
+        // A restore deletes the remains of an earlier attempt, so no cluster may have been chosen yet.
         Act::Restore { backup, ballot, .. } => {
             ledger(
                 record.certificate.is_none()
@@ -234,11 +233,12 @@ pub fn holds(act: &Act, record: &Record, facts: &GuardFacts) -> Result<(), Refus
             // A demoted server keeps its Node, so it need not wait until that is not Ready and its pods have left
             // their Services.
             let is_demoted = *is_agent && facts.node.yes().is_some_and(|node| node.belongs_to(by));
-            removes(name, *address, by, *seen_dead || is_demoted, facts)
+            may_remove_node(name, *address, by, *seen_dead || is_demoted, facts)
         }
     }
 }
 
+/// Refuses the step unless the ledger allows it.
 fn ledger(allows: bool) -> Result<(), Refusal> {
     if allows { Ok(()) } else { Err(Refusal::no("this machine's ledger does not say so")) }
 }
@@ -265,7 +265,7 @@ fn holds_for_feature(guard: &Guard, record: &Record, facts: &GuardFacts) -> Resu
                 return Err(Refusal::Unknown(file.clone()));
             }
             ledger(record.is_member() && record.role() == Some(*role))?;
-            if *role == Role::Server { pauses(facts) } else { Ok(()) }
+            if *role == Role::Server { may_go_down(facts) } else { Ok(()) }
         }
     }
 }
@@ -277,9 +277,9 @@ fn is_down(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// A restarting voter is down for a while, so the others must keep the quorum. It restarts anyway if it is
-/// alone, if its certificates are about to expire, or after a long time without a Node.
-fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
+/// Checks that the other voters keep the quorum while this server restarts. It restarts anyway if it is alone, if
+/// its certificates are about to expire, in a rollback, or after a long time without a Node.
+fn may_restart(facts: &GuardFacts) -> Result<(), Refusal> {
     let ends = facts.leaf_ends.yes().is_some_and(|left| *left <= RENEW_NOW);
     if ends || facts.goes_back || facts.nodeless >= NODELESS_ALONE {
         return Ok(());
@@ -295,8 +295,9 @@ fn restarts(facts: &GuardFacts) -> Result<(), Refusal> {
     if all <= 2 { Ok(()) } else { is_majority(quorum, left.count(), all) }
 }
 
-/// A drill or a reboot can wait: every other voter must be live, and they must be a majority of all.
-fn pauses(facts: &GuardFacts) -> Result<(), Refusal> {
+/// The stricter check for a drill or a reboot, which can wait: every other voter must be live, and they must be a
+/// majority of all.
+fn may_go_down(facts: &GuardFacts) -> Result<(), Refusal> {
     let quorum = needed(&facts.quorum, "the members of etcd")?;
     let others = || quorum.members.iter().filter(|member| member.node != facts.name);
     if let Some(away) = others().find(|member| member.learner || !quorum.alive.contains(&member.node)) {
@@ -314,7 +315,7 @@ fn is_majority(quorum: &Quorum, left: usize, voters: usize) -> Result<(), Refusa
 
 /// With an external database, a new server may be the only one, so it deletes the old Node of its name
 /// itself. That removes no voter, and the old kubelet must be silent.
-fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
+fn may_remove_old_node_of_own_name(facts: &GuardFacts) -> Result<(), Refusal> {
     match &facts.node {
         Known::Yes(node) if node.deleting => Err(Refusal::no("its old Node is being deleted already")),
         Known::Yes(node) if !node.is_left_behind() => {
@@ -325,8 +326,8 @@ fn takes(facts: &GuardFacts) -> Result<(), Refusal> {
     }
 }
 
-/// Only a member of etcd keeps a server out, so one that rejoins or is promoted keeps its Node. The decision may
-/// have missed that Node: without k3s's label, it is listed only while a member has its name.
+/// Refuses to delete the Node of a server that rejoins or is promoted, because only its old etcd member keeps it
+/// out. The plan may have missed that Node: without k3s's label, it is listed only while a member has its name.
 fn spares_own_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts) -> Result<(), Refusal> {
     let has_etcd = facts.quorum.yes().is_some_and(|quorum| Datastore::of(&quorum.members) == Datastore::Etcd);
     let is_own = |node: &NodeSeen| node.belongs_to(by) || node.is_an_agents_at(address);
@@ -337,10 +338,10 @@ fn spares_own_node(name: &str, address: IpAddr, by: &NodeId, facts: &GuardFacts)
     Ok(())
 }
 
-/// The Node must not be this machine's. It must be an agent's, or have the address of the new machine that
-/// asks for its name. Without a Node, its password may have been left behind: k3s stores the password before
-/// it registers the Node, and keeps it for ten minutes if no Node appears.
-fn removes(
+/// Checks the deletion of a Node whose name a new machine needs. The Node must not be this machine's, and must be
+/// an agent's or have the new machine's address. A missing Node passes, because its password may remain: k3s
+/// stores the password before it registers the Node, and keeps it for ten minutes if no Node appears.
+fn may_remove_node(
     name: &str,
     address: IpAddr,
     by: &NodeId,
@@ -349,7 +350,7 @@ fn removes(
 ) -> Result<(), Refusal> {
     let datastore = facts.quorum.yes().map(|quorum| Datastore::of(&quorum.members));
     if name == facts.name && datastore == Some(Datastore::Database) {
-        return takes(facts);
+        return may_remove_old_node_of_own_name(facts);
     }
     if name == facts.name || address == facts.address {
         return Err(Refusal::no("it is this machine's own Node"));

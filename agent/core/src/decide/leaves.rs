@@ -1,4 +1,5 @@
-//! The rules for a member after `muster leave` or a termination notice.
+//! The rules for a member after `muster leave` or a termination notice. Each returns `None` if it does not apply.
+//! `seen.k3s.members` is this server's own list of etcd's members, and `seen.members` is another server's list.
 
 use std::time::Duration;
 
@@ -53,8 +54,8 @@ pub(super) fn decide(case: &Case<'_>) -> Option<RuleResult> {
     rules.iter().find_map(|rule| rule(case))
 }
 
-/// k3s exits when its member is removed, and systemd restarts nothing in a shutdown. That looks like a stop by
-/// hand, so only another server can tell whether this one is out.
+/// Asks another server whether this one was removed during a shutdown. k3s exits when its member is removed, and
+/// systemd restarts nothing in a shutdown, so locally that looks like a manual stop.
 pub(super) fn confirms_removal_in_shutdown(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     if !case.is_server() || !seen.k3s.stopped_by_hand || !seen.heal.requests.leave.as_ref()?.unattended {
@@ -82,7 +83,7 @@ fn is_drained(case: &Case<'_>) -> bool {
     case.seen.heal.drained.as_ref() == Some(&case.seen.node.name)
 }
 
-/// A drain outlasts many ticks, and a second one would be refused.
+/// The step for a remedy, unless this machine is still being drained, because a second drain would be refused.
 fn after_its_drain(case: &Case<'_>, remedy: Remedy, why: &Why) -> Option<Act> {
     let idle = case.seen.heal.draining.as_ref() != Some(&case.seen.node.name);
     idle.then(|| Act::Heal { remedy, why: why.clone() })
@@ -152,7 +153,8 @@ fn listed_elsewhere<'a>(case: &Case<'a>) -> Option<&'a MemberSeen> {
     members.iter().find(|member| member.node == seen.node.name)
 }
 
-/// This member cannot come back, and the healer removes it when its machine reports that.
+/// Leaves at once after a change of address, because the member cannot come back. The cluster removes the member
+/// when this machine reports that it has no data.
 fn has_another_address(case: &Case<'_>) -> Option<RuleResult> {
     listed_elsewhere(case)?.address.filter(|address| *address != case.seen.node.address)?;
     discard(case, format!("this server leaves, and its address changed: {}", reason(case)))
@@ -170,7 +172,7 @@ fn waits_to_leave(case: &Case<'_>, next: String) -> Option<RuleResult> {
     RuleResult::note(Why::new(Rule::LeavingWaits, format!("this {kind} leaves: {}", reason(case)), next))
 }
 
-/// The quorum may need this member, so it keeps running and reports the cluster's fault first.
+/// Waits while no member list can be read. k3s keeps running, because the quorum may need this member.
 fn waits_for_an_answer(case: &Case<'_>) -> Option<RuleResult> {
     let next = if case.seen.k3s.members.yes().is_some() {
         return None;
@@ -191,7 +193,7 @@ fn asks_whether_it_was_removed(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, vec![ask_members(server, case.certificate)], FAST_TICK))
 }
 
-/// Its own list does not count, because this server may be the one that was left behind.
+/// Asks another server to confirm that this one is no member. Its own list is not enough, because it may be stale.
 fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
     if quorum::lists(case.seen.k3s.members.yes()?, &case.seen.node.name) {
         return None;
@@ -202,7 +204,7 @@ fn is_not_listed(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, ask, FAST_TICK))
 }
 
-/// If the whole cluster ends, the servers that will not agree to go remain its members.
+/// Keeps this server a member if all servers are being terminated, and it objects to its own termination.
 fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let is_deleting = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
@@ -215,6 +217,7 @@ fn keeps_cluster_running(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::note(super::group::find_objection(seen)?)
 }
 
+/// Waits, or alerts the operator, while the admission table has a hazard that forbids leaving.
 fn is_not_admitted(case: &Case<'_>) -> Option<RuleResult> {
     let seen = case.seen;
     let Refusal { hazard: cause, why } = admit_now(seen, leave_operation(seen)).err()?;
@@ -259,6 +262,7 @@ fn resigns_its_vote(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Degraded, why, ask.into_iter().chain([resign]), WAITING_TICK))
 }
 
+/// The ordinary way out: drains this server, and has its member removed.
 fn is_removed(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let detail = format!("this server leaves: {}", reason(case));

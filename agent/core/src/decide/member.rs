@@ -1,5 +1,5 @@
 //! The rules for a cluster member: keep its configuration such that it can only ever join, keep its unit
-//! enabled, and report whether it serves.
+//! enabled, and report whether it serves. A rule returns a plan, a note for the status, or `None` to pass.
 
 use super::admission::admit_act;
 use super::hand_over::pods::drain_while_waiting;
@@ -66,7 +66,8 @@ pub(super) fn decide(case: &Case<'_>) -> Plan {
     plan
 }
 
-/// A machine that still waits to leave asks for nothing, so it keeps no other server from leaving.
+/// Announces a leave to the others only once it proceeds, so that a waiting machine blocks no other server's
+/// leave.
 fn follows_order_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     match leaves::decide(case)? {
         RuleResult::Plan(plan) => RuleResult::plan(Plan { asks: Some(Ask::Leaving), ..plan }),
@@ -129,8 +130,8 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         return plan;
     }
     let tick = if heal::is_spare_needed(case) { WAITING_TICK } else { STEADY_TICK };
-    let mut plan = acts(Phase::Serving, serving(settings, role), keeps(case), tick);
-    plan.commit = learned(case);
+    let mut plan = acts(Phase::Serving, serving(settings, role), keep_k3s_running(case), tick);
+    plan.commit = save_proven_release(case);
     if case.is_server() {
         plan.manages_cluster = true;
         plan.acts.extend(heal::marks(seen));
@@ -144,7 +145,7 @@ fn serves(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         plan.acts.push(act);
         plan.wake = plan.wake.min(WAITING_TICK);
     }
-    // A name is refused until the volumes of its Node are freed.
+    // This follows the release of volumes, because the old Node cannot be deleted before they are freed.
     plan.acts.extend(frees_a_name(case));
     features::plan_while_serving(seen, role, &mut plan);
     plan.acts.extend(heal::record_instance(seen));
@@ -177,7 +178,7 @@ fn hands_over(case: &Case<'_>, mut notes: Vec<Why>) -> Plan {
 }
 
 /// Saves the release that has passed its trial.
-fn learned(case: &Case<'_>) -> Option<Box<Record>> {
+fn save_proven_release(case: &Case<'_>) -> Option<Box<Record>> {
     let seen = case.seen;
     let runs = seen.heal.restart.release.runs.as_ref()?;
     let has_passed = seen.record.ran.as_ref() != Some(runs) && seen.heal.restart.health.unhealthy.is_none();
@@ -195,7 +196,7 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
         (false, true) => Phase::Founding,
         (false, false) => Phase::Joining,
     };
-    let mut steps = keeps(case);
+    let mut steps = keep_k3s_running(case);
     steps.extend(frees_a_name(case));
     steps.extend(database::takes_its_name(seen).filter(|_| case.is_server()));
     steps.extend(removed::asks(seen, certificate));
@@ -224,14 +225,15 @@ fn comes_back(case: &Case<'_>, notes: Vec<Why>) -> Plan {
 }
 
 /// Keeps k3s configured, enabled and started.
-fn keeps(case: &Case<'_>) -> Vec<Act> {
+fn keep_k3s_running(case: &Case<'_>) -> Vec<Act> {
     let Case { seen, certificate, role, .. } = *case;
     let server = server::running_through(seen, role).or_else(|| server::stable_server(seen, certificate));
     let start = seen.is_stopped(role).then_some(Act::Start { role });
     [configure(certificate, role, server), Act::Enable { role }].into_iter().chain(start).collect()
 }
 
-/// Only a server that sees the split itself announces it. Otherwise two reports would keep each other alive.
+/// Gossips that there may be two clusters. Only a server that sees the split itself does so, because two servers
+/// that repeated each other's report would never stop.
 fn announce_split(case: &Case<'_>) -> Option<Ask> {
     let has_lasted = |since: &Instant| case.seen.age(*since) >= heal::SPLIT_DELAY;
     (case.is_server() && case.seen.heal.since.strangers.values().any(has_lasted)).then_some(Ask::Split)

@@ -96,14 +96,15 @@ use crate::gossip::{Peer, Role, WantedRole};
 use crate::ledger::{Data, Record, Remembered};
 use crate::types::{NodeId, Phase};
 
-/// A rule for every machine, with the annulment that it follows.
+/// A rule for every machine. Its last argument is the annulment (the decision to abandon a cluster) to obey, if
+/// any.
 type First = fn(&Observed, &Settings, Option<&Annulment>) -> Option<RuleResult>;
 
 /// The rules that run before all others. The first plan counts.
 const FIRST: &[First] = &[
     // Every later rule would treat the data as lost.
     |seen, _, _| late_disk::waits_for_mount(seen),
-    // Before parking: a parked machine must not keep serving an abandoned cluster.
+    // Before parking (doing nothing at all), because a parked machine must not keep serving an abandoned cluster.
     |seen, settings, _| recover::decide(seen, settings),
     |seen, settings, _| parked::decide(seen, settings),
     // Data of an ended cluster is moved aside before any other cluster is considered.
@@ -141,7 +142,7 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     let annulment = annul::judge(seen, settings);
     let followed = annulment.as_ref().and_then(|checked| checked.as_ref().ok());
     let (plan, refused) = first(FIRST.iter().map(|rule| rule(seen, settings, followed)));
-    // Without a certificate, find peers, vote, and create the cluster.
+    // No rule matched, so no cluster is known: find peers, vote, and create one.
     let mut plan = plan.unwrap_or_else(|| founding::decide(seen, settings));
     // A refused request is reported first. Everything else continues.
     plan.why.splice(0..0, refused);
@@ -176,9 +177,9 @@ fn of_own_k3s(seen: &Observed, settings: &Settings) -> Plan {
     if seen.host.due || begins && !seen.host.prepared {
         plan.acts.insert(0, Act::PrepareHost);
     }
-    let runs_none = settings.balances && seen.record.data == Data::None;
+    let needs_no_k3s = settings.balances && seen.record.data == Data::None;
     let lacks_k3s = matches!(seen.k3s.binary, Binary::Wanted | Binary::Failed { is_due: true, .. });
-    plan.acts.extend((begins && lacks_k3s && !runs_none).then_some(Act::FetchK3s));
+    plan.acts.extend((begins && lacks_k3s && !needs_no_k3s).then_some(Act::FetchK3s));
     plan.acts.splice(0..0, steps.into_iter().map(Act::Feature));
     plan
 }
@@ -193,8 +194,8 @@ fn keep_node_name(seen: &Observed, plan: &mut Plan) {
 /// Maximum number of peers kept for a cold start.
 const MAX_REMEMBERED_PEERS: usize = 64;
 
-/// Saves live peers and voters in the ledger, along with any other write and once this node serves. A cold
-/// start then works without seeds, and a recovery can be checked against the voters.
+/// Saves live peers and voters in the ledger (the state file), along with any other write and once this node
+/// serves. A cold start then works without seeds, and a recovery can be checked against the voters.
 fn remember(seen: &Observed, plan: &mut Plan) {
     if plan.commit.is_none() && plan.phase != Phase::Serving {
         return;
@@ -209,8 +210,8 @@ fn remember(seen: &Observed, plan: &mut Plan) {
         let kept = known.get(&peer.claim.owner);
         kept.is_some_and(|kept| kept.name == peer.claim.name && kept.address == peer.gossip_address)
     };
-    let stands = |(id, kept): (&NodeId, &Remembered)| kept.voter == votes(id);
-    if live().take(MAX_REMEMBERED_PEERS).all(is_known) && known.iter().all(stands) {
+    let has_same_vote = |(id, kept): (&NodeId, &Remembered)| kept.voter == votes(id);
+    if live().take(MAX_REMEMBERED_PEERS).all(is_known) && known.iter().all(has_same_vote) {
         return;
     }
     let one = |peer: &Peer| {
@@ -235,7 +236,7 @@ fn remember(seen: &Observed, plan: &mut Plan) {
 
 /// Whether configuration and host allow this node to vote and to create the cluster.
 ///
-/// Once there is a certificate, this is whether it may become a server, and the node need not be listed.
+/// Once a cluster exists, this is whether the node may become a server, and it need not be a listed founder.
 fn may_vote(seen: &Observed, settings: &Settings) -> bool {
     settings.role != WantedRole::Agent
         && (seen.record.certificate.is_some() || settings.gives_vote(seen.node.address))

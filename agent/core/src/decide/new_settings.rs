@@ -1,5 +1,6 @@
-//! Whether a new machine could replace a server with its own settings. If not, it does not arrive, and so a
-//! refresh stops before any server has gone.
+//! Whether a new machine of an autoscaling group could replace a server with its own settings. If not, it does not
+//! report itself ready, so an instance refresh stops before any server has gone. A rehearsal starts k3s with the
+//! new flags in a sandbox, and a claim is the state that a peer gossips.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -39,7 +40,7 @@ impl Verdict {
     }
 }
 
-/// The settings that only a trial can judge.
+/// The settings that cannot be judged by comparison, and must be tried out.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DueChecks {
     /// No server has this machine's flags for servers.
@@ -48,7 +49,7 @@ pub struct DueChecks {
     pub release: bool,
     /// A server that can tell whether the password of `k3s.token-file` is right.
     pub password: Option<IpAddr>,
-    /// Machines publish nothing about their user and password for an external database.
+    /// An external database is configured. It is always tried, because no machine gossips its credentials.
     pub database: bool,
 }
 
@@ -96,7 +97,8 @@ pub fn judge(seen: &Observed, settings: &Settings) -> Verdict {
     }
 }
 
-/// A refresh with `role = "agent"` would leave its group without servers, unless other groups have the spares.
+/// Judges a machine with `role = "agent"`. A refresh with that role would leave a group of servers without
+/// successors, unless other groups have enough agents to promote.
 fn judge_worker(seen: &Observed) -> Verdict {
     let group = &seen.discovery.group;
     if !group.is_new {
@@ -134,7 +136,7 @@ pub fn find_database_fault(database: &Known<DatabaseSeen>, cluster: &ClusterId) 
     }
 }
 
-/// `None` if nothing needs a trial.
+/// The checks that this machine must run. `None` if there are none.
 pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks> {
     if !is_candidate(seen, settings) {
         return None;
@@ -156,13 +158,13 @@ pub fn list_due_checks(seen: &Observed, settings: &Settings) -> Option<DueChecks
     Some(due).filter(|due| *due != DueChecks::default())
 }
 
-/// Whether a machine arrives although its rehearsals have had no result. A machine that is too small or too busy
-/// for the sandbox would otherwise never arrive. Its promotion then tries the flags.
+/// Whether a machine reports itself ready although its rehearsals have had no result. Otherwise one that is too
+/// small or too busy for the sandbox would never be ready. Its promotion then tries the flags.
 pub fn gives_up_rehearsal(tries: u32, since_first: Duration) -> bool {
     tries > 1 && since_first >= REHEARSAL_RETRY_PERIOD
 }
 
-/// Says so on the new machine, and on the servers, whose status a workstation shows.
+/// Reports unusable settings on the new machine, and on the servers, whose status a workstation shows.
 pub(super) fn report(seen: &Observed, settings: &Settings) -> Option<Why> {
     if seen.serves() {
         let mut staying = seen.live_members().filter(|claim| !claim.is_departing());
@@ -202,7 +204,8 @@ fn unusable(detail: &str, advice: &str) -> Verdict {
     Verdict::Unusable(Unusable { detail: brief(detail), advice: brief(advice) })
 }
 
-/// A server has proved its settings. Without a server, the cluster needs this machine whatever it has.
+/// Whether this machine's settings need judging. A server has already proved its settings, and while no server
+/// serves, the cluster needs this machine whatever its settings.
 fn is_candidate(seen: &Observed, settings: &Settings) -> bool {
     seen.discovery.group.is_new
         && settings.role != WantedRole::Agent
@@ -220,7 +223,8 @@ fn read_own<'a>(seen: &'a Observed, settings: &Settings) -> Compared<'a> {
     }
 }
 
-/// A revision is no difference, so only servers with the same one as this machine count.
+/// The servers that have this machine's revision (version of the cluster's settings). Others are left out, because
+/// differences that a revision causes are no conflict.
 fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
     let servers = seen
         .other_servers()
@@ -238,7 +242,8 @@ fn list_comparable_servers(seen: &Observed) -> Vec<Server<'_>> {
     comparable.collect()
 }
 
-/// One server that agrees is enough: the servers then differ among themselves, which they report.
+/// A conflict with every server, or with their release. One server that agrees is enough, because the servers then
+/// differ among themselves, which they report.
 fn find_conflict(seen: &Observed, settings: &Settings, servers: &[Server<'_>]) -> Option<Conflict> {
     let with = |server: &Server<'_>| {
         list_conflicts(read_own(seen, settings), server.settings, &settings.k3s.allow_change)

@@ -24,11 +24,11 @@ pub struct Observed {
     /// Random bits for the id of a cluster that this node may propose.
     pub fresh_cluster: ClusterId,
     pub node: NodeFacts,
-    /// The ledger, as it is on disk.
+    /// The ledger (this machine's state file), as it is on disk.
     pub record: Arc<Record>,
-    /// An operator's request to annul an era's certificate.
+    /// An operator's request to abandon the cluster, from `muster founding annul`.
     pub annul: Option<AnnulRequest>,
-    /// The facts that decide whether a founding may begin.
+    /// The facts that decide whether a new cluster may be created.
     pub permission: PermissionSeen,
     pub host: HostSeen,
     pub peers: Arc<PeerView>,
@@ -46,11 +46,13 @@ pub struct Observed {
     pub api: BTreeMap<String, Known<CaHash>>,
     /// k3s on this machine.
     pub k3s: K3sSeen,
+    /// The facts for healing, planned restarts, leaving and recovery.
     pub heal: Arc<HealSeen>,
     /// The results of peer discovery.
     pub discovery: DiscoverySeen,
-    /// Only `features.rs` and the engine ask them.
+    /// The features' own state. Only `features.rs` and the engine call the features.
     pub features: Arc<Features>,
+    /// What the features report about this machine, such as whether pods run.
     pub condition: Condition,
 }
 

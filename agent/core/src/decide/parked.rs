@@ -1,4 +1,6 @@
-//! The reasons for which a machine parks and does nothing.
+//! The reasons for which a machine parks: it does nothing until the cause is gone. A claim is the state that a
+//! machine gossips, versioned by a generation and a counter. The echo is this machine's own claim as peers have
+//! it.
 
 use std::time::Duration;
 
@@ -11,11 +13,11 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Why};
 
-/// How long a machine that polls may still count as live after its end.
+/// How long a machine that polls instead of gossiping may still count as live after it has stopped.
 const POLLING_LIVENESS: Duration = Duration::from_secs(150);
 
-/// A rollback also takes back the note of the one before. So if it seems to repeat within so many seconds, a copy
-/// runs at the same address.
+/// A second apparent rollback of the disk within this time means that a copy runs at the same address. A real
+/// rollback would also have erased the record of the first one.
 const ROLLBACK_INTERVAL_SECONDS: u64 = 600;
 
 /// The first matching rule decides. Each one stops everything, so the order only selects the message.
@@ -53,8 +55,8 @@ fn cluster_was_renamed(seen: &Observed, settings: &Settings) -> Option<RuleResul
     parks(Why::new(Rule::ClusterRenamed, detail, next), STEADY_TICK)
 }
 
-/// The others ignore the claims of a rolled-back machine, and keep believing its last one. A member casts no more
-/// votes in a founding, so it can skip to a later generation. Its k3s is then repaired like any other.
+/// Skips to a later generation after this member's disk was rolled back, because peers ignore claims that are
+/// older than the last they saw. That is safe, because a member no longer votes on creating a cluster.
 fn continues_after_rollback(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let echo = seen.peers.echo?;
     let is_behind =
@@ -99,7 +101,8 @@ fn has_left(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     parks(Why::new(Rule::LeftCluster, leave.reason.clone(), next), STEADY_TICK)
 }
 
-/// A machine that is joining and has nothing on its disk counts as new: k3s would refuse it forever.
+/// Keeps a new machine out while another has its name, because k3s would refuse it forever. A machine that is
+/// joining and has nothing on its disk counts as new.
 fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     let bare = seen.k3s.has_no_data();
     if seen.record.data != Data::None && !(matches!(seen.record.data, Data::Joining { .. }) && bare) {
@@ -125,7 +128,7 @@ fn name_is_taken(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     RuleResult::plan(plan)
 }
 
-/// If two machines have one address, it cannot be proven which of them serves a founder's CA.
+/// Keeps a new machine out while another has its address, because a check of the CA there could reach either.
 fn address_is_shared(seen: &Observed, _: &Settings) -> Option<RuleResult> {
     parks(warnings::address_shared(seen).filter(|_| seen.record.data == Data::None)?, WAITING_TICK)
 }

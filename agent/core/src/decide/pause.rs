@@ -1,7 +1,7 @@
 //! `muster pause`: while it is in force, Muster begins no replacement, planned restart or reboot.
 //!
-//! Every machine keeps the newest order in its ledger, and servers publish it. So it needs no quorum, survives
-//! restarts, and reaches a machine that was off.
+//! Every machine keeps the newest order to pause or resume in its state file, and servers gossip it. So it needs
+//! no quorum, survives restarts, and reaches a machine that was off.
 //!
 //! **One wrong clock neither ends a pause early nor keeps it for ever.** A machine's time is over when its clock
 //! says so, or when it has run for the length of the pause. That is final. The pause ends when the time is over
@@ -29,6 +29,8 @@ impl PauseSeen {
 pub(super) struct PauseTimer(Option<(Pause, Instant)>);
 
 impl PauseTimer {
+    /// Finds the newest order among the request, the saved order and the servers' gossip, and the time that it has
+    /// left.
     pub(super) fn observe(
         &mut self,
         seen: &Observed,
@@ -43,7 +45,8 @@ impl PauseTimer {
         let others = seen.heard().filter_map(published);
         let own = self.0.iter().map(|(order, _)| order).chain(&seen.record.pause).chain(request);
         let all = own.map(|order| (order, true)).chain(others.map(|order| (order, false)));
-        // This machine's own copy comes first. Among the others, one that is not over does.
+        // Among copies of the same order, prefer this machine's own: an expired one first, because expiry is
+        // final. Among other machines' copies, prefer one that has not expired.
         let mut order = all
             .filter(|(order, _)| order.cluster == certificate.cluster_id)
             .max_by_key(|&(order, is_own)| (order.rank(), is_own, order.over == is_own))?
@@ -68,14 +71,14 @@ impl Observed {
     }
 }
 
-/// The next step of anything that waits for the end of a pause.
+/// The advice that is shown for anything that waits for the end of a pause.
 pub const WAITS: &str = "waits while the cluster is paused. To end the pause, on a server: muster resume";
 
 pub(super) fn holds(seen: &Observed) -> Option<Cow<'static, str>> {
     seen.is_paused().then_some(Cow::Borrowed(WAITS))
 }
 
-/// Saves a newer order, or the end of its time. A parked machine writes nothing.
+/// Saves a newer order, or its expiry. A parked machine (one that may do nothing) does not write its state file.
 pub(super) fn save(seen: &Observed, plan: &mut Plan) {
     let Some(PauseSeen { order, .. }) = &seen.heal.pause else { return };
     if plan.phase != Phase::Parked && seen.record.pause.as_ref() != Some(order) {

@@ -1,4 +1,7 @@
 //! The result of a decision, as plain values, so that a plan can be printed, compared and tested.
+//!
+//! The ledger is this machine's state file. A certificate is the record of a cluster's founding. A nominee is a
+//! candidate to create the cluster, and its cluster is provisional until the other machines approve it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -20,8 +23,8 @@ use crate::types::{CaHash, Datastore, NodeId, Phase, Rule, Why};
 pub enum K3sWanted {
     /// With `cluster-init`: the provisional cluster of a nominee.
     Provisional,
-    /// In the cluster of this CA. Without the address of another server, the data on disk decides, and the
-    /// gate refuses an empty data directory.
+    /// In the cluster of this CA. Without the address of another server, the data on disk decides, and the gate
+    /// (the check before each start of k3s) refuses an empty data directory.
     InCluster {
         role: Role,
         /// The server to join through.
@@ -125,7 +128,7 @@ pub enum Act {
     /// Fetch a backup and let k3s create a provisional cluster from it.
     Restore {
         backup: String,
-        /// Counter of the ballot under which it is done.
+        /// The number of the attempt, in the vote on who creates the cluster, that this restore belongs to.
         ballot: u64,
         terms: Box<crate::backup::RestoreTerms>,
     },
@@ -188,13 +191,14 @@ pub struct Plan {
     pub acts: Vec<Act>,
     /// This machine's request to the others.
     pub asks: Option<Ask>,
-    /// Whether it joins, and k3s has met nothing but the usual waits. The next server may then start, too.
+    /// Whether this machine joins, and k3s has met nothing but the usual waits. The next server may then start,
+    /// too.
     pub is_join_healthy: bool,
     /// Whether this server looks after other machines in this plan.
     pub manages_cluster: bool,
     /// The rule that gives up this machine's data in this plan.
     pub discarded_by: Option<Rule>,
-    /// Whether this node may vote and create the cluster, as published in its claim.
+    /// Whether this node may vote and create the cluster, as it tells its peers in gossip.
     pub eligible: bool,
     /// The role it has, or is taking.
     pub role: Role,
@@ -235,7 +239,7 @@ pub(super) fn acts(phase: Phase, why: Why, acts: impl IntoIterator<Item = Act>, 
     Plan { acts: acts.into_iter().collect(), ..waits(phase, why, wake) }
 }
 
-/// The next step that a plan to discard data names.
+/// The advice that is shown with a plan to discard data.
 pub(super) const MOVED_ASIDE: &str = "k3s is stopped and its data moved aside, not deleted";
 
 /// A plan that discards this machine's cluster data, under the given rule.

@@ -1,5 +1,6 @@
-//! Admits each act of a plan. The rules ask the table, too, so that they can say what they wait for. This check
-//! holds even if a rule forgets that.
+//! Checks each act of a plan against the admission table, which says under which hazards an operation may happen.
+//! The planning rules also ask the table, to report what they wait for. This check protects a rule that forgets
+//! to.
 
 use super::{Admitted, Operation, Refusal, admit_now};
 use crate::decide::change::operations_of_restart;
@@ -12,12 +13,13 @@ use crate::types::NodeId;
 
 /// The only way to get the value that [`crate::engine::World::perform`] takes.
 pub fn admit_act(seen: &Observed, act: &Act) -> Result<Admitted<Act>, Refusal> {
-    // A restart may have several reasons, and one is enough.
+    // A restart may serve several operations, and may happen if the table allows any of them.
     let answers = operations_of(seen, act).into_iter().map(|operation| admit_now(seen, operation));
     answers.reduce(Result::or).transpose()?;
     Ok(Admitted(act.clone()))
 }
 
+/// The table's rows that apply to an act. An act without a row is always admitted.
 fn operations_of(seen: &Observed, act: &Act) -> Vec<Operation> {
     match act {
         Act::Restart { role, .. } => operations_of_restart(seen, *role),
@@ -68,7 +70,7 @@ fn was_its_node(seen: &Observed, name: &str, machine: &NodeId) -> bool {
 
 pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -> Operation {
     match remedy {
-        // A machine that ends moves its pods while it waits. It remains a member.
+        // A machine that is being terminated drains itself while it waits, but remains a member.
         Remedy::DrainSelf { .. } if is_unattended(seen) => Operation::Repair,
         Remedy::DrainSelf { .. } | Remedy::Leave { .. } | Remedy::Resign { .. } => leave_operation(seen),
         // etcd admits no successor while a dead member is listed.
@@ -86,8 +88,8 @@ pub(in crate::decide) fn operation_of_remedy(seen: &Observed, remedy: &Remedy) -
     }
 }
 
-/// The row for this machine's request to leave. Waiting for other servers gains nothing if this one is broken
-/// itself, and nothing stops a half-removed one.
+/// The row for this machine's request to leave. A broken server need not wait for the others to be healthy, and a
+/// machine whose Node is already being deleted counts as leaving unattended.
 pub fn leave_operation(seen: &Observed) -> Operation {
     let is_half_removed = seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
     let is_broken =

@@ -1,4 +1,5 @@
-//! The hazards of `muster adopt --take-over` and `muster adopt --undo`.
+//! The hazards (conditions that block an operation) of `muster adopt --take-over`, which lets Muster run a k3s
+//! that another tool installed, and of `muster adopt --undo`, which gives that k3s its old files back.
 
 use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, admit_change, found, recovery, to};
 use crate::gossip::Role;
@@ -46,7 +47,7 @@ impl TakeOverFacts<'_> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OldFiles {
     OfOtherRole,
-    /// With the flags in which they differ from those that k3s runs with.
+    /// Lists the flags in which the old files differ from those that k3s runs with.
     OfThisRole(Vec<String>),
 }
 
@@ -61,7 +62,8 @@ pub fn admit_undo(record: &Record, old: &Known<OldFiles>) -> Result<Admitted<to:
     let refused = |detail: String| {
         Why::new(Rule::AdoptionRefused, detail, "keep Muster here, or remove it with k3s: muster uninstall")
     };
-    // Adopted again, it would take its data for that from before the recovery, and give it up.
+    // If this server were adopted again, it would mistake its data for data from before the recovery, and discard
+    // it.
     let was_recovered =
         step == Some(AdoptionStep::Done) && record.role() == Some(Role::Server) && record.recovery.is_some();
     admit_change(to::UndoAdoption, Operation::Undo, |hazard| match hazard {

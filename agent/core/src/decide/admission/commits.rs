@@ -1,4 +1,5 @@
-//! Admits each write of the ledger. Some changes begin with such a write, and nothing stops their later acts.
+//! Checks each write of the ledger (this machine's state file) against the admission table. Some operations begin
+//! with such a write, and their later acts are not checked, so the write is the last chance to refuse them.
 
 use super::{AdmissionPoint, Admitted, Hazard, Operation, Refusal, admit, hazard, leave_operation};
 use crate::config::Settings;
@@ -28,7 +29,8 @@ pub fn admit_commit(
     Ok(Admitted(next))
 }
 
-/// The change that a write begins. Other writes record facts, create or join a cluster, or continue a change.
+/// The operation that writing `next` begins. `None` if the write only records facts, creates or joins a cluster,
+/// or continues an operation.
 fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) -> Option<Operation> {
     let recovers = |record: &Record| matches!(record.data, Data::Recovering { .. });
     let is_watching = |record: &Record| record.adopting() == Some(AdoptionStep::Watching);
@@ -45,7 +47,7 @@ fn find_operation(seen: &Observed, next: &Record, discarded_by: Option<Rule>) ->
 
     Some(match discarded_by {
         Some(Rule::DataDamaged) => Operation::Rejoin,
-        // A server's leave begins with the removal of its member.
+        // A server was already admitted to leave when it removed its etcd member.
         Some(Rule::Leaving) if !seen.record.is_member_server() => leave_operation(seen),
         _ => Operation::Repair,
     })

@@ -1,4 +1,5 @@
-//! The one table that says which operation may happen under which hazard.
+//! The admission table, which says whether an operation (such as an upgrade) may happen while a hazard (such as a
+//! split cluster) is present.
 //!
 //! `running.rs` has the facts of the agent, and `queue.rs` the lock for planned operations. The other files have the
 //! facts of commands that read their own.
@@ -66,7 +67,8 @@ pub enum Verdict {
 }
 
 impl Operation {
-    /// A new operation or hazard does not compile until all of its pairs are decided.
+    /// Looks up one cell of the table. A new operation or hazard does not compile until all of its cells are
+    /// filled.
     #[rustfmt::skip]
     pub fn under(self, hazard: Hazard) -> Verdict {
         use Verdict::{Allow as A, Refuse as R, Wait as W};
@@ -124,7 +126,7 @@ impl Operation {
         row[hazard as usize]
     }
 
-    /// The entry of the queue to which it belongs. It does not wait for the lock while that entry holds it.
+    /// This operation's entry in the queue of planned operations, so that it does not wait for its own lock.
     fn queued_as(self) -> Option<Planned> {
         match self {
             Self::AddPasswords => Some(Planned::RotatePasswords),
@@ -168,8 +170,8 @@ impl From<Refusal> for Blocker {
     }
 }
 
-/// The proof that the table has allowed a change at [`AdmissionPoint::Act`]. The functions that make a change take one,
-/// and only this module can create it. `T` is the change, so that the proof for one is none for another.
+/// The proof that the table has allowed a change at [`AdmissionPoint::Act`]. The functions that make a change take
+/// this proof, and only this module can create it. `T` is the change, so a proof fits no other change.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admitted<T>(T);
 
@@ -207,7 +209,7 @@ impl<T> Admitted<T> {
 }
 
 impl Hazard {
-    /// Why this hazard must be assumed. One that cannot be ruled out counts as present.
+    /// The reason to treat this hazard as present, or `None` if it is absent. An unknown hazard counts as present.
     pub fn assumed(self, found: Known<Why>) -> Option<Why> {
         found.into_result().unwrap_or_else(|unread| {
             let detail = format!("Muster cannot tell whether {}: it {unread}", self.describe());
@@ -240,7 +242,7 @@ fn admit_change<T>(
     admit(operation, AdmissionPoint::Act, find).map(|()| Admitted(change))
 }
 
-/// A hazard whose facts are known.
+/// Wraps the result of a check that cannot fail: `None` means that the hazard is absent.
 pub fn found(why: Option<Why>) -> Known<Why> {
     why.map_or(Known::Absent, Known::Yes)
 }

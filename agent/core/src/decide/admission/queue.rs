@@ -1,8 +1,8 @@
 //! The lock under which one planned operation runs at a time.
 //!
-//! Nothing is stored or sent for it. Each feature derives its operation's state from the claims, and the operation
-//! that has begun holds the lock. One that has not begun holds nothing, so it can wait for anything without
-//! delaying others. Only servers ask: an agent follows what its servers have begun.
+//! The lock is neither stored nor sent. Each feature derives its operation's state from the claims (the state that
+//! machines gossip), and the operation that has begun holds the lock. An operation that has not begun delays no
+//! other while it waits. Only servers use the lock, because agents follow what their servers have begun.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ fn list_reported(seen: &Observed) -> Vec<QueueEntry> {
     reported
 }
 
-/// Why this operation must wait for another one. With `None`, any operation counts as another.
+/// Why the operation `asking` must wait for the lock. If `asking` is `None`, any holder is a reason to wait.
 pub(super) fn find_holder(seen: &Observed, asking: Option<Planned>) -> Known<Why> {
     for entry in list(seen) {
         if entry.holds_lock() && Some(entry.operation) != asking {
@@ -55,7 +55,7 @@ pub(super) fn find_holder(seen: &Observed, asking: Option<Planned>) -> Known<Why
     Known::Absent
 }
 
-/// Times the holder of the lock. A restart of Muster gives a stalled operation its time again.
+/// Detects a holder of the lock that makes no progress. The timer is in memory, so a restart of Muster resets it.
 #[derive(Debug, Default)]
 pub struct StallTimer {
     /// The holder as it was at its last progress, and when that was.
@@ -87,7 +87,8 @@ impl StallTimer {
     }
 }
 
-/// A machine that comes and goes changes the count, and is no progress. So only a lower count is.
+/// Whether an operation has made no progress since `earlier`. Only a new state or a lower `machines_left` is
+/// progress, because that count also rises when a machine returns.
 fn stands_still(earlier: &QueueEntry, queue: &[QueueEntry]) -> bool {
     queue.iter().any(|now| {
         (now.operation, now.state) == (earlier.operation, earlier.state)

@@ -1,4 +1,5 @@
-//! What a single command needs besides the table. Each function returns the sentence that refuses it.
+//! The preconditions of single commands, in addition to the admission table. An `Err` is the message for the
+//! operator. A drill (`muster drill`) is an outage that the operator causes on purpose, as a test.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ pub struct DrillHealth<'a> {
     pub is_agent_silent: bool,
     /// The findings that need an action.
     pub problems: Vec<&'a Why>,
-    /// A server that has just died is not reported yet.
+    /// A server that does not serve. It is checked separately, because `problems` omits one that has just died.
     pub not_serving: Option<&'a str>,
 }
 
@@ -106,13 +107,13 @@ impl KeyRotation<'_> {
     }
 }
 
-/// `muster token rotate`. Two changes at once would lose one of the tokens.
+/// Refuses `muster token rotate` during a manual rotation, because two changes at once would lose a token.
 pub fn token_rotation(has_previous_token_file: bool) -> Result<(), &'static str> {
     let by_hand = "previous-token-file is set here, so somebody changes the token by hand. Finish that first, and remove the key";
     if has_previous_token_file { Err(by_hand) } else { Ok(()) }
 }
 
-/// `muster upgrade muster`, after this server's last such upgrade.
+/// Refuses `muster upgrade muster` while this server's `last` upgrade of Muster is still on trial.
 pub fn muster_upgrade(last: Option<MusterStage>) -> Result<(), String> {
     if last == Some(MusterStage::Trial) {
         return Err("this server is trying a new Muster. Run the command again in three minutes".into());
@@ -144,10 +145,10 @@ impl PasswordChange {
 #[derive(Debug, Clone, Copy)]
 pub struct Restore<'a> {
     pub id: &'a str,
-    /// A restored cluster keeps its CA, and can go back to the backups from before.
+    /// The backup's CA. It identifies the cluster, because a restored cluster keeps its CA.
     pub ca: &'a CaHash,
     pub release: &'a str,
-    /// Whether one of this machine's passwords opens the backup.
+    /// Whether one of this machine's passwords decrypts the backup.
     pub opens: bool,
 }
 

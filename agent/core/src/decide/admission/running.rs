@@ -1,4 +1,6 @@
-//! The hazards as a running agent observes them.
+//! Finds the hazards (conditions that block an operation in the admission table) in what the running agent
+//! observes. A claim is the state that a peer gossips. A watched machine has a k3s that another tool still
+//! manages.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,6 +21,7 @@ use crate::gossip::{Ask, Claim, Role};
 use crate::ledger::Data;
 use crate::types::{Known, Rule, Why, brief};
 
+/// Whether a hazard is present, and if so, why an operation must wait.
 pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     use Hazard::*;
     let is_server = seen.record.is_member_server();
@@ -56,7 +59,7 @@ pub fn hazard(seen: &Observed, hazard: Hazard) -> Known<Why> {
     }
 }
 
-/// The same for one operation, which is no hazard to itself.
+/// Like `hazard`, but the lock that `operation` itself holds does not count.
 fn hazard_to(seen: &Observed, operation: Operation, one: Hazard) -> Known<Why> {
     if one == Hazard::Busy { queue::find_holder(seen, operation.queued_as()) } else { hazard(seen, one) }
 }
@@ -65,8 +68,9 @@ pub fn admit_now(seen: &Observed, operation: Operation) -> Result<(), Refusal> {
     admit(operation, AdmissionPoint::Act, |one| hazard_to(seen, operation, one))
 }
 
-/// Some hazards can be read only through the API. They must not refuse the revision that brings the API back.
-/// `overrides_pause` is whether the operator has ordered the revision in spite of the pause.
+/// Admits a new revision of the settings. While this server is not ready, unknown hazards are ignored: some can be
+/// read only through the API, and the revision may be what brings the API back. `overrides_pause` is whether the
+/// operator has ordered the revision in spite of the pause.
 pub fn admit_revision(
     seen: &Observed,
     overrides_pause: bool,
@@ -84,15 +88,15 @@ pub(in crate::decide) fn waits(seen: &Observed, operation: Operation) -> Option<
     admit_now(seen, operation).err().map(|refusal| refusal.why.next)
 }
 
-/// What an operation waits for before it asks for its turn. It keeps asking during another machine's turn, so
-/// that the order of the turns holds.
+/// What an operation waits for before it requests the turn (the right to restart). `Unhealthy` is ignored, so that
+/// the request stands while another machine restarts, and the order of the turns is kept.
 pub(in crate::decide) fn waits_to_ask(seen: &Observed, operation: Operation) -> Option<Cow<'static, str>> {
     let find = |one| if one == Hazard::Unhealthy { Known::Absent } else { hazard_to(seen, operation, one) };
     admit(operation, AdmissionPoint::Act, find).err().map(|refusal| refusal.why.next)
 }
 
-/// The requests that commands must not make on this server now, by the name of their operation. An unknown
-/// hazard lets a request in, and holds its act.
+/// The requests that commands must not make on this server now, by the name of their operation. An unknown hazard
+/// does not refuse a request, because it will still block the act.
 pub fn refused_requests(seen: &Observed) -> BTreeMap<String, Why> {
     use Operation::{ChangeSettings, Drill, Recover, RotateKey, RotateToken, UpgradeK3s, UpgradeMuster};
     if !seen.record.is_member_server() && !matches!(seen.record.data, Data::Recovering { .. }) {
@@ -117,8 +121,8 @@ pub(crate) fn watched_elsewhere(name: &str) -> Why {
     Why::new(Rule::AdoptionWatching, format!("Muster only watches k3s on {name}"), next)
 }
 
-/// Of two servers that want to leave, one that is already being removed goes first, or else the lower identity.
-/// Two that have deleted their Nodes at the same moment go in the order of their names.
+/// Reports another server that leaves before this one. A server that is already being removed goes first, and
+/// otherwise the lower id. Two that have deleted their Nodes at the same moment go in the order of their names.
 fn server_leaves(seen: &Observed) -> Option<Why> {
     let has_deleted_itself = seen.heal.requests.leave.is_some()
         && seen.heal.node(&seen.node.name).is_some_and(|node| node.deleting);
@@ -155,8 +159,8 @@ fn quorum_needs_it(seen: &Observed) -> Known<Why> {
     Known::Yes(Why::new(Rule::LeaveRefused, detail, "start another server first"))
 }
 
-/// One restart would apply them with the release, and a bad flag would then halt a good release. Nothing can
-/// separate the two once the binary is replaced.
+/// Holds an upgrade back until changed settings have been tried. Otherwise one restart would apply both, and a bad
+/// flag would be blamed on a good release. Once the binary is replaced, waiting no longer separates the two.
 fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
     let restart = &seen.heal.restart;
     let is_untried =
@@ -165,7 +169,7 @@ fn settings_are_untried(seen: &Observed) -> Option<Cow<'static, str>> {
         .then(|| "waits until k3s has worked with its changed settings".into())
 }
 
-/// k3s's downtime would count against a new Muster.
+/// Holds an operation back while k3s is on trial. For example, a new Muster would be blamed for k3s's downtime.
 fn k3s_is_on_trial(seen: &Observed) -> Option<Cow<'static, str>> {
     let is_tried =
         seen.heal.since.tried.is_some() && !has_given_up(seen) || seen.heal.restart.settings.tried.is_some();
@@ -195,8 +199,8 @@ fn find_unhealthy_agent(seen: &Observed) -> Option<Cow<'static, str>> {
     Some(format!("waits until {} is healthy after its restart", agent.name).into())
 }
 
-/// Every attempt evicts the other pods, so a held drain is repeated only after a while, and only while
-/// Kubernetes answers.
+/// Delays this machine's leave after a disruption budget has blocked its drain. Every attempt evicts the other
+/// pods, so the drain is retried only after a backoff, and only while Kubernetes answers.
 fn budget_holds(seen: &Observed) -> Option<Why> {
     seen.heal.requests.leave.as_ref().filter(|leave| leave.stops_at_budgets())?;
     let held = seen.heal.held.get(&seen.node.name)?;

@@ -1,5 +1,5 @@
 //! Renews certificates that have expired while k3s ran, as after a long outage or in a suspended virtual machine.
-//! Such a machine is not Ready and cannot take the Lease, so it waits for no turn.
+//! Such a machine is not Ready and cannot take the Lease that serialises restarts, so it restarts without it.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use crate::decide::plan::{Act, Plan};
 use crate::decide::rules::Case;
 use crate::types::{Known, Rule, Why, span};
 
-/// Longer than the interval at which the certificates are read.
+/// How long the expiry must persist before a restart. It is longer than the interval between reads of the files.
 const CONFIRM_DELAY: Duration = Duration::from_secs(30);
-/// A k3s that is starting renews them by itself, and a large database takes minutes to open.
+/// The delay while k3s is starting. A start renews the certificates, and a large database takes minutes to open.
 const START_TIMEOUT: Duration = Duration::from_secs(1_800);
 const RETRY_DELAY: Duration = Duration::from_secs(3_600);
 
@@ -41,7 +41,7 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
 
     let hold = find_hold(case, expired);
     if hold.is_none() {
-        // It goes before the questions to other servers, which may fail for the same cause.
+        // Restart before any request to other servers, because the expired certificate may make those fail.
         let at = plan.acts.iter().take_while(|act| matches!(act, Act::Configure { .. })).count();
         plan.acts.insert(at, Act::Restart { role, next: false });
     }
@@ -51,6 +51,7 @@ pub(in crate::decide) fn renew_certificates(case: &Case<'_>, plan: &mut Plan) {
     plan.why.insert(0, Why::new(Rule::CertificateExpired, detail, next));
 }
 
+/// Why k3s may not be restarted now.
 fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
     let seen = case.seen;
     if super::turn_waits::restarted_within(seen.view(), expired.min(RETRY_DELAY)) {
@@ -63,7 +64,7 @@ fn find_hold(case: &Case<'_>, expired: Duration) -> Option<Cow<'static, str>> {
         return Some("waits for a server, which signs the new one".into());
     }
 
-    // The Nodes cannot be read before the restart, so their last reading counts.
+    // The Nodes cannot be read before the restart, so use the last known comparison of the keys for Secrets.
     let shares_its_keys = seen.heal.since.keys_agreed || seen.record.voters.len() == 1;
     let find =
         |one| if one == Hazard::KeysDiffer && shares_its_keys { Known::Absent } else { hazard(seen, one) };

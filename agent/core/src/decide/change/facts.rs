@@ -1,4 +1,5 @@
-//! The release and the settings that k3s runs with, and how well it works with them.
+//! Facts for planned restarts: the release and the settings that k3s runs with, and how well it works with them. A
+//! trial is the health check after a start of k3s. A turn is a machine's planned restart, one machine at a time.
 
 use crate::feature::PodResult;
 use crate::gossip::Unhealthy;
@@ -27,6 +28,7 @@ pub struct RestartSeen {
     pub release: ReleaseSeen,
     /// The settings that have changed since k3s started.
     pub changed: Vec<String>,
+    /// The reasons why k3s would not start again.
     pub hazards: Vec<crate::k3s::StartHazard>,
     /// When k3s's binary or files last changed; none if that was long ago.
     pub ready_since: Option<Instant>,
@@ -38,11 +40,12 @@ pub struct RestartSeen {
     pub stalled: Vec<Planned>,
 }
 
+/// The state of k3s's settings: on trial, rolled back, or unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SettingsSeen {
     /// Since when changed settings have been on trial.
     pub tried: Option<Instant>,
-    /// Why the operator's settings did not work, for as long as k3s gets earlier ones instead.
+    /// Why the operator's settings failed. It stays set while k3s is given the earlier settings instead.
     pub failed: Option<String>,
     /// Whether k3s still runs with the settings that failed.
     pub runs_failed: bool,

@@ -1,7 +1,7 @@
-//! An upgrade is finished only when k3s's Helm jobs are. They bring the release's Traefik.
+//! Makes an upgrade of k3s wait for k3s's Helm jobs, which install the new release's Traefik.
 //!
-//! A job may fail for as long as an older server lacks its chart. So it counts only when all servers run the
-//! release. It then holds the agents and the command, and rolls nothing back.
+//! A job may fail for as long as an older server lacks its chart, so jobs are judged only once all servers run the
+//! release. An unfinished job then delays the agents' upgrade and the command, but causes no rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::types::Instant;
 
 /// How the names of jobs begin in the list of workloads.
 pub const PREFIX: &str = "job ";
-/// Begins the entry of that list that names the last release whose jobs have finished. The list is saved, so
-/// the wait outlasts a restart.
+/// The prefix of a marker in the list of workloads, which names the last release whose jobs have finished. The
+/// list is saved, so the wait outlasts a restart.
 const FINISHED_WITH: &str = "jobs finished with ";
 const REPORT_AFTER: Duration = Duration::from_secs(90);
 /// k3s deletes a job before it creates the next. One that is missing for longer was removed on purpose.
@@ -22,7 +22,7 @@ const REPLACE_TIME: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Releases {
     pub(super) runs: Option<String>,
-    /// The last one that has passed a trial here.
+    /// The last release that has passed the health checks here.
     pub(super) ran: Option<String>,
     pub(super) servers_agree: bool,
 }
@@ -36,8 +36,8 @@ pub(super) struct HelmJobs {
 }
 
 impl HelmJobs {
-    /// Takes whether each job has finished, and returns the entries to save. A job that has never finished holds
-    /// nothing back.
+    /// Records whether each job has finished, and returns the entries for the saved list of workloads. A job that
+    /// has never finished, not even before the upgrade, is ignored.
     pub(super) fn record(
         &mut self,
         now: Instant,
@@ -63,6 +63,7 @@ impl HelmJobs {
         jobs.into_keys().chain(mark).collect()
     }
 
+    /// Adds the saved jobs that are missing as unfinished, for `REPLACE_TIME`, because k3s may be recreating them.
     fn add_replaced_jobs(
         &mut self,
         now: Instant,

@@ -1,4 +1,5 @@
-//! Chooses between the operator's flags for k3s and the last ones that worked. `settings.rs` has their trial.
+//! Chooses between the operator's flags for k3s and the last ones that worked (the good flags). `settings.rs` has
+//! the trial, which decides whether new flags work.
 
 use super::{SettingsSeen, UntestedSettings};
 
@@ -15,7 +16,9 @@ pub struct WrittenFlags<F> {
     flags: Option<F>,
     /// Counts the changes of `flags`. Each begins a new trial.
     version: u64,
+    /// Why the operator's flags failed, while the good flags replace them.
     failed: Option<String>,
+    /// Whether k3s still runs with the flags that failed.
     runs_failed: bool,
 }
 
@@ -34,7 +37,8 @@ impl<F: Flags> WrittenFlags<F> {
         self.version
     }
 
-    /// The good flags, if exactly the wanted ones have failed. Otherwise the record of a failure is out of date.
+    /// Returns the good flags if they must replace `wanted`, because exactly those flags have failed. `failed` is
+    /// the saved failure with its cause. A failure of other flags is out of date, and is ignored.
     pub fn instead_of(&mut self, wanted: &F, good: Option<F>, failed: Option<(F, String)>) -> Option<F> {
         let good = good.filter(|good| good.can_replace(wanted));
         let (cause, good) =
@@ -55,14 +59,15 @@ impl<F: Flags> WrittenFlags<F> {
         self.runs_failed = true;
     }
 
-    /// `runs_written` is whether k3s was started with the files as they are.
+    /// Whether k3s runs with flags that are not known to work. `runs_written` tells whether it uses the current
+    /// files.
     pub fn untried(&self, good: Option<&F>, runs_written: impl FnOnce() -> bool) -> Option<UntestedSettings> {
         let written = self.flags().filter(|written| Some(*written) != good && runs_written())?;
         let has_way_back = good.is_some_and(|good| good.can_replace(written));
         Some(if has_way_back { UntestedSettings::Changed } else { UntestedSettings::First })
     }
 
-    /// The state of the settings, without their trial.
+    /// Reports whether the flags have failed, and clears `runs_failed` once k3s runs with the good flags again.
     pub fn read(
         &mut self,
         good: impl FnOnce() -> Option<F>,

@@ -2,7 +2,7 @@
 //!
 //! **Is one due?** Each reason is a function in [`REASONS`]: it checks this machine and may return a [`Due`].
 //! A feature adds its own with `find_due`. Nothing else restarts a machine that serves, and nothing else
-//! requests the turn.
+//! requests the turn (the right to restart, which one server has at a time).
 //!
 //! **May it begin?** All reasons wait for the same conditions, in [`in_turn`]:
 //! - the table in `admission` allows its operation;
@@ -103,7 +103,7 @@ pub(in crate::decide) fn in_turn(seen: &Observed, role: Role, certificate: &Cert
         // A restart for another reason must not start a release that is still waiting for something else.
         let ready = || due.iter().filter(|due| due.hold.is_none());
         let next = ready().any(|due| due.operation == Operation::UpgradeK3s);
-        // The first reason decides. Only that one can have less patience than the others.
+        // The first reason decides the act. Only that reason can require fewer servers than the others.
         let instead = ready().next().and_then(|due| due.act.clone());
         plan.acts.push(instead.unwrap_or(Act::Restart { role, next }));
     }
@@ -137,7 +137,8 @@ fn waits_for(
     let others = || members.iter().filter(|member| member.node != seen.node.name);
     let is_healthy = |name: &str| {
         let serves = |claim: &Claim| {
-            // The claim may be old. The guard probes once more, also if the survey has not yet.
+            // The peer's gossiped state may be stale, so a failed probe overrides it. The guard probes again
+            // anyway.
             let is_refuted = seen.heal.reach.get(&claim.address).is_some_and(|reach| *reach != Reach::Serves);
             claim.role == Role::Server && claim.is_ready() && !is_refuted
         };
@@ -194,6 +195,7 @@ pub(in crate::decide) const RENEW_NOW: i64 = 2 * 86_400;
 /// Agents are usually created on the same day, so they spread their restarts over this time.
 const RENEWAL_SPREAD: i64 = 5 * 86_400;
 
+/// A restart is due because k3s's certificates expire soon. The closer the expiry, the less it waits for.
 fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let left = *seen.heal.restart.leaf_ends.yes()?;
     let spread = if role == Role::Agent { place(&seen.node.id) % RENEWAL_SPREAD } else { 0 };
@@ -218,7 +220,7 @@ fn certificates_end(seen: &Observed, role: Role) -> Option<Due<Act>> {
 /// A restart is due because k3s's startup settings have changed.
 fn settings_changed(seen: &Observed, role: Role) -> Option<Due<Act>> {
     let restart = &seen.heal.restart;
-    // An upgrade waits for the settings, so the person's order for it counts for them, too.
+    // An upgrade waits for the settings, so the operator's order to upgrade also covers this restart.
     let order = seen.record.wanted().filter(|wanted| restart.release.next.as_ref() == Some(&wanted.release));
     let stops_api = role == Role::Server && restart_stops_api(voters(seen.own_members()).count());
     let is_unknown = may_have_changed(seen.view());

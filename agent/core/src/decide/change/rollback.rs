@@ -1,5 +1,5 @@
-//! A machine that does not work with a new release of k3s goes back, however that release was installed. The ledger
-//! keeps the last one that passed its trial.
+//! Rolls back a new release of k3s that fails its trial (the health checks after a start), however the release was
+//! installed. The ledger keeps the last release that passed in `ran`, and one that failed in `halted`.
 
 use super::trial_limits::{can_pass, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, restarted_within};
@@ -13,16 +13,17 @@ use crate::gossip::Role;
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
-/// Whether a release is on trial here: k3s has never been both ready and healthy with it. No release can pass
-/// while most of the servers are off. Changed settings are suspected first, so its time begins after their trial.
+/// Whether a release is on trial here: k3s has never been both ready and healthy with it. The trial does not run
+/// while most servers are off, because no release could pass, nor while changed settings are the first suspect.
 pub(in crate::decide) fn is_tried(seen: &Observed, restart: &RestartSeen) -> bool {
     let record = &seen.record;
     let Data::Member { role, .. } = record.data else { return false };
-    let other = restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
+    let is_new_release =
+        restart.release.runs.as_ref().zip(record.ran.as_ref()).is_some_and(|(runs, ran)| runs != ran);
     let has_new_settings = restart.settings.tried.is_some() || restart.settings.runs_failed;
     record.served
         && !has_new_settings
-        && other
+        && is_new_release
         && (!seen.is_ready(role) || restart.health.unhealthy.is_some())
         && can_pass(seen.view(), role)
 }
@@ -33,8 +34,8 @@ pub(in crate::decide) fn has_given_up(seen: &Observed) -> bool {
     halted(&seen.record, &seen.peers).is_some_and(|halted| Some(&halted.release) == runs)
 }
 
-/// Whether a release or changed settings are on trial here. They then go back if the server does not serve, and
-/// its data stays. Otherwise the next server would try them.
+/// Whether a release or changed settings are on trial here. If the server then fails to serve, it is rolled back
+/// and keeps its data. Replacing it would only make the next server try the same change.
 pub(in crate::decide) fn is_on_trial(seen: &Observed) -> bool {
     let restart = &seen.heal.restart;
     let revision = seen.condition.revision.claim.as_ref().map(|claim| claim.progress);
@@ -70,7 +71,7 @@ pub(in crate::decide) fn gives_up_release(case: &Case<'_>) -> Option<RuleResult>
     RuleResult::plan(commits(Phase::Degraded, why, next))
 }
 
-/// Restarts a k3s that does not pass its trial, once another binary is in place.
+/// Restarts a k3s that has failed its trial, once another binary is in place.
 pub(in crate::decide) fn goes_back(seen: &Observed, role: Role, plan: &mut Plan) {
     if is_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT) {
         plan.acts.push(Act::Restart { role, next: true });

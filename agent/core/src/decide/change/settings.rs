@@ -1,5 +1,5 @@
-//! Changed settings of k3s are on trial like a new release. If they leave the machine unhealthy, it goes back to the
-//! last ones that worked, and the others wait.
+//! Puts changed settings of k3s on trial: the machine must become healthy with them in time. If it does not, it
+//! rolls back to the last settings that worked, and the other machines postpone their restarts.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::types::{Instant, Rule, Why, brief};
 
 pub use crate::decide::change::facts::SettingsSeen;
 
-/// How long the machine must stay well. A Node stays Ready for up to 50 s while its k3s ends again and again.
+/// How long the machine must stay healthy to pass. A Node stays Ready for up to 50 s while k3s is in a crash loop.
 pub const PROVEN_AFTER: Duration = Duration::from_secs(60);
 
 /// The settings with which k3s was started, unless they are known to work.
@@ -34,11 +34,12 @@ pub enum SettingsVerdict {
     Good,
     /// With the cause.
     Failed(String),
-    /// They failed with a release that also failed without them. That release is gone, so they get a new trial.
+    /// The settings deserve a new trial, because they failed under a release that was itself faulty and is now
+    /// gone.
     Retry,
 }
 
-/// The memory of one set of settings.
+/// The timers of the trial of one set of settings.
 #[derive(Debug, Default)]
 pub struct SettingsTrial {
     began: Option<Instant>,
@@ -52,7 +53,8 @@ impl SettingsTrial {
         self.began
     }
 
-    /// A moment of being well does not start the time again, because a k3s that keeps ending has such moments.
+    /// Advances the trial, and returns the verdict once there is one. A healthy moment does not reset the
+    /// deadline, which counts from `began`, because a k3s in a crash loop has such moments.
     pub fn observe(
         &mut self,
         seen: &Observed,
@@ -75,14 +77,14 @@ impl SettingsTrial {
         if untried == UntestedSettings::First {
             return unhealthy.is_none().then_some(SettingsVerdict::Good);
         }
-        let lasts = seen.age(*self.began.get_or_insert(seen.now));
+        let elapsed = seen.age(*self.began.get_or_insert(seen.now));
         let Some(unhealthy) = unhealthy else {
             let healthy_for = seen.age(*self.healthy_since.get_or_insert(seen.now));
             return (healthy_for >= PROVEN_AFTER).then_some(SettingsVerdict::Good);
         };
         self.healthy_since = None;
         let (limit, cause) = limit_and_cause(seen.view(), &unhealthy.cause);
-        (lasts >= limit).then_some(SettingsVerdict::Failed(cause))
+        (elapsed >= limit).then_some(SettingsVerdict::Failed(cause))
     }
 }
 
@@ -113,33 +115,35 @@ pub(in crate::decide) fn settings_are_back(seen: &Observed) -> bool {
     restart.settings.runs_failed && !restart.changed.is_empty() && is_barred(seen).is_none()
 }
 
-/// The restart that applies the earlier settings. The others wait for this machine, so it waits for no turn.
+/// The restart that applies the earlier settings. It skips the queue, because the others wait for this machine.
 pub(in crate::decide) fn restores_settings(seen: &Observed, role: Role) -> Option<Act> {
     (settings_are_back(seen) && !restarted_within(seen.view(), RESTART_TIMEOUT))
         .then_some(Act::Restart { role, next: false })
 }
 
-/// Whether a release or a revision waits for a k3s whose settings are unknown. They may have changed, so they count as changed.
+/// Whether the settings must be assumed to have changed: the record of what k3s was started with is lost, and an
+/// upgrade or a revision (a new version of the cluster's settings) is waiting.
 pub fn may_have_changed(seen: View<'_>) -> bool {
     let RestartSeen { settings, release, .. } = seen.restart;
     let is_awaited = seen.condition.revision.ordered || release.next.is_some();
     settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
 }
 
-/// The next server may get the same settings, so it waits for the verdict on them. A revision decides by itself when
-/// the next server may follow.
+/// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same
+/// settings. An applied revision is exempt, because it decides by itself when the next server may follow.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
     let revision = &seen.condition.revision;
     if revision.ordered && revision.claim.as_ref().is_some_and(|claim| claim.progress == Progress::Applied) {
         return None;
     }
 
-    let lasts = seen.age(seen.heal.restart.settings.tried?);
+    let elapsed = seen.age(seen.heal.restart.settings.tried?);
     let cause = "k3s must work for a minute with its changed settings";
-    (lasts < READY_WITHIN + PROVEN_AFTER).then(|| Unhealthy { cause: cause.to_owned(), is_persistent: false })
+    (elapsed < READY_WITHIN + PROVEN_AFTER)
+        .then(|| Unhealthy { cause: cause.to_owned(), is_persistent: false })
 }
 
-/// A machine that went back is well again, but the next one would fail in the same way.
+/// Gossips this machine as unhealthy after a rollback, because the next machine would fail in the same way.
 pub(super) fn failure_claim(seen: &Observed) -> Option<Unhealthy> {
     let cause = seen.heal.restart.settings.failed.as_ref()?;
     Some(Unhealthy {

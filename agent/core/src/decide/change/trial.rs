@@ -3,8 +3,8 @@
 //! Every start of k3s begins a trial. The machine passes when its API serves reads, its pod test has
 //! ended, and the system's workloads that ran before run again.
 //!
-//! Until then it is unhealthy: other machines do not begin their turns, and
-//! a new release does not yet become the rollback target. After the trial, only failed reads make it unhealthy.
+//! Until then it is unhealthy: other machines do not begin their turns (planned restarts), and a new release does
+//! not yet become the rollback target. After the trial, only failed reads make it unhealthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +22,8 @@ pub use crate::decide::change::facts::MachineHealth;
 
 /// How long checks must succeed to end a trial. k3s applies a release's manifests only after it is ready.
 const SETTLING_TIME: Duration = Duration::from_secs(15);
-/// The same if nothing has changed, and either no workload is awaited or only Muster has restarted. A k3s that keeps
-/// ending is ready for moments.
+/// Replaces `SETTLING_TIME` if nothing has changed, and either no workload is awaited or only Muster has
+/// restarted. It is not zero, because a k3s in a crash loop is ready for moments.
 const SHORTEST_SETTLING: Duration = Duration::from_secs(4);
 /// How long reads may fail after the trial before that counts. They fail briefly whenever etcd's leader
 /// changes.
@@ -37,7 +37,7 @@ const BROKEN_AFTER: Duration = Duration::from_secs(600);
 /// The time between checks while a result is pending, and otherwise.
 const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
 
-/// Stands for a passed pod test in the list of workloads that ran before.
+/// The entry that records a passed pod test in the list of workloads that ran before.
 const TEST_POD: &str = "a test pod";
 
 /// One check through the local k3s.
@@ -60,10 +60,12 @@ pub struct Trial {
     /// Whether that start was already ready when Muster started.
     predates_muster: bool,
     has_observed: bool,
+    /// Whether this trial follows a planned restart, and not a crash or a manual start.
     in_turn: bool,
     passed: bool,
     checked: Option<Instant>,
     good_since: Option<Instant>,
+    /// Why the checks fail, and since when.
     fault: Option<(String, Instant)>,
     /// When each workload that ran before went down.
     down: BTreeMap<String, Instant>,
@@ -96,6 +98,7 @@ impl Trial {
         };
     }
 
+    /// Resets the trial if k3s is not ready or was started again, and records when it became ready.
     fn follow(&mut self, now: Instant, start: (Option<String>, Option<Instant>), is_ready: bool) {
         if !is_ready || start != self.start {
             let in_turn = self.in_turn || start.1 != self.start.1;
@@ -111,8 +114,8 @@ impl Trial {
         self.ready.is_some() && self.checked.is_none_or(|at| now - at >= interval)
     }
 
-    /// Takes a check, and returns the list of running workloads if it must be saved. If the saved list cannot
-    /// be read, any workload may have run before.
+    /// Records a check, and returns the list of running workloads if it must be saved. If the saved list cannot be
+    /// read, every workload is assumed to have run before.
     pub fn record_against(
         &mut self,
         check: Check,
@@ -126,7 +129,7 @@ impl Trial {
         (self.passed && was_read && saved.as_ref() != Some(&working)).then_some(working)
     }
 
-    /// `working` are the workloads that ran before; outside a trial they follow the checks.
+    /// Applies a check. `working` lists the workloads that ran before, and is updated once the trial has passed.
     fn record(&mut self, check: Check, working: &mut BTreeSet<String>) {
         let now = check.began;
         if self.ready.is_none_or(|ready| now < ready) {
@@ -145,7 +148,8 @@ impl Trial {
         if let Some(name) = self.down.keys().next().filter(|_| !self.passed) {
             return self.fails(format!("{name} ran before k3s was restarted, and does not run now"), now);
         }
-        // If no change has caused the failure, its fix may need a restart of every machine.
+        // A failed pod test counts only after a change or a planned restart. Otherwise it would block the restarts
+        // of other machines, which its fix may need.
         let ran_pods = working.contains(TEST_POD);
         if let PodResult::Failed(cause) = &self.pods
             && ran_pods
@@ -215,8 +219,8 @@ pub fn unhealthy_claim(seen: &Observed, role: Role) -> Option<Unhealthy> {
     failure.or_else(|| health.find_obstacle().cloned()).or_else(tries)
 }
 
-/// The agent for which the other agents wait. Servers pass it on, because most agents receive claims only
-/// from servers.
+/// The agent for which the other agents wait: one that has failed, or the first to try a new release. Servers
+/// gossip its name, because most agents hear only from servers.
 pub fn agents_wait_claim(seen: &Observed) -> Option<AgentsWait> {
     let certificate = seen.record.certificate.as_ref().filter(|_| seen.record.is_member_server())?;
     let number = seen.record.wanted_number();

@@ -1,4 +1,5 @@
-//! The waits that several reasons for a restart share.
+//! Conditions that delay a planned restart of k3s. Most functions return the message that says what the restart
+//! waits for, or `None` if it may proceed. A claim is the state that a peer gossips.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(in crate::decide) fn is_barred(seen: &Observed) -> Option<Cow<'static, str>>
     unreadable.or(hazard).or_else(|| halted(seen))
 }
 
-/// The staged release, if it failed on some server.
+/// Blocks the restart if the staged release has failed on another server.
 fn halted(seen: &Observed) -> Option<Cow<'static, str>> {
     let next = seen.heal.restart.release.next.as_ref()?;
     let number = seen.record.wanted_number();
@@ -54,7 +55,8 @@ pub fn server_is_missing(seen: View<'_>) -> Option<Cow<'static, str>> {
 /// How long a restart waits for a third server.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// With fewer than three voters, a restart stops the API. That is needless while a spare can still be promoted.
+/// Waits while a spare (an agent that may become a server) can be promoted, because a restart with fewer than
+/// three voters stops the API.
 pub(super) fn third_server_is_coming(seen: &Observed) -> Option<Cow<'static, str>> {
     let members = seen.own_members();
     let lacks_one = members.len() < 3 && seen.heal.restart.servers > 2 && seen.datastore() == Datastore::Etcd;
@@ -72,7 +74,7 @@ pub(super) const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time that an operator gets to finish editing a file, or to restart the servers by hand.
 const OPERATOR_GRACE: Duration = Duration::from_secs(300);
 
-/// Two servers would be down if an operator started a restart at the same moment.
+/// Waits for `OPERATOR_GRACE` after a change, because two servers would be down if an operator restarted one now.
 pub fn leaves_it_to_a_person(seen: View<'_>) -> Option<Cow<'static, str>> {
     let left = OPERATOR_GRACE.checked_sub(seen.age(seen.restart.ready_since?))?;
     let text = format!(
@@ -97,20 +99,20 @@ const SLOT_SECONDS: i64 = 30;
 /// The maximum number of slots. Agents restart in about this many batches.
 const MAX_SLOTS: usize = 10;
 
-/// A stable number for this machine.
+/// A stable hash of a machine's id, which spreads the agents' restarts over time.
 pub(super) fn place(id: &NodeId) -> i64 {
     id.as_str().bytes().fold(0, |sum, byte| (sum * 31 + i64::from(byte)) % 1_000_003)
 }
 
-/// Agents need no turn, because nothing depends on them. Each has a recurring time slot, so they do not all
-/// restart at once. In a small group an agent knows all others, so the wait is short.
+/// Makes an agent wait for its recurring time slot, so that agents do not all restart at once. They need no Lease,
+/// because nothing depends on them. Few agents share few slots, so their wait is short.
 pub fn outside_its_slot(seen: View<'_>, role: Role) -> Option<Cow<'static, str>> {
     let others = seen.live().filter(|claim| claim.role == Role::Agent).count();
-    let moments = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
-    let now = i64::try_from(seen.now.since_origin().as_secs()).unwrap_or(0) / SLOT_SECONDS;
-    let waits = role == Role::Agent && (now + place(&seen.node.id)) % moments != 0;
+    let slots = i64::try_from((others + 1).min(MAX_SLOTS)).unwrap_or(1);
+    let current_slot = i64::try_from(seen.now.since_origin().as_secs()).unwrap_or(0) / SLOT_SECONDS;
+    let waits = role == Role::Agent && (current_slot + place(&seen.node.id)) % slots != 0;
     waits.then(|| {
-        format!("agents restart one after the other: this one within {} s", moments * SLOT_SECONDS).into()
+        format!("agents restart one after the other: this one within {} s", slots * SLOT_SECONDS).into()
     })
 }
 

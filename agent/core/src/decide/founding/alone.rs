@@ -1,8 +1,9 @@
-//! A person's order that one machine restores the cluster from a backup that it has. It needs no votes, because
-//! no other machine may be left.
+//! An operator's order that one machine, the restorer, restores the cluster from a backup that it has. This
+//! founding (creation of a cluster) needs no votes, because no other machine may be left.
 //!
-//! The invariant: no other machine can continue this founding. The restorer publishes neither its ballot nor the end
-//! of the old era until it has a certificate. So it may also give the restore up at any time before that.
+//! The invariant: no other machine can continue this founding. Until the cluster exists, the restorer's claim (the
+//! state that it gossips) shows neither its attempt nor that it has abandoned the old cluster. So it may also give
+//! the restore up at any time before that.
 
 use std::time::Duration;
 
@@ -29,8 +30,8 @@ pub(super) fn may_begin(seen: &Observed) -> bool {
     !has_data && !seen.live().any(is_survivor)
 }
 
-/// Why this machine leaves the founding to another one. Of two restorers, the later era and then the higher identity
-/// wins.
+/// Why this machine leaves the founding to another restorer. Of two restorers, the one with the later era (the
+/// number of the cluster's incarnation) wins, and then the one with the higher id.
 pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
     let is_ahead = |claim: &Claim| (claim.era, &claim.owner) > (seen.record.era, &seen.node.id);
     let other = seen
@@ -43,7 +44,7 @@ pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::RestoredElsewhere, detail, next))
 }
 
-/// A Muster that has just started knows no peer, and would finish its restore at once.
+/// Waits for peers after a start of Muster, which knows none at first and would finish its restore at once.
 pub(super) fn listen_first(seen: &Observed) -> Option<Why> {
     let is_early = seen.record.restores_alone() && seen.age(seen.watch.started) < LISTEN_PERIOD;
     is_early

@@ -1,9 +1,10 @@
-//! Annulment: an operator ends an era. Every machine that may still hold the cluster's data is an objector.
-//! The agent that gets the request and the agents that receive the annulment apply this rule; the command
-//! prints the result from the status.
+//! Annulment: an operator abandons a cluster, which ends its era (a number that rises whenever the machines start
+//! over). Every machine that may still hold the cluster's data is an objector, and blocks the annulment. Each
+//! Muster that is asked for an annulment, or hears of one in a claim (a peer's gossiped state), checks for
+//! objectors.
 //!
-//! It is meant for one case: a machine was chosen as founder and is permanently gone before anybody joined
-//! it.
+//! It is meant for one case: the founder (the machine chosen to create the cluster) is permanently gone before
+//! anybody joined it. The certificate is the record of that choice, and not a TLS certificate.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -24,8 +25,8 @@ use crate::types::{Known, NodeId, Phase, Rule, Why};
 
 pub use crate::decide::facts::Objectors;
 
-/// How long the view must be stable before this machine returns to an annulled cluster that still runs. A
-/// founder that comes back alone gives that cluster up as soon as it learns of the annulment.
+/// How long the live peers must be unchanged before this machine returns to an annulled cluster that still runs.
+/// The delay lets a founder that comes back alone learn of the annulment, and give that cluster up.
 const STABLE_VIEW_PERIOD: Duration = Duration::from_secs(15);
 
 /// The facts about another machine that matter for an annulment.
@@ -38,10 +39,9 @@ struct AnnulPeer {
     live: bool,
     /// Whether its last claim reported data of this cluster.
     holds: bool,
-    /// Whether it has begun to join: the founder's own list may show it.
+    /// Whether it has begun to join, so that the founder's etcd may list it.
     begun: bool,
-    /// Whether it may have become a server since it was last seen. An agent cannot have, and holds no data of
-    /// a cluster whose servers are gone.
+    /// Whether it may have become a server since it was last seen. This is false for an agent.
     may_join: bool,
     /// Whether it is an agent, which has none of the cluster's own data.
     agent: bool,
@@ -185,7 +185,7 @@ fn holds(claim: &Claim, era: u64) -> bool {
     of_era(claim, era) && (has_data_in_use(claim) || claim.role == Role::Server && founder())
 }
 
-/// Whether this is a claim of the chosen founder from before its choice. A machine that was paused passes on
+/// Whether this is a stale claim of the founder, from before it was chosen. A machine that was suspended passes on
 /// such old claims, and their owner then looks live for a moment.
 fn predates_its_choice(claim: &Claim, record: &Record) -> bool {
     let is_founder = |chosen: &Certificate| chosen.founder == claim.owner && claim.era <= chosen.era;
@@ -268,7 +268,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
         return Some(Err(Refused { why: Why::new(Rule::AnnulmentUnproven, detail, next), asked: false }));
     }
     let detail = format!("{by} annulled era {}, and this machine does not follow: {against}", annulment.era);
-    // What came after this era was given up, and only its last claims are left.
+    // Report nothing if the later era was itself given up, and only stale claims of it are left.
     if !against.has_no_holder() && seen.live().all(|claim| claim.era <= annulment.era) {
         return None;
     }
@@ -313,7 +313,7 @@ pub(in crate::decide) fn judge(seen: &Observed, settings: &Settings) -> Option<R
 pub(in crate::decide) fn goes_on(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let own = record.certificate.as_ref().filter(|_| is_orphaned_agent(seen))?;
-    // The servers of the cluster that counts may only be rebooting.
+    // Stay if this agent's own cluster takes precedence, because its servers may only be rebooting.
     if record.prevailing.as_ref().is_some_and(|prevailing| prevailing.cluster == own.cluster_id) {
         return None;
     }
@@ -359,9 +359,8 @@ pub(in crate::decide) struct Refused {
     pub(in crate::decide) asked: bool,
 }
 
-/// The objectors to an annulment that others announce. The operator has already ruled out silent machines
-/// that never claimed to hold data. Those that did must be ruled out on every machine, until the next cluster
-/// exists.
+/// The objectors to an annulment that others announce. Silent machines that never claimed to hold data do not
+/// count, because the operator has ruled them out. The other silent ones count until the next cluster exists.
 fn heard(seen: &Observed, settings: &Settings, era: u64) -> Objectors {
     let others = others(seen, era);
     let mut against = against(seen, &others, &BTreeSet::new());
@@ -433,13 +432,14 @@ fn in_use(seen: &Observed, settings: &Settings, others: &[AnnulPeer]) -> bool {
     }
 }
 
-/// Reasons whose advice is to annul. They come only from claims, which do not show who else may have joined.
-const LEAD_HERE: [Rule; 3] = [Rule::VotedFounderSilent, Rule::VotedParametersDiffer, Rule::BallotsUsedUp];
+/// The reasons whose advice is to annul. That advice needs a check, because it ignores who may have joined.
+const ADVISE_ANNULMENT: [Rule; 3] =
+    [Rule::VotedFounderSilent, Rule::VotedParametersDiffer, Rule::BallotsUsedUp];
 
 /// Removes the advice to annul from a plan while some machine may hold data of a cluster that may have been
 /// chosen.
 pub(in crate::decide) fn temper(seen: &Observed, plan: &mut Plan) {
-    let mut leads = plan.why.iter_mut().filter(|why| why.is_any(&LEAD_HERE)).peekable();
+    let mut leads = plan.why.iter_mut().filter(|why| why.is_any(&ADVISE_ANNULMENT)).peekable();
     if leads.peek().is_none() {
         return;
     }

@@ -1,4 +1,5 @@
-//! No cluster is created while another one answers at a configured API address.
+//! Keeps a new cluster from being created while another one answers at a configured API address. Founders are the
+//! machines that may vote on a new cluster, and a nominee is one that is trying to create it.
 
 use super::{founders, restore};
 use crate::config::Settings;
@@ -57,8 +58,8 @@ fn is_other_cluster(seen: &Observed, answer: &Known<CaHash>) -> bool {
     answer.yes().is_some_and(|ca| !is_provisional(seen, ca))
 }
 
-/// Whether this CA belongs to a provisional cluster of this group. A balancer forwards to it as soon as its
-/// k3s listens.
+/// Whether this CA belongs to a provisional cluster (a nominee's cluster that is not approved yet). A load
+/// balancer forwards to such a cluster as soon as its k3s listens.
 pub(super) fn is_provisional(seen: &Observed, ca: &CaHash) -> bool {
     let own = matches!(seen.record.data, Data::Provisional { .. }) && seen.k3s.disk_ca.yes() == Some(ca);
     own || nominees(seen).any(|claim| {

@@ -1,5 +1,5 @@
-//! Why a machine without a certificate may neither vote nor create a cluster. It keeps listening: a
-//! certificate from its peers ends the wait.
+//! The fences: reasons why a machine that knows no cluster may neither vote on a new one nor create (found) it.
+//! The machine keeps listening, and a certificate (the record that a cluster exists) from its peers ends the wait.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -89,7 +89,8 @@ fn each_machine_could_found(seen: &Observed, settings: &Settings) -> Option<Rule
     stays_out(Phase::Parked, Why::new(Rule::OneFounderManyMachines, detail, next))
 }
 
-/// A refresh with another name or token would otherwise replace the cluster by an empty one.
+/// Stops if the cloud lists a k3s server that is not in gossip. An instance refresh with another cluster name or
+/// token would otherwise replace that cluster by an empty one.
 fn group_has_a_cluster(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let Neighbours::Server { address, ca } = &seen.discovery.group.neighbours else { return None };
     if seen.has_peer_at(*address) || api::is_provisional(seen, ca) || seen.opened().is_some() {
@@ -146,8 +147,8 @@ fn explain_missing_list(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(Why::new(Rule::GroupHasCluster, detail, next))
 }
 
-/// Silent machines may be the servers of a cluster. If they are too few for a quorum, they are awaited only while
-/// they may boot, so that one broken machine does not stop a new group.
+/// Waits for silent machines, because they may be the servers of a cluster. If they are too few for a quorum, they
+/// are awaited only for `BOOT_PERIOD`, so that one broken machine does not stop a new group.
 fn explain_silence(seen: &Observed, settings: &Settings, addresses: &BTreeSet<IpAddr>) -> Option<Why> {
     let silent: Vec<String> =
         addresses.iter().filter(|address| !seen.has_peer_at(**address)).map(ToString::to_string).collect();
@@ -267,9 +268,9 @@ fn an_api_stands_in_the_way(seen: &Observed, settings: &Settings) -> Option<Rule
     stays_out(Phase::Seeking, api::find_blocker(seen, settings)?)
 }
 
-/// VXLAN listens on every address, and anybody who reaches it can send packets into the pod network. WireGuard needs
-/// another port and a kernel module on every machine, so the operator chooses. A cluster that is restored or continued
-/// keeps its backend.
+/// Refuses to create a cluster with the default VXLAN on a public address, where anybody could send packets into
+/// the pod network. WireGuard needs another port and a kernel module on every machine, so the operator chooses. A
+/// cluster that is restored or continued keeps its backend.
 fn vxlan_would_be_public(seen: &Observed, settings: &Settings) -> Option<RuleResult> {
     let own = seen.node.address;
     let address = if is_public(own) { own } else { seen.host.public_address? };

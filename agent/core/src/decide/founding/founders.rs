@@ -1,5 +1,5 @@
-//! The list of founders: which ones are missing, and the configuration line that lets a group of any size
-//! create a cluster.
+//! Messages about the founders (the machines that vote on creating the cluster): which ones are missing, and the
+//! configuration line that lets a group of any size create a cluster.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -40,8 +40,8 @@ pub(in crate::decide) fn missing(seen: &Observed, settings: &Settings) -> Vec<Ip
     settings.listed_founders.difference(&up).copied().collect()
 }
 
-/// The identities seen so far that count towards the bound. A list of founders starts a separate count, in
-/// which only the listed machines vote.
+/// The identities seen so far that count towards the bound (the most voters for which the vote is safe). A list of
+/// founders starts a separate count, in which only the listed machines vote.
 pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet<NodeId> {
     let record = &seen.record;
     let counts =
@@ -49,7 +49,7 @@ pub(in crate::decide) fn heard(seen: &Observed, settings: &Settings) -> BTreeSet
     if counts { record.heard.clone() } else { BTreeSet::new() }
 }
 
-/// Adds addresses to reasons that give only numbers.
+/// Adds addresses and advice to a reason that reports too few or too many founders.
 pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, why: &mut Why) {
     let listed = !settings.listed_founders.is_empty();
     let waits = why.rule == Rule::WaitingForFounders;
@@ -98,7 +98,7 @@ fn up(seen: &Observed) -> BTreeSet<IpAddr> {
     live.map(|claim| claim.address).chain([seen.node.address]).map(|ip| ip.to_canonical()).collect()
 }
 
-/// The lowest of their addresses. Machines that see each other pick the same one.
+/// The lowest address of a live possible founder. Machines that see each other pick the same one.
 pub(in crate::decide) fn lowest(seen: &Observed) -> IpAddr {
     up(seen).first().copied().unwrap_or(seen.node.address)
 }

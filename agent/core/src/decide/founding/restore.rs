@@ -1,4 +1,8 @@
 //! Restores a cluster from a backup after all servers were lost: picks the backup and tracks the progress.
+//!
+//! A restore ends the lost cluster's era (a number that rises whenever the machines start over). The machines then
+//! vote as for a new cluster, and the nominee (the candidate to create it) restores the backup. A marker in the
+//! store (the backup bucket) admits one restorer, and is sealed once no other machine may take over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +34,8 @@ pub(super) fn automatic<'a>(seen: &'a Observed, settings: &Settings) -> Option<&
     loss::find_newest_backup(seen).map(|(_, id)| id)
 }
 
-/// Why the cluster may run after all. It may have returned since the era began, so a nominee needs the proof again.
+/// Why the lost cluster may be running after all. It may have returned since the era began, so it is checked
+/// again.
 fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
     let last = loss::heartbeat(seen).filter(|_| seen.opened().is_none())?;
     if seen.record.restores_deliberately() {
@@ -39,8 +44,8 @@ fn find_doubt(seen: &Observed, settings: &Settings) -> Option<Doubt> {
     loss::check_loss(seen, settings).err()
 }
 
-/// Whether this machine restores a cluster whose end the cloud has confirmed. Nothing then needs to guard against
-/// a cluster that is only out of reach.
+/// Whether this machine restores a cluster whose termination the cloud has confirmed. The checks for a cluster
+/// that is merely unreachable can then be skipped.
 pub(super) fn is_proven(seen: &Observed, settings: &Settings) -> bool {
     loss::needs_proof(seen, settings)
         && automatic(seen, settings).is_some()
@@ -60,7 +65,8 @@ fn takes_part(seen: &Observed, settings: &Settings) -> bool {
     }
 }
 
-/// A group that has its size starts no new machine. So as many agents as the vote lacks give up their pods.
+/// Whether this agent gives up its pods to vote in the restore. A cloud group at full size starts no new machine,
+/// so agents must supply the missing votes.
 fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
     let has_waited = loss::heartbeat(seen).is_some_and(|last| last.age >= NEW_MACHINES_TIMEOUT);
 
@@ -71,7 +77,8 @@ fn is_agent_needed(seen: &Observed, settings: &Settings) -> bool {
         && crate::decide::may_vote(seen, settings)
 }
 
-/// The end of an era by a restore on this machine. It shows a server of that era that its data is old.
+/// The annulment (the record that an era is over) with which this machine begins a restore. It tells a returning
+/// server of that era that its data is old.
 pub(super) fn ends(seen: &Observed, settings: &Settings) -> Option<Annulment> {
     let record = &seen.record;
     let end =
@@ -158,7 +165,7 @@ pub(super) fn backup(seen: &Observed, settings: &Settings) -> Option<String> {
     automatic(seen, settings).filter(|_| !is_deliberate).or(begun).or(first).map(str::to_owned)
 }
 
-/// A nominee takes another backup as long as k3s has not restored its present one.
+/// Switches to another backup, as long as k3s has not restored the present one.
 pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let Data::Provisional { ballot, restores: Some(present) } = &seen.record.data else { return None };
     let is_idle = matches!(seen.heal.restore.reset, ResetSeen::NotRun | ResetSeen::Failed(..));
@@ -169,8 +176,8 @@ pub(super) fn change_backup(seen: &Observed, settings: &Settings) -> Option<Plan
     Some(commits(Phase::Founding, why, next))
 }
 
-/// A restorer proposes the same certificate under every ballot. The marker admits one restorer in an era, so only
-/// one certificate can be chosen, however many machines vote.
+/// Makes a restorer propose the same certificate (the record of the new cluster) in every round of the vote. The
+/// marker admits one restorer in an era, so only one certificate can be chosen, however many machines vote.
 pub(super) fn repeat_proposal(
     seen: &Observed,
     proposed: Arc<Certificate>,
@@ -266,8 +273,8 @@ pub(super) fn steps(seen: &Observed, settings: &Settings) -> Option<Vec<Act>> {
     Some(vec![Act::Restore { backup: backup.clone(), ballot: ballot.counter, terms }])
 }
 
-/// Whether another machine restores the cluster instead. Both copies would run the users' controllers, so this one
-/// rests until its next turn.
+/// Whether another machine restores the cluster instead. Both copies would run the users' controllers, so this
+/// machine stops k3s until it has the highest ballot (attempt number) again.
 pub(super) fn is_superseded(seen: &Observed) -> bool {
     let record = &seen.record;
     if !record.has_unproposed_restore() || seen.heal.restore.sealed {
@@ -324,7 +331,7 @@ fn find_marker_folder(seen: &Observed, backup: &str) -> Option<String> {
     loss::store(seen)?.find_marker_folder(seen.record.era, Some(backup))
 }
 
-/// Whether the restore needs a marker, and the store has not shown its place.
+/// Whether the restore needs a marker, and the marker's folder in the store is not known yet.
 fn awaits_store(seen: &Observed, backup: &str) -> bool {
     !is_copy(seen) && find_marker_folder(seen, backup).is_none()
 }

@@ -1,5 +1,7 @@
-//! The founding algorithm: a pure function from this node's disk state and its peers' signed claims to the
-//! next moves.
+//! The founding algorithm, which elects the one machine that creates the cluster. It is a pure function from this
+//! node's disk state and its peers' claims (gossiped state) to the next moves. It follows Paxos: a nominee (the
+//! proposer) collects promises for a ballot (a numbered attempt), starts a provisional cluster, and proposes a
+//! certificate (the record of that cluster). A register holds one node's promise and vote.
 //!
 //! The same function runs in the agent, in the tests of every interleaving, and in the simulator. It returns
 //! at most one durable move at a time. The caller writes the move, confirms the write, publishes it, and
@@ -15,8 +17,7 @@ use crate::founding::{Accepted, Ballot, Certificate, Proposal, Register};
 use crate::types::zones::Zones;
 use crate::types::{Known, NodeId, Phase, Rule, Why, counted};
 
-/// Judges the founding for a node that knows no certificate and whose own checks (host, ledger, fence) have
-/// passed.
+/// Decides the next moves of a node that knows no certificate, and has passed the checks of `fenced.rs`.
 pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
     let registers: Registers = others
@@ -44,11 +45,13 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
 
     // Without permission no machine starts a founding. Machines that promised while they had it may finish
     // together.
-    let Some(closed) = terms.permission.why() else { return begun(own, others, &registers, terms, check) };
+    let Some(closed) = terms.permission.why() else {
+        return take_part(own, others, &registers, terms, check);
+    };
     if own.register.promised.is_none() {
         return Judgement { moves: Vec::new(), phase: Phase::Seeking, why: vec![closed] };
     }
-    let mut judgement = begun(own, others, &registers, terms, check);
+    let mut judgement = take_part(own, others, &registers, terms, check);
     let lacks_voters = |why: &Why| why.is_any(&[Rule::WaitingForFounders, Rule::WaitingForPromises]);
     if judgement.why.first().is_some_and(lacks_voters) {
         judgement.why.insert(0, closed);
@@ -57,7 +60,7 @@ pub fn judge(own: &Own, others: &[Other], terms: &Terms, check: &dyn LiveCheck) 
 }
 
 /// The judgement of a node that may take part, when no certificate is chosen in its view.
-fn begun(
+fn take_part(
     own: &Own,
     others: &[Other],
     registers: &Registers,
@@ -65,8 +68,9 @@ fn begun(
     check: &dyn LiveCheck,
 ) -> Judgement {
     let same_era = |other: &&Other| other.era == own.era;
-    // Every identity ever seen counts against the bound, so it is saved before any promise. This includes
-    // machines that promised or voted and are no longer eligible, and nominees known only by their ballot.
+    // The vote is safe only up to a bound on the number of voters, so every identity is saved before any promise.
+    // This includes machines that promised or voted and are no longer eligible, and nominees known only by their
+    // ballot.
     let eligible = others
         .iter()
         .filter(same_era)
@@ -229,7 +233,7 @@ fn propose(
     }
 }
 
-/// No other nominee can restore the cluster, so its ballot would only keep the restorer waiting.
+/// Yields to the machine that has the sole right to restore a backup, because another ballot would only delay it.
 fn give_way_to_restorer(own: &Own, voters: &[&Other], terms: &Terms) -> Option<Judgement> {
     let restorer = voters.iter().find(|other| terms.restorer.as_ref() == Some(&other.id))?;
     let detail = format!("{} has restored the backup, and creates the cluster", restorer.name);

@@ -1,4 +1,6 @@
-//! Without a certificate: find peers, vote, and create the cluster.
+//! Plans for a machine that knows no cluster: it finds peers, votes, and may create the cluster. `rule.rs` decides
+//! the vote, and this file turns its moves into writes of the ledger (the state file) and into steps. A nominee (a
+//! candidate) runs a provisional cluster until the others approve its certificate (the record of that cluster).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,9 +22,10 @@ use crate::types::{CaHash, Known, Phase, Rule, Why};
 /// The reasons of a founding that waits for more voters.
 const LACKS_VOTERS: [Rule; 3] = [Rule::WaitingForFounders, Rule::WaitingForPromises, Rule::WaitingForVotes];
 
-/// How often a nominee moves a useless cluster aside.
+/// How many times a nominee may discard a provisional cluster that cannot work, and start over.
 const MOST_ATTEMPTS: u64 = 3;
 
+/// The results of fetching `/cacerts`, by address.
 struct Checks<'a>(&'a BTreeMap<IpAddr, Known<CaHash>>);
 
 impl LiveCheck for Checks<'_> {
@@ -73,6 +76,7 @@ pub(in crate::decide) fn decide(seen: &Observed, settings: &Settings) -> Plan {
     plan
 }
 
+/// Runs the founding algorithm, and turns its moves into a plan.
 fn judged(seen: &Observed, settings: &Settings) -> Plan {
     if let Some(plan) = database::gives_way(seen) {
         return plan;
@@ -162,8 +166,8 @@ fn judged(seen: &Observed, settings: &Settings) -> Plan {
     plan
 }
 
-/// A cluster that lost its power before k3s had saved its keys can never start. It was never ready, so it was
-/// never proposed, and nobody has voted for it.
+/// Discards a provisional cluster that lost power before k3s had saved its keys, because it can never start. That
+/// is safe: it was never ready, so it was never proposed, and nobody has voted for it.
 fn starts_again(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let is_unproposed = record.proposal.as_ref().is_some_and(|own| own.certificate.is_none())
@@ -180,13 +184,13 @@ fn starts_again(seen: &Observed) -> Option<Plan> {
         .then(|| discards(record, Rule::Discarding, reason.to_owned(), MOVED_ASIDE))
 }
 
-/// A k3s that has lost the restored data creates an empty cluster. Nobody approves that one, and no other machine
-/// may restore the backup any more.
+/// Discards the empty cluster that k3s creates after losing the restored data, so that this machine restores
+/// again. Nobody would approve the empty cluster, and no other machine may restore the backup any more.
 fn restores_again(seen: &Observed) -> Option<Plan> {
     let record = &seen.record;
     let restored = record.restored.as_ref().filter(|restored| restored.era == record.era)?;
     let is_another_cluster = matches!(record.data, Data::Provisional { restores: Some(_), .. })
-        && *serves(seen)? != restored.ca_hash;
+        && *durable_ca(seen)? != restored.ca_hash;
     let reason = "k3s no longer has the cluster that this machine has restored";
 
     let withdrawn = Record { proposal: None, ..Record::clone(record) };
@@ -196,7 +200,7 @@ fn restores_again(seen: &Observed) -> Option<Plan> {
 
 fn own(seen: &Observed, settings: &Settings) -> Own {
     let record = &seen.record;
-    let provisional = match (&record.data, serves(seen)) {
+    let provisional = match (&record.data, durable_ca(seen)) {
         // Peers vote for a cluster once it is published, so publish a restored one only when no other machine
         // can restore it.
         (Data::Provisional { restores, .. }, Some(ca)) if restores.is_none() || seen.heal.restore.sealed => {
@@ -222,7 +226,7 @@ fn own(seen: &Observed, settings: &Settings) -> Own {
 
 /// The CA of the local cluster, once the cluster would survive a power cut. k3s writes its keys to etcd when
 /// etcd is healthy, while its API starts, and can never start again without them.
-fn serves(seen: &Observed) -> Option<&CaHash> {
+fn durable_ca(seen: &Observed) -> Option<&CaHash> {
     let ca = seen.k3s.disk_ca.yes().filter(|disk| seen.k3s.served_ca.yes() == Some(disk))?;
 
     let saved = match &seen.database {
@@ -266,7 +270,7 @@ fn permission(seen: &Observed, settings: &Settings) -> Permission {
     permission
 }
 
-/// The part of the claim about the permission, while there is no certificate.
+/// What this machine gossips about its permission to create a cluster. It is empty once a cluster is known.
 pub(crate) fn permission_claim(seen: &Observed, settings: &Settings, record: &Record) -> PermissionClaim {
     if record.certificate.is_some() {
         return PermissionClaim::default();
@@ -324,8 +328,8 @@ fn terms(seen: &Observed, settings: &Settings) -> Terms {
     }
 }
 
-/// A large backup may take every machine longer than the configured time. So each ballot of a restore gets more
-/// than the one before it, or the machines would interrupt each other forever.
+/// How long a nominee may take. In a restore the time grows with each ballot (attempt), because a large backup may
+/// take every machine longer than configured, and the machines would then interrupt each other forever.
 fn choose_nominee_timeout(seen: &Observed, settings: &Settings) -> Duration {
     const MAX_PERIODS: u64 = 30;
 
@@ -371,7 +375,7 @@ fn keep_provisional(seen: &Observed, settings: &Settings) -> Vec<Act> {
     if seen.is_stopped(Role::Server) {
         steps.push(Act::Start { role: Role::Server });
     }
-    steps.extend(serves(seen).and_then(|_| restore::seal(seen, settings)));
+    steps.extend(durable_ca(seen).and_then(|_| restore::seal(seen, settings)));
     steps
 }
 

@@ -1,4 +1,6 @@
-//! The input and the output of the founding judgement.
+//! The input and the output of the election that decides which machine creates the cluster (see `rule.rs`). As in
+//! Paxos, a ballot is a numbered attempt, and a register holds a node's promise and vote. A nominee is a proposer,
+//! and the certificate that it proposes describes its provisional (not yet approved) cluster.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,6 +16,7 @@ pub struct Own {
     pub id: NodeId,
     pub name: String,
     pub address: IpAddr,
+    /// A number that rises whenever the machines start over with a new cluster.
     pub era: u64,
     pub register: Register,
     pub proposal: Option<Proposal>,
@@ -34,8 +37,8 @@ pub struct Other {
     pub live: bool,
     /// Whether it claims that it may vote and create the cluster.
     pub eligible: bool,
-    /// Whether the parameters give it no vote, because they list other machines as founders. Its promises
-    /// under other parameters do not count towards the bound.
+    /// Whether it has no vote, because the settings list other machines as founders. Its promises under other
+    /// settings do not count towards the bound (the most voters for which the election is safe).
     pub unlisted: bool,
     /// Whether it is live, and has stopped voting because it heard too many voters. It still counts as one.
     pub is_over_bound: bool,
@@ -69,11 +72,11 @@ pub struct Terms {
     pub nominee_watched_for: Duration,
     /// How long a nominee may take.
     pub nominee_timeout: Duration,
-    /// Whether this node's pause after an overtaken ballot is over.
+    /// Whether this node's backoff is over, after a higher ballot has displaced its own.
     pub may_retry: bool,
     /// Whether a machine that has not taken part yet may start.
     pub permission: Permission,
-    /// Whether any number of machines may vote, because a marker in the store admits only one founder.
+    /// Whether any number of machines may vote, because a marker in the backup bucket admits only one founder.
     pub is_unbounded: bool,
     /// The only machine that can create this era's cluster, once it has sealed that marker.
     pub restorer: Option<NodeId>,

@@ -1,8 +1,10 @@
-//! When this machine accepts a claim that the cluster exists, or that an era is over.
+//! Decides when to believe a peer's claim (its gossiped state) that a cluster exists, or that it was abandoned. A
+//! certificate is the record of a cluster's founding, which the machines choose in a Paxos-like vote. An annulment
+//! abandons a cluster, and ends its era (the number of that incarnation).
 //!
-//! Anyone with the cluster token can claim either under a new identity. The invariant: a machine that has
-//! promised stores only a chosen certificate, whatever one machine outside the founding reports. Any other
-//! machine knows no peers: it listens briefly and accepts an uncontradicted claim.
+//! Anyone with the cluster token can claim either under a new identity. The invariant: a machine that has taken
+//! part in the vote stores only a certificate that was really chosen, whatever one outsider reports. Any other
+//! machine cannot check the vote, so it listens briefly and accepts an uncontradicted claim.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,7 +47,7 @@ pub(in crate::decide) fn certificate(seen: &Observed, settings: &Settings) -> Op
                     show), and make the machines of the other one new nodes: muster reset";
         return Some(waits(Phase::Parked, Why::new(Rule::CertificateDisputed, detail, next), STEADY_TICK));
     }
-    // The votes of a lone restorer bind nobody, because it has not published them.
+    // This machine has made no promise, or only unpublished ones while restoring alone, so nothing binds it.
     if record.register == Register::default() || record.restores_alone() {
         if seen.age(seen.watch.started) < LISTEN_PERIOD {
             let cause = format!(
@@ -94,8 +96,8 @@ pub(super) fn unconfirmed(seen: &Observed, settings: &Settings) -> Option<Why> {
     Some(unproven(by, certificate, &cause, next))
 }
 
-/// Whether the reports rest on more than one stranger. A stranger's report must not replace the last missing
-/// vote: it binds no voter, so the others could still choose another certificate.
+/// Whether the reports rest on more than one machine that took no known part in the vote. Such a report must not
+/// replace the last missing vote, because it binds no voter, so the others could still choose another certificate.
 fn has_witness(seen: &Observed, certificate: &Certificate) -> bool {
     let took_part = |id: &NodeId| seen.record.heard.contains(id) || certificate.first_servers.contains(id);
     reporters(seen).count() > 1 || reporters(seen).any(|claim| took_part(&claim.owner))
@@ -125,8 +127,8 @@ fn confirmations(seen: &Observed, settings: &Settings, certificate: &Certificate
     met.len() + strange.len().min(room)
 }
 
-/// Whether this machine is the founder and may still vote. The founder votes last, and machines that know the
-/// certificate to be chosen stop publishing their votes, so it would wait forever.
+/// Whether this machine is the founder and has yet to cast the last vote, which then counts as a confirmation.
+/// Otherwise it would wait forever, because machines stop publishing their votes once they know the result.
 fn votes_last(seen: &Observed, certificate: &Certificate) -> bool {
     let (record, id) = (&seen.record, &seen.node.id);
     let asked = |proposal: &Proposal| {

@@ -7,8 +7,9 @@
 //!  leaves, once enough servers stay  <------------------------------+
 //! ```
 //!
-//! Nothing is stored: each machine derives its next step from the claims. This file has the departing
-//! server's side, and `heal/succession.rs` the healer's. `pods.rs` says how long a machine waits for its pods.
+//! Nothing is stored: each machine derives its next step from the claims (the state that machines gossip). The
+//! healer is the server that manages membership, and a spare is an agent that can be promoted. This file has the
+//! departing server's side, and `heal/succession.rs` the healer's. `pods.rs` has the wait for pods.
 
 pub mod pods;
 mod timer;
@@ -49,7 +50,7 @@ pub(crate) fn claim_departure(seen: &Observed, settings: &Settings) -> Option<De
     }
 }
 
-/// Whether the machine ends so soon that it must leave without a successor and without a drain.
+/// Whether the machine is terminated so soon that it must leave without a successor and without a drain.
 pub(super) fn is_short_of_time(seen: &Observed) -> bool {
     seen.heal.since.departure.time_left(seen.now).is_some_and(|left| left <= REMOVAL_RESERVE)
 }
@@ -63,7 +64,7 @@ fn is_successor_late(seen: &Observed, settings: &Settings) -> bool {
     seen.age(seen.heal.since.departure.began) >= (settings.healing.drain + settings.healing.patience) * 2
 }
 
-/// Whether this server or another one powers off, or has a notice.
+/// Whether this server or another one powers off, or has a termination notice from its cloud.
 pub(super) fn is_any_server_ending(seen: &Observed) -> bool {
     let is_ending = |claim: &Claim| claim.departure.is_some_and(|one| one != Departure::Requested);
 
@@ -97,7 +98,7 @@ fn find_failed_successor(seen: &Observed) -> Option<&Claim> {
     outsiders.find(|claim| was_meant(claim) && !claim.balances && !claim.is_departing())
 }
 
-/// Whether a machine without a notice could keep the cluster.
+/// Whether another live machine could become a server, and so keep the cluster running.
 pub(super) fn has_survivor(seen: &Observed) -> bool {
     seen.live_members().any(|claim| claim.may_become_server())
 }
@@ -107,7 +108,7 @@ pub(super) fn may_return(seen: &Observed) -> bool {
     is_unattended(seen) && seen.heal.requests.notice.is_none()
 }
 
-/// Whether this machine leaves because it ends.
+/// Whether this machine leaves because it is terminated or powers off, and not at an operator's request.
 pub(super) fn is_unattended(seen: &Observed) -> bool {
     seen.heal.requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
@@ -134,7 +135,8 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
         return RuleResult::note(Why::new(Rule::LeavingWaits, detail, next));
     }
 
-    // Shrinking to one server serves only the final backup. Without a store, every copy of the data counts.
+    // With no server staying, leaving is useful only for a final backup. Without backups, every copy of the data
+    // must be kept.
     let holds_last_copies = list_staying_servers(seen).next().is_none()
         && seen.datastore() == Datastore::Etcd
         && (case.settings.backups.store.is_none() || !case.settings.backups.on);
@@ -147,7 +149,7 @@ pub(super) fn waits_for_successor(case: &Case<'_>) -> Option<RuleResult> {
     None
 }
 
-/// Calls for a person while a hook keeps this server, and the machine that should replace it does not.
+/// Alerts the operator while a lifecycle hook holds this server, and its intended successor is not a server.
 fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
@@ -165,6 +167,7 @@ fn report_failed_successor(case: &Case<'_>, reason: &str) -> Option<Why> {
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }
 
+/// Whether it is still worth waiting for a successor.
 fn expects_successor(case: &Case<'_>) -> bool {
     let Case { seen, settings, .. } = *case;
     let timer = &seen.heal.since.departure;
@@ -196,7 +199,7 @@ fn can_promote(case: &Case<'_>) -> bool {
         && admit_now(case.seen, replacement_operation(case.seen)).is_ok()
 }
 
-/// The row for the replacement of a server. A machine that ends does not wait for the end of a pause.
+/// The admission table's row for replacing a server. `HandOver` differs from `Heal` in that it ignores a pause.
 pub(in crate::decide) fn replacement_operation(seen: &Observed) -> Operation {
     if is_any_server_ending(seen) { Operation::HandOver } else { Operation::Heal }
 }

@@ -1,6 +1,6 @@
-//! A machine that ends waits for its pods for as long as its hook or its notice lets it: for their disruption
-//! budgets, their grace periods, and their local volumes. A server keeps its vote next to its successor meanwhile, because k3s and
-//! its kubelet end with that vote.
+//! A machine that is being terminated waits for its pods for as long as its lifecycle hook or termination notice
+//! allows: for their disruption budgets, grace periods and local volumes. Meanwhile a server remains an etcd voter
+//! next to its successor, because k3s and its kubelet stop when its member is removed.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(120);
 /// How long a Muster that has just started needs to hear the others.
 const FIRST_CONTACT: Duration = Duration::from_secs(30);
 
-/// Whether this machine ends, and can still wait for its pods.
+/// Whether this machine is being terminated, and can still wait for its pods.
 pub fn can_wait(seen: &Observed) -> bool {
     let requests = &seen.heal.requests;
     let is_asked_to_wait = requests.leave.as_ref().is_some_and(|one| one.unattended && !one.ignores_budgets);
@@ -36,7 +36,8 @@ pub fn can_wait(seen: &Observed) -> bool {
     is_asked_to_wait && seen.record.is_member() && has_time && !has_no_node && may_cluster_stay(seen)
 }
 
-/// If the whole cluster ends, the pods have nowhere to go. A moment without gossip does not show that.
+/// Whether the cluster may outlive this machine. If it does not, the pods have nowhere to go. A short gap in
+/// gossip does not prove that the other servers are gone.
 fn may_cluster_stay(seen: &Observed) -> bool {
     let may_stay = |(claim, is_live): (&Claim, bool)| {
         let was_just_heard = is_live || seen.age(seen.silent_since(claim)) < SILENCE_LIMIT;
@@ -47,7 +48,7 @@ fn may_cluster_stay(seen: &Observed) -> bool {
     is_listening || has_survivor(seen) || seen.claims().any(may_stay)
 }
 
-/// What keeps a machine that ends in the cluster.
+/// Why a machine that is being terminated does not leave the cluster yet.
 pub(in crate::decide) fn find_hold(seen: &Observed) -> Option<Why> {
     if !can_wait(seen) {
         return None;
@@ -87,8 +88,8 @@ fn find_held_pods(seen: &Observed) -> Option<Why> {
     Some(Why::new(Rule::LeaveRefused, cause.clone(), next))
 }
 
-/// Moves the pods of a machine that waits to leave. It tries again while they hold it. A server with a deadline
-/// begins before its successor votes, because no time may be left afterwards.
+/// Drains a machine that waits to leave, and retries while pods block the drain. A server with a deadline begins
+/// before its successor votes, because no time may be left afterwards.
 pub(in crate::decide) fn drain_while_waiting(seen: &Observed, plan: &mut Plan) {
     let Some(leave) = &seen.heal.requests.leave else { return };
     plan.wake = plan.wake.min(WAITING_TICK);

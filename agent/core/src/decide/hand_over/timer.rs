@@ -1,4 +1,5 @@
-//! The times of this machine's departure.
+//! Tracks when this machine began to leave the cluster, and how long it has until it is terminated or powers off.
+//! A notice is the cloud's announcement of a termination, and a lifecycle hook can delay that termination.
 
 use std::time::Duration;
 
@@ -44,12 +45,13 @@ impl DepartureTimer {
     }
 }
 
-/// A notice becomes a request only after the timer has read the requests.
+/// Whether the machine shuts down. Here an unattended request to leave always means that, because a notice is
+/// turned into such a request only after the timer has read the requests.
 fn is_powering_off(requests: &Requests) -> bool {
     requests.leave.as_ref().is_some_and(|leave| leave.unattended)
 }
 
-/// How long the machine lives after its end is announced; `None` if it lives until it has left.
+/// How long the machine runs on after its termination is announced; `None` if there is no fixed limit.
 fn read_period(seen: &Observed, requests: &Requests) -> Option<Duration> {
     let group = &seen.discovery.group;
     let of_shutdown = is_powering_off(requests).then(|| group.shutdown_period.unwrap_or(POWER_OFF_PERIOD));

@@ -1,4 +1,6 @@
-//! Turns verdicts into action: one remedy at a time, each with its reason, or the reason why nothing is done.
+//! The rules of the healer (the server that holds the healing Lease). They turn the verdicts on the servers into
+//! one remedy at a time, or into the reason why nothing is done. A claim is a peer's gossiped state, a spare is an
+//! agent that can be promoted, and an order is a label by which the healer instructs a machine.
 
 use std::time::Duration;
 
@@ -21,14 +23,15 @@ use crate::feature::HealerPhase;
 use crate::gossip::{Ask, Claim, Departure, Role};
 use crate::types::{Known, Phase, Rule, Why};
 
-/// An ordinary start of k3s takes less. Until then, a server that does not serve holds up nothing.
+/// Longer than an ordinary start of k3s. Until it has passed, a server that does not serve blocks no remedy.
 const START_TIME: Duration = Duration::from_secs(120);
 
 /// The healer's rules. The first match decides; if none matches, a vacancy is filled.
 const HEALING: [fn(&Healer<'_>) -> Option<Advice>; 11] = [
     // First, because a departing healer drains itself meanwhile. It has its own checks for the rules below.
     order_successor,
-    // The drain of a healer that ends may take an hour, and must not keep a dead server in the cluster.
+    // Wait for a drain, unless the healer is being terminated. Its own drain may take an hour, and must not keep a
+    // dead server in the cluster.
     |healer| is_draining(healer).filter(|_| !is_unattended(healer.seen)),
     // Nothing may change while there may be two clusters.
     members_differ,
@@ -105,7 +108,7 @@ fn choose(healer: &Healer<'_>) -> Advice {
     Advice { remedy: uncordon.or(advice.remedy), why: advice.why }
 }
 
-/// The table holds the remedies that begin a change. Those that end one continue.
+/// Drops a remedy that begins a change if the admission table forbids it now. Remedies that finish one pass.
 fn admitted(healer: &Healer<'_>, mut advice: Advice) -> Advice {
     let Some((why, remedy)) = &advice.remedy else { return advice };
     let rule = match remedy {
@@ -131,7 +134,8 @@ fn must_stay_empty(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     is_ending(healer, node) || has_just_left(healer, node)
 }
 
-/// A Node stays Ready for most of a minute after its k3s has stopped, and the scheduler prefers empty Nodes.
+/// Whether the machine has left while its Node is still Ready. That lasts for most of a minute, and the scheduler
+/// prefers empty Nodes, so the Node must stay cordoned.
 fn has_just_left(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     let has_left = healer.seen.heard().any(|claim| claim.name == node.name && claim.role == Role::Undecided);
     let is_back = node.name == healer.seen.node.name
@@ -140,7 +144,7 @@ fn has_just_left(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     node.is_ready() && has_left && !is_back
 }
 
-/// A machine that ends has drained itself, and must get no new pods.
+/// Whether the machine is being terminated. It has drained itself, and must get no new pods.
 fn is_ending(healer: &Healer<'_>, node: &NodeSeen) -> bool {
     healer.find_departure(&node.name).is_some_and(|departure| departure != Departure::Requested)
 }
@@ -192,7 +196,8 @@ fn is_removing(healer: &Healer<'_>) -> Option<Advice> {
     Some(Advice::wait(Why::new(Rule::Removing, detail, "k3s removes its member, then its Node")))
 }
 
-/// k3s may remove this live member at any moment. So a vacancy is filled, but no server is demoted or rebooted.
+/// Reports a Node whose deletion hangs. k3s may still remove its live member at any moment, so a vacancy is
+/// filled, but no server is demoted or rebooted.
 fn has_a_stuck_removal(healer: &Healer<'_>) -> Option<Advice> {
     let name = &list_removals(healer).next()?.name;
     let detail = format!("the Node {name} is being deleted, and k3s has not removed its member");
@@ -363,7 +368,8 @@ fn lost(healer: &Healer<'_>) -> Option<Advice> {
     (!waiting.is_empty()).then_some(Advice { why: waiting, remedy: None })
 }
 
-/// A member whose node password is refused asks for its name, too. It still has its data, and replaces nobody.
+/// Whether a machine without data waits for its old member to be removed. A member whose node password is refused
+/// also asks for its name, but does not count, because it still has its data.
 fn waits_to_rejoin(claim: &Claim) -> bool {
     let has_data = claim.role == Role::Server && claim.phase == Phase::Degraded;
     claim.asks() == Some(Ask::Name) && !has_data
@@ -410,8 +416,8 @@ fn removal(healer: &Healer<'_>, one: &Judged, diagnosis: String) -> Result<Advic
     Ok(Advice::act(Why::new(rule, diagnosis, next), remedy))
 }
 
-/// Another machine that waits for the name would take over the Node as soon as the member is removed, and start
-/// its pods.
+/// Whether the Node must be deleted with the member: either etcd has no address for the member, or another machine
+/// waits for the name, and would take over the Node and start its pods.
 fn is_node_in_the_way(healer: &Healer<'_>, one: &Judged, node: &NodeSeen) -> bool {
     let wants_its_name = |claim: &Claim| {
         let is_its_own = node.belongs_to(&claim.owner) || node.is_kept_for(claim);

@@ -1,4 +1,5 @@
-//! The evidence on a server, and the verdict that follows from it.
+//! The evidence on whether a server works, and the verdict that follows from it. The witnesses are gossip, a
+//! direct probe, the server's Node, and the server's own claim (the state that it gossips).
 
 use std::net::IpAddr;
 
@@ -26,9 +27,9 @@ impl Reach {
         matches!(self, Reach::Serves | Reach::Answers)
     }
 
-    /// Whether a step may count on this server's vote. Its claim may be old, and an etcd that keeps crashing
-    /// answers, too. Only a server whose own API is down accepts less: the cause may be one that all share, and
-    /// its restart may be the fix.
+    /// Whether a step may count on this server's etcd vote. That needs a ready API, because an etcd in a crash
+    /// loop answers, too. If the prober's own API is down, any answer is enough, because the cause may be one that
+    /// all servers share, and the prober's restart may be the fix.
     pub fn proves_vote(self, is_own_api_ready: bool) -> bool {
         if is_own_api_ready { self == Reach::Serves } else { self.answers() }
     }
@@ -93,7 +94,8 @@ pub struct Evidence {
 pub enum OwnReport {
     Serves,
     Fails,
-    /// k3s is down for a reason that a replacement must not cut short.
+    /// k3s is down for a reason that a replacement must not cut short, such as a manual stop or a trial of a
+    /// release.
     Excused,
 }
 

@@ -1,5 +1,5 @@
-//! Deletes the Nodes of machines that are gone. k3s never does that, and each Node holds a range of the pod
-//! network.
+//! Deletes the Nodes of machines that are gone, because k3s never does, and each Node holds a range of the pod
+//! network. An instance is a machine's identity in its cloud, and a claim is the state that a peer gossips.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::gossip::{Claim, Peer, Role};
 use crate::ledger::Data;
 use crate::types::{Instance, Phase, Rule, Why, span};
 
+/// With more live peers than this, a machine does not look up silent servers just to improve its advice.
 const MAX_ASKING_PEERS: usize = 20;
 
 /// Writes this machine's instance on its Node, so that servers that never met the machine can look it up.
@@ -66,8 +67,8 @@ pub fn is_missed(heal: &HealSeen, peer: &Peer) -> bool {
     !peer.live && (had_joined || is_terminated)
 }
 
-/// Saves most of a minute before the pods of a terminated agent start elsewhere. The disk of that instance may
-/// run in another one, so its kubelet and its Muster must be silent, too.
+/// Marks the Node of a terminated agent as silent, so that its pods start elsewhere most of a minute sooner. Its
+/// kubelet and its Muster must be silent, too, because its disk may be running in another instance.
 pub(super) fn mark_silent(seen: &Observed) -> Option<(Why, Remedy)> {
     let mut unnoticed =
         seen.heal.overdue_agents().filter(|node| !node.is_left_behind() && !seen.has_live_machine(node));
@@ -105,7 +106,8 @@ pub(super) fn delete_node(seen: &Observed, forget_after: Option<Duration>) -> Op
     })
 }
 
-/// The taint comes first, because it frees volumes minutes sooner than a deletion.
+/// The cause for deleting the Node of a destroyed machine. The Node must have been tainted first, because the
+/// taint frees volumes minutes sooner than a deletion.
 fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
     if !node.held.destroyed || !node.held.freed {
         return None;
@@ -118,7 +120,8 @@ fn confirmed_end(seen: &Observed, node: &NodeSeen) -> Option<String> {
     }
 }
 
-/// A recovery does not ask about volumes, so it frees none. A Node that has some needs a declaration of its own.
+/// The cause for deleting the Node of a server that a recovery declared destroyed. A Node with volumes is exempt,
+/// because a recovery does not ask the operator about volumes.
 fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
     let destroyed = &seen.record.last_given_up()?.destroyed;
     let is_named = destroyed.iter().any(|id| node.identity.as_deref() == Some(id.as_str()));
@@ -127,7 +130,8 @@ fn given_up(seen: &Observed, node: &NodeSeen) -> Option<String> {
         .then(|| "a recovery declared it destroyed".to_owned())
 }
 
-/// A replaced server counts as an agent, because it would return as one.
+/// The cause for deleting a Node that has been silent for `limit`. This covers replaced servers, too, because they
+/// would return as agents.
 fn long_silence(seen: &Observed, node: &NodeSeen, limit: Duration) -> Option<String> {
     let silence = seen.age(*seen.heal.since.abandoned.get(&node.uid)?);
     if node.held.volumes || silence < limit {

@@ -1,4 +1,5 @@
-//! The final check on a remedy: its evidence is fetched again just before it is carried out. Pure.
+//! The guard of a remedy (a change that healing makes): a pure, final check with evidence that is fetched again
+//! just before the remedy is carried out. The healer is the one server that holds the Lease for such changes.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;

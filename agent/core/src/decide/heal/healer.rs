@@ -1,4 +1,5 @@
-//! The input of the healer's rules.
+//! The view of the healer (the server that holds the healing Lease): etcd's members, the verdict on each server,
+//! and the peers' claims (their gossiped state). The healing rules take this view as their input.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -83,8 +84,8 @@ impl Healer<'_> {
         self.seen.live_in(self.certificate)
     }
 
-    /// Agents that may become servers, the best first. One with local volumes comes after the others of its zone,
-    /// because its pods cannot make room for etcd, and keep the servers' taints off its Node.
+    /// Agents that may become servers, the best first. One with local volumes ranks lower within its zone, because
+    /// its pods cannot move away to make room for etcd, and they prevent the servers' taints on its Node.
     pub(in crate::decide) fn spares(&self) -> Vec<&Claim> {
         let ordered = |name: &str| self.node(name).is_some_and(|node| node.order.is_some());
         let is_ready = |claim: &Claim| {

@@ -1,4 +1,5 @@
-//! The function that a drill switches off on this machine, and for how long.
+//! The request of a drill (a deliberate outage, as a test): what it switches off on this machine, and for how
+//! long.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{Instant, Known};
 
 /// Maximum time that k3s stays off. Kubernetes moves pods away from a silent Node after five minutes.
-const K3S: Duration = Duration::from_secs(150);
+const MAX_K3S_HOLD: Duration = Duration::from_secs(150);
 /// Maximum time that a server does not take the floating address.
 const MAX_ADDRESS_HOLD: Duration = Duration::from_secs(60);
 
@@ -27,7 +28,7 @@ impl DrillTarget {
     /// The longest duration: at most half of the grace period after which a silent server is replaced.
     pub fn longest(self, grace: Duration) -> Duration {
         match self {
-            DrillTarget::K3s | DrillTarget::Quorum => K3S.min(grace / 2),
+            DrillTarget::K3s | DrillTarget::Quorum => MAX_K3S_HOLD.min(grace / 2),
             DrillTarget::Address => MAX_ADDRESS_HOLD,
         }
     }

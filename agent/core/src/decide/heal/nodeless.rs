@@ -8,8 +8,8 @@ use crate::founding::Certificate;
 use crate::gossip::Role;
 use crate::types::{Rule, Why};
 
-/// How long a server that the quorum needs runs without a Node before k3s is restarted. A few seconds of
-/// outage are then the lesser harm.
+/// How long a server that the quorum needs may lack its Node before k3s is restarted. After that, a few seconds of
+/// outage are the lesser harm.
 pub(in crate::decide) const NODELESS_ALONE: Duration = Duration::from_secs(300);
 /// How long a machine's own Node must be gone before its k3s is restarted: longer than a start takes.
 const NODELESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -22,24 +22,24 @@ pub(in crate::decide) fn registers(seen: &Observed, role: Role, certificate: &Ce
     if role == Role::Server && !seen.k3s.serves() {
         return;
     }
-    let apart = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
-    let needed = match (seen.record.served, apart) {
+    let can_restart_safely = role == Role::Agent || seen.others_keep_quorum(certificate, seen.own_members());
+    let delay = match (seen.record.served, can_restart_safely) {
         (false, _) => NODELESS_AGAIN,
         (true, true) => NODELESS_TIMEOUT,
         (true, false) => NODELESS_ALONE,
     };
-    let lasts = seen.age(since);
+    let missing_for = seen.age(since);
     // A starting k3s looks the same, and a first start may take minutes.
-    if lasts < Duration::from_secs(15) || !seen.record.served && lasts < needed {
+    if missing_for < Duration::from_secs(15) || !seen.record.served && missing_for < delay {
         return;
     }
-    let again = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= NODELESS_AGAIN);
+    let may_retry = seen.heal.restart.restarted.is_none_or(|at| seen.age(at) >= NODELESS_AGAIN);
     let detail = format!(
         "this machine has had no Node for {} s, and k3s registers one only at its start",
-        lasts.as_secs()
+        missing_for.as_secs()
     );
-    if lasts < needed || !again {
-        let next = if again {
+    if missing_for < delay || !may_retry {
+        let next = if may_retry {
             "k3s is restarted when this lasts"
         } else {
             "k3s was restarted for it; tried again after ten minutes"

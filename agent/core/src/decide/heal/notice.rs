@@ -11,8 +11,8 @@ use crate::types::{ClusterId, NodeId, Rule, Why};
 /// gossips the result.
 const NOTICE_DELAY: Duration = Duration::from_secs(12);
 
-/// Whether this machine follows its notice. At most half of the machines do (two of three): if more have a
-/// notice, a false alarm is the likelier cause.
+/// Returns `Ok` if this machine should act on its notice, which it has had for `lasts`. It does not if more than
+/// half of the machines (rounded up) have a notice, because a false alarm is then the likelier cause.
 pub fn follow(
     notice: &str,
     lasts: Duration,

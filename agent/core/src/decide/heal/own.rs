@@ -1,4 +1,5 @@
-//! Healing from a member's own side: orders on its Node, its list of voters, and split brain detection.
+//! Healing from a member's own side: it obeys the orders that the healer (the server with the healing Lease) puts
+//! on its Node, saves etcd's voters, and marks its Node. A claim is the state that a peer gossips.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -60,8 +61,8 @@ pub(in crate::decide) fn is_one_server_too_many(case: &Case<'_>) -> Option<RuleR
     RuleResult::plan(discards(&seen.record, Rule::ServersFull, reason, "joins as an agent"))
 }
 
-/// Whether the server of this name is departing, or was when it fell silent. Its successor's order outlasts that
-/// silence, so a successor that went back would be promoted again and again.
+/// Whether the server of this name is departing, or was when it fell silent. A silent one counts because the order
+/// to its successor remains, so a successor that gave up would be promoted again and again.
 fn frees_its_place(case: &Case<'_>, name: &str) -> bool {
     let claims = case.seen.of_cluster(case.certificate).filter(|(claim, _)| claim.name == name);
 
@@ -84,8 +85,7 @@ pub(in crate::decide) fn voters_changed(seen: &Observed) -> Option<BTreeMap<Stri
     (!voters.is_empty() && voters != seen.record.voters).then_some(voters)
 }
 
-/// A Node without a kubelet whose machine is live under another name. Under Muster 0.1.0 a renamed host
-/// registered a second Node.
+/// Reports a leftover Node whose machine is live under another name, as Muster 0.1.0 left after a host's rename.
 pub(super) fn of_old_name(seen: &Observed, node: &NodeSeen) -> Option<Why> {
     let identity = node.identity.as_deref().filter(|_| node.is_left_behind())?;
     let own = (seen.node.id.as_str() == identity).then_some(&seen.node.name);

@@ -1,4 +1,4 @@
-//! The proof that a machine is gone. Only a person's declaration or a cloud's lasting answer makes one.
+//! The proof that a machine is gone for good. Only an operator's declaration or a cloud's lasting answer is proof.
 //!
 //! Silence is no proof. Neither is a failed request, or an instance in another region.
 
@@ -10,10 +10,10 @@ use crate::types::{Instance, InstancesSeen, brief};
 
 /// An instance of this age is known to all parts of a cloud's API.
 const SETTLED_AGE: Duration = Duration::from_secs(15 * 60);
-/// Such an instance is gone once several answers in a row have missed it.
+/// An instance of `SETTLED_AGE` counts as gone once the cloud's answers have omitted it for this long.
 const SETTLED_UNLISTED_PERIOD: Duration = Duration::from_secs(15);
 
-/// It displays its source.
+/// Holds the description of its source, which `Display` prints.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct GoneProof(String);
 
@@ -22,7 +22,8 @@ impl GoneProof {
         instances.is_terminated(instance).then(|| Self::name(instance))
     }
 
-    /// For an instance that already existed `age` ago.
+    /// The proof for an instance that already existed `age` ago. If it is old enough, being unlisted is proof,
+    /// too.
     pub(in crate::decide) fn of_old_instance(
         instances: &InstancesSeen,
         instance: &Instance,
@@ -36,8 +37,8 @@ impl GoneProof {
         Self(format!("its cloud reports {} as terminated", brief(instance.id())))
     }
 
-    /// The cloud's report. Only a Node without an instance ID is matched by its address, which another machine may
-    /// have had.
+    /// The cloud's report on a Node's machine. The address, which another machine may have had, is used only if
+    /// the Node or this machine has no instance ID.
     pub(super) fn from_cloud(seen: &HealSeen, node: &NodeSeen) -> Option<Self> {
         match &node.instance {
             Some(instance) if seen.instances.own.is_some() => Self::of_instance(&seen.instances, instance),
@@ -53,8 +54,8 @@ impl GoneProof {
         Self::from_cloud(seen, node)
     }
 
-    /// For the machine of a local volume. Silence deletes no Node with a volume in use, so a deletion counts as a
-    /// declaration.
+    /// The proof for the machine of a local volume whose Node was deleted. That counts as an operator's
+    /// declaration, because Muster never deletes a Node with a volume in use for mere silence.
     pub fn of_deleted_node() -> Self {
         Self("its Node was deleted".to_owned())
     }

@@ -121,8 +121,8 @@ pub fn is_only_voter(members: &[MemberSeen], name: &str) -> bool {
     voters(members).map(|member| member.node.as_str()).eq([name])
 }
 
-/// How long there must have been too few servers before an agent is promoted: a list and a claim may be a
-/// moment apart.
+/// How long there must have been too few servers before an agent is promoted. The delay is needed because etcd's
+/// member list and gossip may be a moment apart.
 pub const VACANCY_DELAY: Duration = Duration::from_secs(2);
 
 #[cfg(test)]

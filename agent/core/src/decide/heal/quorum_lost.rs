@@ -1,4 +1,4 @@
-//! Reports a lost quorum.
+//! Explains a lost etcd quorum to the operator, from the peers' claims (the state that they gossip).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use crate::founding::Certificate;
 use crate::gossip::{Claim, NoVote, Role};
 use crate::types::{Datastore, Instant, Known, Rule, Why};
 
-/// How long a starting agent needs to hear the servers that run.
+/// How long Muster needs after its start to hear from the running servers.
 const FIRST_CONTACT: Duration = Duration::from_secs(10);
 
 /// Names the missing servers, how long they have been silent, and what would restore the quorum.
@@ -113,8 +113,8 @@ fn nobody_left(seen: &Observed, certificate: &Certificate, servers: usize) -> Op
     Some(Why::new(Rule::NoServerLive, detail, next))
 }
 
-/// An agent learns of a lost quorum from the servers, and sees for itself which are missing. If none is left,
-/// it names those that it knew.
+/// Reports a lost quorum on an agent, which learns of it from the servers. If no server is left, the report names
+/// the servers that the agent knew.
 pub(in crate::decide) fn servers_lost(
     seen: &Observed,
     certificate: &Certificate,

@@ -1,4 +1,5 @@
-//! The changes that the healer can make to a cluster.
+//! The remedies: the changes that the healer (the server with the healing Lease) can make to a cluster, and those
+//! by which a machine leaves. An order is a label on a Node that tells its machine what to do.
 
 use std::net::IpAddr;
 
@@ -9,7 +10,8 @@ use crate::types::{Instance, NodeId, Why};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case", tag = "remedy")]
 pub enum Remedy {
-    /// Delete the Node of a lost server that cannot be replaced next to it. k3s removes its member and its password.
+    /// Delete the Node of a lost server, where removing only its member is not enough. k3s then removes its member
+    /// and its password.
     Remove {
         name: String,
         /// The UID of the judged Node, so that a later Node of the same name is not affected.
@@ -80,7 +82,7 @@ pub enum Loss {
     Silent,
     /// The machine itself has given up the member. Its Node may still be Ready.
     GivenUp,
-    /// It has not served for the grace. It may still answer, and its Node may be Ready.
+    /// It has not served for the grace period. It may still answer, and its Node may be Ready.
     Failing,
 }
 

@@ -1,4 +1,5 @@
-//! The extra facts that healing needs.
+//! The facts that healing reads. The healer is the one server that holds the healing Lease and replaces failed
+//! servers. A claim is the state that a peer gossips, and an identity is the ID of a machine's Muster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -110,8 +111,9 @@ impl NodeSeen {
         self.identity.as_deref() == Some(machine.as_str())
     }
 
-    /// Whether its own machine waits for a former member to be removed: a server that has given up its data, or an
-    /// agent, promoted or not. The Node then stays, with its labels, taints and pods.
+    /// Whether the claim is from this Node's own machine, which waits for a former etcd member to be removed: a
+    /// server that has given up its data, or an agent, promoted or not. The Node then stays, with its labels,
+    /// taints and pods.
     pub fn is_kept_for(&self, claim: &Claim) -> bool {
         // It may have chosen to be a server again, and still ask for its name.
         let has_no_data =
@@ -123,7 +125,8 @@ impl NodeSeen {
         self.name == claim.name && (has_given_up || ran_as_agent)
     }
 
-    /// Whether no server has ever run under it. A member of its name then belongs to an earlier machine.
+    /// Whether no server has ever run under this Node. An etcd member of its name then belongs to an earlier
+    /// machine.
     pub fn is_an_agents(&self) -> bool {
         !self.server && self.identity.is_none()
     }
@@ -141,16 +144,16 @@ pub struct LeaveRequest {
     /// Whether a person accepts that pods end against their disruption budgets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignores_budgets: bool,
-    /// Whether the machine ends anyway, after a cloud's notice or at a power-off.
+    /// Whether the machine goes down anyway, after a cloud's termination notice or at a power-off.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unattended: bool,
-    /// Distinguishes a repeated command, after which a held drain is tried again at once.
+    /// When the command was run. A new value makes Muster retry a blocked drain at once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_unix: Option<i64>,
 }
 
 impl LeaveRequest {
-    /// A machine ends only once in a boot, so all unattended requests are one order.
+    /// The key that all unattended requests share, because a machine goes down only once in a boot.
     pub(crate) const UNATTENDED_KEY: &str = "unattended";
 
     pub fn id(&self) -> OrderId {
@@ -173,7 +176,7 @@ impl LeaveRequest {
         Self { unattended: true, ..Self::new(reason) }
     }
 
-    /// Whether it waits for a budget without a limit in time.
+    /// Whether the drain waits indefinitely for a disruption budget.
     pub fn stops_at_budgets(&self) -> bool {
         !self.ignores_budgets && !self.unattended
     }
@@ -206,13 +209,13 @@ pub struct HealSeen {
     pub draining: Option<String>,
     /// The last machine that this agent has drained.
     pub drained: Option<String>,
-    /// Machines whose pods held their last drain, for a reboot or for leaving, by name.
+    /// The machines whose last drain, for a reboot or for leaving, was blocked by pods, by name.
     pub held: BTreeMap<String, super::HeldDrain>,
     pub since: Since,
     /// The verdict on each server; none while the members or the Nodes cannot be read.
     pub judged: Option<Vec<super::Judged>>,
     pub pause: Option<PauseSeen>,
-    /// The wall clock, in seconds since 1970. It only ends a pause, and words ages.
+    /// The wall clock, in seconds since 1970. It is used for example to end a pause, and to display ages.
     pub now_unix: i64,
     pub own: OwnSeen,
     pub restart: RestartSeen,
@@ -252,6 +255,7 @@ pub struct Requests {
     /// Why that notice is not followed.
     pub stays: Option<Why>,
     pub recover: Option<RecoverRequest>,
+    /// An operator's request to give up this machine's cluster, and to join another one.
     pub fold: Option<FoldRequest>,
     pub drill: Option<super::Hold>,
     /// A request to recover or fold that cannot be read, and is not carried out.
@@ -311,6 +315,7 @@ impl HealSeen {
     }
 }
 
+/// A listing of all Nodes of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Census {
     /// When the listing began.

@@ -1,4 +1,6 @@
-//! Brings the number of servers to the wanted one, once no server is lost.
+//! Promotes spares (agents that may become servers) and demotes servers until the cluster has the wanted number.
+//! The healer (the server with the healing Lease) does this once no server is lost. A claim is a peer's gossiped
+//! state.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -27,8 +29,9 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     // Deleting a Node that lacks k3s's label leaves its member running. That member is unhealthy, so it goes
     // first.
     let nodeless = |name: &str| healer.seen.heal.nodes.yes().is_some() && healer.node(name).is_none();
-    let left = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
-    let healthy = healer.judged.iter().all(|one| one.verdict == Verdict::Healthy || left(&one.name));
+    let is_live_without_node = |name: &str| nodeless(name) && living.iter().any(|claim| claim.name == name);
+    let healthy =
+        healer.judged.iter().all(|one| one.verdict == Verdict::Healthy || is_live_without_node(&one.name));
     if lasts < SURPLUS_DELAY || !healthy {
         let next =
             format!("one is demoted when all are healthy and this has lasted {} s", SURPLUS_DELAY.as_secs());
@@ -57,7 +60,7 @@ pub(super) fn surplus(healer: &Healer<'_>) -> Advice {
     Advice::wait(Why::new(Rule::ServersSurplus, detail, "none of them can be named yet"))
 }
 
-/// Handles fewer voters than wanted.
+/// Promotes a spare if there are fewer voters than wanted. Otherwise the features may begin a change.
 pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     let voters = healer.voters();
     if voters >= healer.wanted_servers() {
@@ -90,15 +93,16 @@ pub(super) fn vacancy(healer: &Healer<'_>) -> Advice {
     promote(spare, &detail)
 }
 
-/// No pod is evicted, because nothing proves that it could start elsewhere, and containers outlive a restart of k3s.
+/// Orders a spare to become a server. It is not drained, because nothing proves that its pods could start
+/// elsewhere, and containers outlive a restart of k3s.
 pub(super) fn promote(spare: &Claim, cause: &str) -> Advice {
     let detail = format!("{cause}: {} becomes a server", spare.name);
     let why = Why::new(Rule::SparePromoted, detail, "its pods keep running");
     Advice::act(why, Remedy::Promote { name: spare.name.clone(), machine: spare.owner.clone() })
 }
 
-/// Whether gossip shows a vacancy that a spare can fill. The member list and the order to the spare are not
-/// announced, so servers and spares then read them often.
+/// Whether gossip shows a vacancy that a spare can fill. Servers and spares then poll more often, because nothing
+/// notifies them of a change of the member list or of an order to a spare.
 pub(in crate::decide) fn is_spare_needed(case: &Case<'_>) -> bool {
     let Case { seen, settings, certificate, .. } = *case;
     let others = || seen.live_in(certificate);

@@ -1,4 +1,5 @@
-//! The healer's side of a hand-over: it orders a successor for each departing server.
+//! Replaces departing servers before they leave: the healer (the server with the healing Lease) promotes a spare
+//! (an agent that may become a server) as the successor of each. `hand_over` has the departing server's side.
 
 use super::healer::{Healer, is_stuck};
 use super::quorum::{lists, voters};
@@ -35,7 +36,8 @@ pub(super) fn order_successor(healer: &Healer<'_>) -> Option<Advice> {
     Some(promote(spare, &format!("{staying} of {} servers stay", healer.wanted_servers())))
 }
 
-/// etcd admits no member while one is silent, and a join fails if a member is removed during its start.
+/// Whether a join would fail now. etcd admits no member while one is silent, and a join fails if a member is
+/// removed during its start.
 fn is_membership_unstable(healer: &Healer<'_>) -> bool {
     let is_member = |name: &str| lists(healer.members, name);
     let is_being_removed =

@@ -1,5 +1,6 @@
 //! Combines the evidence on each server into a verdict. Several sources must agree before a server counts as
-//! dead, and "unknown" is a verdict of its own.
+//! dead, and "unknown" is a verdict of its own. A claim is the state that a peer gossips. A Node's mark is the
+//! identity of the Muster that has served under it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -123,9 +124,9 @@ pub fn judge(
     judged
 }
 
-/// Live servers of this certificate that claim to vote but are not in this server's own list: one list is
-/// old, or there are two clusters. Servers from before a recovery (`recovery` is the number that this node
-/// knows) do not count, because they were given up.
+/// Live servers of this cluster that claim to vote but are not in this server's own list: either one list is old,
+/// or there are two clusters. Servers from before a recovery (`recovery` is the number that this node knows) do
+/// not count, because they were given up.
 pub fn strangers<'a>(
     members: &'a [MemberSeen],
     peers: &'a BTreeMap<NodeId, Peer>,
@@ -142,6 +143,7 @@ pub fn strangers<'a>(
         .filter(|name| !lists(members, name))
 }
 
+/// Gathers the evidence on one member, and judges it.
 fn of_member(
     own: OwnServer<'_>,
     member: &MemberSeen,
@@ -151,22 +153,21 @@ fn of_member(
     let node = seen.node(&member.node);
     let identity = node.and_then(|node| node.identity.as_deref());
     // Find the member's machine by the identity on its Node, or else by name and address in gossip.
-    let was = |claim: &Claim| match identity {
+    let is_members_machine = |claim: &Claim| match identity {
         Some(identity) => claim.owner.as_str() == identity,
         None => claim.name == member.node && member.address.is_none_or(|address| address == claim.address),
     };
     let mine = member.node == own.name && identity.is_none_or(|identity| identity == own.id.as_str());
-    let of_it: Vec<&Peer> = peers.values().filter(|peer| was(&peer.claim)).collect();
+    let its_peers: Vec<&Peer> = peers.values().filter(|peer| is_members_machine(&peer.claim)).collect();
     let gossip = if mine {
         Some(true)
-    } else if of_it.is_empty() {
+    } else if its_peers.is_empty() {
         None
     } else {
-        Some(of_it.iter().any(|peer| peer.live))
+        Some(its_peers.iter().any(|peer| peer.live))
     };
-    // Without a mark, the newest identity at this name and address may be a replacement. Its phase shows
-    // that.
-    let another = |peer: &&Peer| peer.live && !was(&peer.claim);
+    // Look for another machine that has taken the member's address or name.
+    let another = |peer: &&Peer| peer.live && !is_members_machine(&peer.claim);
     // A claimed address counts only if the machine's gossip comes from it.
     let speaks_there = |peer: &&Peer| {
         let address = peer.claim.address;
@@ -180,37 +181,37 @@ fn of_member(
     let same_name = peers.values().filter(another).find(|peer| peer.claim.name == member.node);
     let reach = member.address.and_then(|address| seen.reach.get(&address).copied());
     // An unknown role from a newer version does not prove that the machine has no server data.
-    let is_none =
+    let has_no_server_data =
         |claim: &Claim| matches!(claim.role, Role::Undecided | Role::Agent) && !claim.is_recovering();
     // The owner's signed claim is the best evidence: a machine that lost its data, or has another address,
     // reports that itself.
-    let confessed = of_it
+    let reported_loss = its_peers
         .iter()
         .filter(|_| identity.is_some())
-        .find(|peer| peer.live && is_none(&peer.claim))
+        .find(|peer| peer.live && has_no_server_data(&peer.claim))
         .map(|_| "the machine itself reports that it has no server data any more".to_owned());
     // A machine that joins as a server reports it by asking for its name. If no Node has an identity mark,
     // every live machine with that name and address must report it.
-    let living = || of_it.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
+    let living = || its_peers.iter().filter(|peer| peer.live).map(|peer| &*peer.claim);
     let asks = matches!(seen.nodes, Known::Yes(_))
         && (identity.is_some() || node.is_none_or(NodeSeen::is_an_agents))
         && living().any(|claim| claim.asks() == Some(Ask::Name));
     let joins = |claim: &Claim| claim.role == Role::Server && claim.phase == Phase::Joining;
-    let waits = asks && !mine && living().all(|claim| is_none(claim) || joins(claim));
+    let waits = asks && !mine && living().all(|claim| has_no_server_data(claim) || joins(claim));
     // No mark names the member's machine: its kubelet is silent or an agent has the Node now, and all live
     // machines there report having no data.
     let runs_agent = |node: &NodeSeen| node.is_an_agents() && living().any(|claim| claim.role == Role::Agent);
     let unmarked =
         node.is_some_and(|node| node.identity.is_none() && node.is_left_behind() || runs_agent(node));
-    let there = || of_it.iter().copied().filter(|peer| peer.live);
+    let there = || its_peers.iter().copied().filter(|peer| peer.live);
     let gave_up = unmarked
         && !mine
         && there().next().is_some()
-        && there().all(|peer| is_none(&peer.claim) && speaks_there(&peer));
-    let confessed = confessed.or_else(|| {
+        && there().all(|peer| has_no_server_data(&peer.claim) && speaks_there(&peer));
+    let reported_loss = reported_loss.or_else(|| {
         gave_up.then(|| "the machine of that name and address reports that it has no server data".to_owned())
     });
-    let confessed = confessed.or_else(|| {
+    let reported_loss = reported_loss.or_else(|| {
         waits.then(|| "the machine of that name and address reports that it waits for its name".to_owned())
     });
     let replaced = in_place
@@ -227,7 +228,7 @@ fn of_member(
             .address
             .and_then(|address| seen.terminated.get(&address).cloned())
             .or_else(|| Some(GoneProof::of_node(seen, node?)?.to_string())),
-        replaced: replaced.filter(|_| gossip != Some(true)).or(confessed),
+        replaced: replaced.filter(|_| gossip != Some(true)).or(reported_loss),
     };
     let impostor = same_name.is_some() && gossip == Some(true) && !mine && identity.is_some();
     Judged {

@@ -15,7 +15,7 @@ use crate::types::{InstancesSeen, NodeId, Rule, Why};
 /// those of a deleted Node for six.
 pub(super) const VOLUME_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Silent machines that their cloud has terminated. The survey reads their Nodes, too.
+/// The names of silent machines that their cloud has terminated, so that their Nodes are read, too.
 pub fn ended<'a>(
     peers: &'a BTreeMap<NodeId, Peer>,
     terminated: &'a BTreeMap<IpAddr, String>,
@@ -28,7 +28,7 @@ pub fn ended<'a>(
     peers.values().filter(|peer| !peer.live).filter(ended).map(|peer| peer.claim.name.as_str())
 }
 
-/// Whether a server's Node must stay for a moment: its volumes are about to be free.
+/// Whether the deletion of a server's Node must wait, because Kubernetes is about to free its volumes.
 pub(super) fn keeps(seen: &HealSeen, node: &NodeSeen, age: Duration) -> bool {
     node.held.volumes && age < VOLUME_RELEASE_TIMEOUT && GoneProof::of_node(seen, node).is_some()
 }

@@ -1,6 +1,6 @@
-//! A machine that cannot become a server gives up after a while. Until then k3s adds it to etcd as a learner
-//! repeatedly, and while there is a learner, no other machine can join. It serves as an agent, and may be
-//! chosen again later.
+//! A machine that cannot become a server gives up after a while, because k3s keeps adding it to etcd as a learner,
+//! and no other machine can join while there is a learner. It then serves as an agent, and may be chosen again
+//! later.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::founding::Certificate;
 use crate::ledger::Record;
 use crate::types::{Datastore, Rule, Why};
 
-/// Added to the healer's patience, so that the healer withdraws its order first.
+/// Added to `healing.patience`, so that the server that ordered the promotion withdraws its order first.
 const PATIENCE_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a machine that gave up is not chosen again.
@@ -41,7 +41,7 @@ pub(in crate::decide) fn asks(
     Some(ask_members(server, certificate))
 }
 
-/// Once its etcd has run, a server may get a vote at any moment, even before that etcd answers. It must not
+/// Whether etcd may promote this server to a voter at any moment, which is so once its etcd has run. It must not
 /// abandon its join then, because the quorum may need it.
 pub(super) fn may_be_promoted(case: &Case<'_>) -> bool {
     case.is_server() && case.seen.datastore() == Datastore::Etcd && !case.seen.heal.own.wal.is_absent()

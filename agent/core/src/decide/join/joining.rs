@@ -1,4 +1,5 @@
-//! The rules for a machine that is joining its cluster.
+//! The rules for a machine that has a role, and is joining its cluster. The certificate is the record of the
+//! cluster's founding, which names its CA. `seen.target` is a working server to join through.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,8 +59,8 @@ pub(in crate::decide) fn decide(case: &Case<'_>) -> Plan {
     plan
 }
 
-/// A learner asks for its vote as soon as its k3s has started, unless the plan ends or stops the join. One that
-/// must leave does not ask: its machine may be gone in seconds, and a dead learner costs no vote.
+/// Promotes this server's etcd learner as soon as k3s has started, unless the plan ends or stops the join. A
+/// machine that must leave stays a learner, because it may be gone in seconds, and a dead learner costs no vote.
 fn promotion(case: &Case<'_>, plan: &Plan) -> Option<Act> {
     let Case { seen, certificate, .. } = *case;
     let learner = seen.k3s.learner.filter(|learner| learner.has_started())?;
@@ -85,8 +86,8 @@ fn stops_its_old_role(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Joining, why, vec![Act::Retire { role: other }], FAST_TICK))
 }
 
-/// The cluster may be lost before this agent sees its member vote. If etcd's log shows a vote, this disk has
-/// the cluster's data: keep it for `muster recover`.
+/// Records the membership if etcd's log shows a vote and no server answers. The cluster may have been lost before
+/// Muster saw that vote, so this disk has data that must be kept for `muster recover`.
 fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let own_data = seen.k3s.disk_ca.yes() == Some(&certificate.ca_hash);
@@ -102,7 +103,7 @@ fn votes_by_its_own_log(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(commits(Phase::Joining, starting(seen, role), Record { voters, ..as_member(case) }))
 }
 
-/// The quorum may need a server that already votes. It becomes a member first, and leaves as one.
+/// Abandons the join, unless this server already votes. The quorum may need a voter, so it becomes a member first.
 fn was_asked_to_leave(case: &Case<'_>) -> Option<RuleResult> {
     let request = case.seen.heal.requests.leave.as_ref()?;
     if case.seen.k3s.votes() {
@@ -133,8 +134,8 @@ fn has_joined(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(commits(Phase::Joining, why, next))
 }
 
-/// After its first vote, the others may be unable to continue without it. The ledger must record that, in
-/// case they are lost before it serves.
+/// Records the membership as soon as this server votes, because the others may be unable to continue without it
+/// from then on, and may be lost before it serves.
 fn votes_before_it_serves(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, role, .. } = *case;
     let voters = heal::voters_changed(seen).filter(|_| case.is_server())?;
@@ -156,7 +157,8 @@ fn lets_k3s_start(case: &Case<'_>) -> Option<RuleResult> {
     if !case.runs() || !seen.k3s.faults.is_empty() || is_left(case) {
         return None;
     }
-    // k3s may exit again and again for a setting, with a message that Muster does not know.
+    // Rewrite the configuration of a stalled k3s, because a setting may cause a crash loop with an unknown
+    // message.
     let is_stalled = seen.age(seen.watch.stalled_since) >= REWRITE_AFTER;
     let through = seen.k3s.configured_server.yes().filter(|_| is_stalled);
     let rewrite = through.map(|server| configure(certificate, case.role, Some(*server)));
@@ -195,7 +197,7 @@ fn starts_on_its_own_data(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(put_faults_first(case, starts(case, [Act::Start { role: case.role }])))
 }
 
-/// After a restore, machines take their roles before the founder has announced the backup's settings.
+/// Waits for the cluster's shared settings. After a restore, machines take their roles before those are announced.
 fn waits_for_the_settings(case: &Case<'_>) -> Option<RuleResult> {
     if case.runs() {
         return None;
@@ -217,8 +219,7 @@ fn waits_for_its_turn(case: &Case<'_>) -> Option<RuleResult> {
     RuleResult::plan(acts(Phase::Joining, why, vec![ask_members(server, certificate)], wake))
 }
 
-/// A machine that tried to join before and has no data may still be a member under its name. k3s refuses a
-/// second one.
+/// Waits while etcd still has a member of this name from an earlier attempt, because k3s refuses a second one.
 fn waits_for_its_name(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let server = seen.target(certificate)?;

@@ -1,4 +1,5 @@
-//! With a certificate: take a role, join one at a time, serve, and report what is missing.
+//! Plans for a machine that has a certificate (the record that a cluster exists, with its CA and its founder):
+//! take a role, join one at a time, serve, and report what is missing.
 
 pub(super) mod give_up;
 mod joining;
@@ -55,7 +56,8 @@ pub(super) fn decide(seen: &Observed, settings: &Settings, certificate: &Certifi
     }
 }
 
-/// A nominee whose certificate was chosen is a founder. Any other nominee discards its provisional cluster.
+/// Plans for a machine that started a provisional cluster as a candidate in the founding vote. If its certificate
+/// was chosen, it is the founder. Otherwise it discards that cluster, or stays a server of an external database.
 fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
     if certificate.founder != seen.node.id && seen.datastore() == Datastore::Database {
         let next = seen.record.with_data(Data::joining(Role::Server, certificate));
@@ -84,7 +86,8 @@ fn provisional(seen: &Observed, certificate: &Certificate) -> Plan {
             );
             let next = seen.record.with_data(Data::member(Role::Server, certificate));
 
-            // In this tick, because Muster restarts before the next one if a restore has brought other settings.
+            // Remove `cluster-init` in this tick, because Muster restarts before the next one if a restore has
+            // brought other settings.
             let disarm = configure(certificate, Role::Server, server::stable_server(seen, certificate));
             Plan { acts: vec![disarm], ..commits(Phase::Founding, why, next) }
         }

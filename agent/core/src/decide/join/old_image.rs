@@ -1,4 +1,4 @@
-//! Warns when a new machine with the first day's configuration could not find the servers.
+//! Warns when all configured seeds (addresses of peers) are gone, so a new machine could not find the cluster.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::types::{Rule, Why};
 /// Longer than a reboot or a replacement takes.
 const SEED_SILENCE: Duration = Duration::from_secs(3_600);
 
-/// Members remember each other, so only the next new machine would notice that every listed address is dead.
+/// The warning is needed because members remember each other, so only the next new machine would notice.
 pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
     let relies_on_seeds = !settings.seeds.is_empty() && !settings.discovery.looks();
     if !relies_on_seeds || !seen.serves() || seen.age(seen.watch.started) < SEED_SILENCE {
@@ -19,7 +19,7 @@ pub fn warn_of_dead_seeds(seen: &Observed, settings: &Settings) -> Option<Why> {
 
     let may_answer = |seed: &Seed| match seed {
         Seed::Address(address) => is_in_use(seen, settings, address.ip()),
-        // A name can follow the machines.
+        // A DNS name may point to the current machines.
         Seed::Name(..) => true,
     };
     if settings.seeds.iter().any(may_answer) {

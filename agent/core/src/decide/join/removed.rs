@@ -1,4 +1,5 @@
-//! A member that its cluster may have removed: how it finds out, and when it rejoins.
+//! How a server finds out that etcd has removed its member, and when it then discards its data and rejoins. The
+//! certificate is the record that names the cluster's CA, and `seen.target` is a working server to ask.
 
 use std::time::Duration;
 
@@ -48,17 +49,17 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     let tombstone = seen.has_tombstone();
     let moved = seen.record.voters.get(&seen.node.name).is_some_and(|address| *address != seen.node.address);
     // A member whose address changed may vote over its outgoing connections, but its API never serves.
-    let well = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
+    let is_healthy = seen.k3s.votes() && !(moved && seen.k3s.api != Known::Yes(true));
     let voteless = seen.is_voteless();
-    if well || (logged.is_none() && !tombstone && !moved && !voteless) {
+    if is_healthy || (logged.is_none() && !tombstone && !moved && !voteless) {
         return None;
     }
-    let silent = match (moved, tombstone) {
+    let local_sign = match (moved, tombstone) {
         (true, _) => "its address is not the one under which it voted",
         (false, true) => "its etcd left a tombstone",
         (false, false) => "its etcd runs and does not vote",
     };
-    let symptom = logged.map_or(silent, |why| &*why.detail);
+    let symptom = logged.map_or(local_sign, |why| &*why.detail);
     // If the missing vote is the only sign, a missing answer proves nothing. Stay a member and keep asking.
     if logged.is_none()
         && !tombstone
@@ -79,7 +80,8 @@ pub(in crate::decide) fn was_removed(case: &Case<'_>) -> Option<RuleResult> {
     by_member_list(case, server, symptom, tombstone || moved || voteless)
 }
 
-/// Servers that power off together shrink etcd to one member, and only that one can bring the cluster back.
+/// Advises which server to start. Servers that power off together shrink etcd to one member, and only that one can
+/// bring the cluster back.
 fn name_last_servers(seen: &Observed) -> Option<String> {
     let is_off = |name: &&str| *name != seen.node.name && seen.live().all(|claim| claim.name != *name);
     let off: Vec<&str> = seen.record.voters.keys().map(String::as_str).filter(is_off).collect();
@@ -94,7 +96,8 @@ fn name_last_servers(seen: &Observed) -> Option<String> {
     }
 }
 
-/// Decides by the members that `server` lists. Without `shown_here`, k3s's message is the only sign.
+/// Decides by the members that `server` lists. `shown_here` is whether there is a local sign of the removal
+/// besides k3s's log. If there is none, the log must report it for `REMOVAL_NOTICE_PERIOD`.
 fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bool) -> Option<RuleResult> {
     let Case { seen, certificate, .. } = *case;
     let ask = ask_members(server, certificate);
@@ -144,7 +147,7 @@ fn by_member_list(case: &Case<'_>, server: &Claim, symptom: &str, shown_here: bo
         // It is listed at its address, so k3s keeps trying and the plan shows k3s's messages.
         Some(_) => return None,
     };
-    // As a server it would fail again, and keep a spare from the place.
+    // Rejoin as an agent, because as a server this machine would fail again, and block a spare's promotion.
     let has_spare = seen.live_in(certificate).any(Claim::is_spare);
     if has_spare && damage::fails_to_serve(seen, case.settings) {
         let record = Record { gave_up: Some(seen.record.next_discarded()), ..Record::clone(&seen.record) };

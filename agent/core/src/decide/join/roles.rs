@@ -1,5 +1,5 @@
-//! Chooses a node's role in an existing cluster. A pure function of the certificate, the claims and the
-//! member list.
+//! Chooses a node's role in an existing cluster. A pure function of the certificate (the record of the founding,
+//! which lists the first servers), the peers' claims (their gossiped state) and etcd's member list.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::gossip::{Ask, Claim, Role, WantedRole};
 use crate::types::zones::Zones;
 use crate::types::{Known, MemberSeen, NodeId, Phase, Rule, Why};
 
-/// How long the view must be unchanged before the place of a silent first server is given away.
+/// How long the live peers must be unchanged before the place of a silent first server is given away.
 const PLACE_KEPT: Duration = Duration::from_secs(15);
 
 /// The chosen role, or the reason to wait.
@@ -112,7 +112,7 @@ fn competes(seen: &Observed, settings: &Settings, certificate: &Certificate, tak
         .filter(|claim| rank(&claim.zone, claim.fitness.class, claim.wants, &claim.owner) > mine)
         .count();
     if taken + better < wanted && seen.peers.asks {
-        // Others could not see that it takes the place.
+        // This machine only polls and does not gossip, so others could not see it take the place.
         return if seen.peers.invited {
             let detail = format!("{taken} of {wanted} servers, and this machine may take the free place");
             Choice::Wait(Why::new(
@@ -153,8 +153,8 @@ fn full(wanted: usize, taken: usize) -> Why {
 /// The server that must join before this one, because etcd takes one learner at a time. The member list shows
 /// its progress seconds before its own claim does.
 ///
-/// A learner that is starting well holds nobody back: k3s needs seconds before it asks to be added, and then
-/// retries until etcd accepts. Only one server waits in that way, so two never race for the next place.
+/// A healthy learner holds nobody back, because k3s needs seconds before it asks to be added, and then retries
+/// until etcd accepts. Only one server starts early in that way, so two never race for the next place.
 pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate) -> Option<&'a Claim> {
     let place = |id: &NodeId| {
         let position = certificate.first_servers.iter().position(|server| server == id);
@@ -172,8 +172,8 @@ pub(in crate::decide) fn ahead<'a>(seen: &'a Observed, certificate: &Certificate
         .min_by_key(|claim| place(&claim.owner))
 }
 
-/// Whether this server frees newcomers' names: it holds the Lease, or no holder is known and it has the
-/// lowest identity.
+/// Whether this server deletes old Nodes whose names newcomers need: it holds the healing Lease, or no holder is
+/// known and it has the lowest identity.
 fn frees_names(seen: &Observed) -> bool {
     if seen.heal.lease.yes().is_some() {
         return seen.heal.is_mine(seen.now);

@@ -1,5 +1,6 @@
 //! The server through which a machine's k3s joins. k3s would wait forever for a server that is gone, so
-//! Muster sends it to another one.
+//! Muster sends it to another one. A claim is a peer's gossiped state, and the certificate is the record of the
+//! cluster's founding.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -43,9 +44,9 @@ pub(in crate::decide) fn gone(seen: &Observed) -> Why {
 pub(in crate::decide) fn is_cut_off(case: &Case<'_>) -> Option<RuleResult> {
     let Case { seen, certificate, role, .. } = *case;
     let Known::Yes(through) = &seen.k3s.configured_server else { return None };
-    let well = seen.k3s.ready == Known::Yes(true);
+    let is_ready = seen.k3s.ready == Known::Yes(true);
     if role != Role::Agent
-        || well
+        || is_ready
         || has_joined_as_server(seen, *through)
         || gone_for(seen, *through) < SERVER_GONE_TIMEOUT
     {
@@ -74,8 +75,8 @@ pub(in crate::decide) fn running_through(seen: &Observed, role: Role) -> Option<
     through.filter(|address| role == Role::Agent && seen.may_run(role) && *address != seen.node.address)
 }
 
-/// The server that a running agent waits for in vain. Its file must keep that name until k3s is stopped: nothing
-/// else shows that it needs a restart.
+/// The configured server of a running agent, if it is no longer a server. k3s's configuration must keep that
+/// address until k3s is stopped, because nothing else shows that it needs a restart.
 pub(super) fn waiting_in_vain_for(seen: &Observed, role: Role) -> Option<IpAddr> {
     running_through(seen, role).filter(|address| !has_joined_as_server(seen, *address))
 }
@@ -91,8 +92,8 @@ fn has_joined_as_server(seen: &Observed, address: IpAddr) -> bool {
         .any(|peer| peer.live && peer.claim.role == Role::Server && peer.claim.phase != Phase::Joining)
 }
 
-/// How long the machine at an address has been silent. If another machine is there, or none was ever seen,
-/// this is how long the view has been stable.
+/// How long the machine at an address has been silent. If another machine is there, or none was ever seen, this is
+/// how long the set of live peers has been unchanged.
 fn gone_for(seen: &Observed, address: IpAddr) -> Duration {
     let settled = seen.watch.settled_since;
     let since = |peer: &Peer| seen.silent_since(&peer.claim).filter(|_| !peer.live).unwrap_or(settled);
@@ -136,8 +137,8 @@ pub(in crate::decide) fn stable_server(seen: &Observed, certificate: &Certificat
     listed.chain(seen.k3s.configured_server.yes().copied()).find(|address| *address != me)
 }
 
-/// Why there is no server to join through, and which servers are missing. Advises an annulment only if no
-/// machine can hold data of the cluster: see [`annul`].
+/// Why there is no server to join through, and which servers are missing. Advises abandoning the cluster only if
+/// no machine can hold its data: see [`annul`].
 pub(in crate::decide) fn no_server(seen: &Observed, certificate: &Certificate) -> Why {
     if let Some(fold) = &seen.record.fold {
         let detail =

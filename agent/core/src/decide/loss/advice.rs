@@ -1,4 +1,5 @@
 //! Adds the cloud's answers to the advice about lost servers, so that nobody is told to start a terminated one.
+//! The store is the backup bucket, where servers write a heartbeat that lists their instance IDs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,7 +39,8 @@ pub(in crate::decide) fn explain(seen: &Observed, settings: &Settings, plan: &mu
     plan.why.extend(warn_of_unknown_instance(seen, settings));
 }
 
-/// The heartbeat cannot list this server, so its loss could never be proven.
+/// Warns that this server lacks its instance ID, so the heartbeat cannot list it, and its loss could not be
+/// proven.
 fn warn_of_unknown_instance(seen: &Observed, settings: &Settings) -> Option<Why> {
     let instances = &seen.heal.instances;
     let is_lasting = seen.age(seen.watch.started) >= IDENTIFICATION_TIMEOUT;

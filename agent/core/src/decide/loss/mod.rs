@@ -1,4 +1,5 @@
-//! Proves, without a person, that a cluster's servers are lost.
+//! Proves, without an operator, that a cluster's servers are lost. Servers write a heartbeat with a roster (their
+//! cloud instance IDs) to the store (the backup bucket). A claim is the state that a peer gossips.
 //!
 //! The invariant: in a cloud, Muster recovers or restores only when every server in the store's [`Roster`] either
 //! answers, or has a [`GoneProof`]. A server that is only silent may serve behind a broken network.
@@ -95,7 +96,7 @@ fn may_be_newer(seen: &Observed, roster: &Roster, claim: &Claim) -> bool {
         && seen.age(seen.silent_since(claim)) <= heartbeat_age(seen) + HEARTBEAT_SILENCE
 }
 
-/// Such a server that is silent, and whose instance neither its claim nor the roster names.
+/// A silent server that may be newer than the roster, and whose instance neither its claim nor the roster names.
 fn find_unidentified_server<'a>(seen: &'a Observed, roster: &Roster) -> Option<&'a Claim> {
     let mut silent = seen.claims().filter(|(_, live)| !live).map(|(claim, _)| claim);
     silent.find(|claim| {
@@ -127,7 +128,8 @@ fn heartbeat_age(seen: &Observed) -> Duration {
 
 fn prove_server_gone(seen: &Observed, instance: &Instance) -> Option<GoneProof> {
     let is_listed = stored_roster(seen).is_some_and(|roster| roster.servers.contains_key(instance));
-    // A recovery gives up servers whose data may be newer, so it takes no shortcut.
+    // An age of zero disables the faster proof for old instances. A surviving server must not use that proof,
+    // because its recovery gives up servers whose data may be newer.
     let age = if is_listed && !seen.record.is_member_server() { heartbeat_age(seen) } else { Duration::ZERO };
     GoneProof::of_old_instance(&seen.heal.instances, instance, age)
 }
@@ -161,7 +163,7 @@ pub(super) fn account_for_servers(seen: &Observed) -> Result<(), Doubt> {
     check_silence(seen, HEARTBEAT_SILENCE)
 }
 
-/// A restore next to a living cluster forks the lineage. Only a person knows which side counts.
+/// Fails if the store also has backups of a restored copy, because only an operator knows which cluster to keep.
 fn check_lineage(seen: &Observed) -> Result<(), Doubt> {
     let Some(store) = store(seen) else { return Ok(()) };
     let copy = store.list_rivals().find(|rival| Some(&rival.ca) == store.ca());
@@ -185,7 +187,8 @@ pub(super) fn check_loss(seen: &Observed, settings: &Settings) -> Result<(), Dou
     if !needs_proof(seen, settings) {
         check_lineage(seen)?;
         check_silence(seen, UNPROVEN_SILENCE)?;
-        // An outage that this machine has shared says nothing: the servers may be booting, too.
+        // Count only the silence that this machine has watched, because after a shared outage the servers may be
+        // booting.
         let watched = seen.age(seen.watch.store_read_since).min(heartbeat.age);
         let grace = settings.healing.grace;
         return if watched < grace { Err(Doubt::Unwatched(grace)) } else { Ok(()) };

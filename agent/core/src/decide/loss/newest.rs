@@ -1,4 +1,5 @@
-//! Finds the newest data among the store's backups, the copies on machines, and this server's own.
+//! Finds the newest data among the backups in the store (the bucket), the copies on machines, and this server's
+//! own etcd. The lineage is the cluster together with those that it was restored from.
 
 use super::store;
 use crate::backup::{DataVersion, Rank};
@@ -31,7 +32,7 @@ pub(in crate::decide) fn find_newest_backup(seen: &Observed) -> Option<(DataVers
     intact.max().map(|(rank, version)| (version, rank.id))
 }
 
-/// A backup with writes that this server lacks. Without its own revision, that may be any backup.
+/// A backup with writes that this server lacks. If this server's etcd revision is unknown, it counts as zero.
 pub(in crate::decide) fn find_newer_backup(seen: &Observed) -> Option<&str> {
     let own = DataVersion {
         era: seen.record.era,

@@ -1,4 +1,6 @@
-//! Lets a restore continue after its restorer was terminated.
+//! Lets a restore continue after its restorer (the machine that restores the backup) was terminated. A marker in
+//! the store (the backup bucket) names the one restorer, and is sealed before others may join its cluster. An era
+//! is a number that rises whenever the machines start over with a new cluster.
 
 use super::{answers, has_cloud, list_candidates, needs_proof, store};
 use crate::backup::{Restorer, StoreContents};
@@ -38,7 +40,7 @@ pub(super) fn list_missing(seen: &Observed) -> impl Iterator<Item = &Instance> {
     machines.filter(|instance| !answers(seen, instance))
 }
 
-/// Whether the marker's machine is gone, and no cluster of it can serve.
+/// Whether the marker's machine is gone, and no machine that may have joined its cluster is missing without proof.
 fn is_abandoned(seen: &Observed, marker: &Restorer) -> bool {
     let is_gone = |instance: &Instance| GoneProof::of_instance(&seen.heal.instances, instance).is_some();
     marker.instance.as_ref().is_some_and(is_gone) && (!marker.sealed || list_missing(seen).all(is_gone))
@@ -61,8 +63,9 @@ pub(in crate::decide) fn find_lost_era(seen: &Observed) -> Option<u64> {
     Some(next - 1)
 }
 
-/// The era of a copy that was restored from a file, and that all live machines have left. The store does not know
-/// it, but its last claims still circulate, so a machine in that era would wait for the copy's founder.
+/// The era of a copy that was restored from a file, and that all live machines have left. A restore must skip that
+/// era: the store does not know it, but its gossip still circulates, so machines would wait for the copy's
+/// founder.
 fn find_drill_era(seen: &Observed) -> Option<u64> {
     let is_of_file =
         |claim: &&Claim| claim.annulment.as_ref().is_some_and(|end| end.restore == Some(RestoreKind::Alone));
