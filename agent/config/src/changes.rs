@@ -1,4 +1,5 @@
-//! Watches a running agent's settings, and reports the changes since its start and how to apply them.
+//! Watches the configuration files while Muster runs, and warns when they no longer match the settings that it
+//! started with.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,7 +27,7 @@ const FIXED: [Key; 6] = [
     Key::K3sDataDir,
 ];
 
-/// Watches the sources of the settings that an agent was started with.
+/// Polls the files from which the running Muster has read its settings.
 pub struct ConfigWatcher {
     k3s: &'static dyn K3sFiles,
     root: PathBuf,
@@ -49,7 +50,8 @@ impl ConfigWatcher {
         Self {
             k3s,
             root: root.to_owned(),
-            // It reports edits of this machine's files, not a later revision.
+            // Keep the cluster-wide settings (the revision) as they were at the start, so that only local edits
+            // are reported.
             env: env.with_revision(loaded.revision.clone()),
             flags: flags.clone(),
             started_with: loaded.shown.clone(),
@@ -71,14 +73,16 @@ impl ConfigWatcher {
         self.changed.iter().chain(&self.warnings).cloned().collect()
     }
 
-    /// Whether a machine that is in no cluster must restart its agent to use its settings: it is parked and
-    /// they were changed, or its former cluster's values are still in force.
+    /// Whether Muster must restart to load its settings, on a machine that is in no cluster. That is so if its
+    /// former cluster's values are still in force, or if it is `parked` (waits for an operator) and the files have
+    /// changed.
     pub fn is_outdated(&self, parked: bool) -> bool {
         self.kept || parked && self.changed.is_some() && !self.is_invalid
     }
 
     fn check(&mut self) {
-        // An error may end without a change of any file, as a failed read does.
+        // Reload if a file has changed. Also reload after an error, because a failed read may pass without any
+        // change.
         if self.fingerprint.holds() && !self.is_invalid {
             return;
         }
@@ -102,7 +106,7 @@ impl ConfigWatcher {
     }
 }
 
-/// The warning for an agent that runs with `before` while the configuration is `now`.
+/// The warning for a Muster that runs with the settings `before`, while the files now say `now`.
 fn changed(before: &[ShownSetting], now: &[ShownSetting]) -> Option<Why> {
     let names = before
         .iter()

@@ -1,4 +1,5 @@
-//! Compares settings: between machines, between revisions, and between a file and a running cluster.
+//! Compares settings: between machines, between revisions (versions of the cluster-wide settings), and between a
+//! file and a running cluster. Machines compare theirs by short digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -16,10 +17,11 @@ use super::keys::Key;
 use super::sources::revision::masked;
 use super::{Loaded, SetBy, ShownSetting, argument_name, items};
 
-/// The digests of every release leave out these keys while they have their defaults.
+/// Keys that older versions of Muster lack. They are left out of the digests at their defaults, so that versions
+/// agree.
 const NEWER_KEYS: [&str; 4] =
     ["healing.fast-failover", "healing.forget-agents-s", "healing.pod-test", "healing.spread-add-ons"];
-/// Rows that describe one machine, or that are compared in another way.
+/// Settings that describe one machine, or that are compared in another way.
 const UNCOMPARED: [&str; 4] = ["token-file", "node-name", "node-ip", "k3s.version"];
 
 /// The digests of all compared parts. They are too short to reveal a secret, and settings are masked first.
@@ -34,7 +36,8 @@ pub fn digests(shown: &[ShownSetting], registries: &str) -> String {
 }
 
 fn read_section(shown: &[ShownSetting], section: &str) -> String {
-    // The pools have no digest of their own, so that a machine without any has the digests of 0.7.0.
+    // Pools are hashed with the labels, so that a machine without pools has the same digests as under Muster
+    // 0.7.0.
     let has_pools = |row: &ShownSetting| row.key == Key::Pools.name() && row.value != serde_json::json!({});
     let rows =
         shown.iter().filter(|row| row.key.starts_with(section) || (section == "labels" && has_pools(row)));
@@ -43,7 +46,8 @@ fn read_section(shown: &[ShownSetting], section: &str) -> String {
     rows.map(|row| row.value.to_string()).collect()
 }
 
-/// The servers' values of a flag or an argument that needs a procedure. `None` for any other name.
+/// The servers' value of a k3s flag or argument that only a manual procedure can change. `None` for any other
+/// name.
 fn read_held(shown: &[ShownSetting], name: &str) -> Option<String> {
     let procedure = procedures().find(|one| one.name() == name)?;
     let flags = shown.iter().find(|row| row.key == SERVER_CONFIG).and_then(|row| row.value.as_object());
@@ -58,7 +62,8 @@ fn read_held(shown: &[ShownSetting], name: &str) -> Option<String> {
     Some(Vec::from_iter(values.filter(|value| *value != procedure.default)).join(","))
 }
 
-/// A key or a file that differs. Secrets are masked, and a file is shown by its size, because any part of it may be one.
+/// A key or a file that differs. Secrets are masked, and a file is shown only by its size, because it may hold
+/// secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Difference {
     pub name: String,
@@ -110,11 +115,11 @@ pub fn describe_differences(before: &Revision, after: &Revision) -> Vec<String> 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PublishedSettings {
-    /// The public IDs of the token, and then of the other one while the token changes.
+    /// The public IDs of the token and, during a rotation, of the previous one.
     pub token_ids: Vec<String>,
     /// The masked values by their full names, without the defaults of Muster and of the image.
     pub values: BTreeMap<String, Value>,
-    /// The names that a revision sets.
+    /// The names of the settings that the cluster's revision sets.
     pub revised: BTreeSet<String>,
     parameters: Parameters,
     digests: String,

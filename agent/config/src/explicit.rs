@@ -1,5 +1,5 @@
-//! The explicitly set values, unmasked. An invitation copies them, and a support archive must not contain the
-//! secret ones.
+//! The settings that an operator has set explicitly, with their secrets unmasked. `muster invite` copies them to a
+//! new machine, and `muster support` uses them to find the secrets that it must remove.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! The files that settings name: Muster's keys, k3s's flags, the arguments of its components, and registries.
+//! Finds the files that the settings refer to by path, so that Muster can distribute them or report them as
+//! missing. Paths occur in Muster's keys, k3s's flags, the arguments of its components, and `registries.yaml`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,7 @@ pub struct NamedFile {
 }
 
 impl NamedFile {
-    /// Its name in a revision, if a revision may write to its place.
+    /// Its name in a revision (the cluster-wide settings and files), if Muster may write to its path.
     pub fn name_in_revision(&self, paths: &impl Directories) -> Option<String> {
         let kind = if self.is_for_agents { FileKind::File } else { FileKind::ServerFile };
         FileKind::AuditPolicy.name_of(paths, &self.path).or_else(|| kind.name_of(paths, &self.path))
@@ -37,7 +38,7 @@ impl NamedFile {
     }
 }
 
-/// Collects the files that a person has to provide, each once.
+/// Collects the files that an operator has to provide, each once.
 pub struct NamedFiles<'a, D> {
     paths: &'a D,
     files: Vec<NamedFile>,
@@ -52,7 +53,7 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         self.files
     }
 
-    /// Takes one of Muster's own keys.
+    /// Adds the file that one of Muster's own keys names, if it names one.
     pub fn add_key(&mut self, key: &str, value: &Value) {
         if let Some(path) = value.as_str()
             && (key.ends_with("-file") || key == "k3s.checksums")
@@ -83,7 +84,7 @@ impl<'a, D: Directories> NamedFiles<'a, D> {
         let is_made_by_k3s = path.starts_with(data) && path.parent() != Some(&data.join("server"))
             || value == "/etc/rancher/k3s/k3s.yaml";
         let is_optional = path == FileKind::Registries.place(self.paths);
-        // Muster's service has temporary directories of its own.
+        // Muster cannot check these, because its service has private temporary directories.
         let is_hidden = ["tmp", "var/tmp"].iter().any(|directory| Path::new(relative).starts_with(directory));
         if is_made_by_k3s || is_optional || is_hidden {
             return;

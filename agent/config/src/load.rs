@@ -1,4 +1,7 @@
-//! Loads the settings from their sources.
+//! Loads the settings: reads every source, merges the values, checks them, and finds the cluster token.
+//!
+//! A "problem" always makes the load fail. A "doubt" does so on a new machine, but is only a warning on a machine
+//! that already runs with the value: see [`MachineHistory`].
 
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -25,7 +28,7 @@ use super::sources::{CREDENTIAL, Env, Places, SourceValues};
 use super::token::next_token_file;
 use super::token::token_file::{self, TokenUnread, around};
 
-/// The agent's loop reads these keys anew in every tick, and no background task keeps a copy of them.
+/// The keys that can change without a restart of Muster, because its loop reads them again in every tick.
 const READ_IN_EVERY_TICK: [&str; 6] = [
     "healing.grace-s",
     "healing.patience-s",
@@ -35,7 +38,7 @@ const READ_IN_EVERY_TICK: [&str; 6] = [
     "pools.",
 ];
 
-/// The source of the cluster token, never its content.
+/// Where the cluster token comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TokenSource {
     /// The file that `token-file` names.
@@ -68,23 +71,23 @@ pub struct Loaded {
     /// Every key with value and origin, secrets masked.
     pub shown: Vec<ShownSetting>,
     pub token_source: TokenSource,
-    /// The sources as they were just before they were read.
+    /// The metadata of the source files just before they were read, to detect later changes.
     pub fingerprint: SourceStamps,
     /// Probable mistakes, one line each. The agent accepts them.
     pub notes: Vec<String>,
     /// The probable mistakes that concern the value of a key.
     pub doubted: Vec<Remark>,
-    /// Lines that a later source overrides. That may be meant, so it is no finding.
+    /// Lines that a later source overrides. They are not reported as mistakes, because that may be intended.
     pub overridden: Vec<Overridden>,
-    /// Where the files differ from the cluster's permanent values. The loaded settings have the cluster's
-    /// values.
+    /// A warning if the files differ from the values that the cluster keeps for life. The loaded settings have the
+    /// cluster's values.
     pub kept: Option<Why>,
     /// Files that other users can change, with the command that corrects them. Only a machine that has run
     /// before accepts them.
     pub unprotected: Vec<(String, String)>,
-    /// The cluster's settings that are part of these.
+    /// The revision of the cluster-wide settings that was merged in.
     pub revision: revisions::Revision,
-    /// What this machine adds to that, or to any other revision.
+    /// This machine's own sources, with which another revision can be merged later.
     pub sources: Sources,
 }
 
@@ -108,7 +111,8 @@ impl Loaded {
         true
     }
 
-    /// A key that is set to its default counts, because some keys mean something else while they are unset.
+    /// The settings that need a restart of Muster to change. A key that is explicitly set to its default is
+    /// included, because some keys mean something else while they are unset.
     fn list_read_at_start(&self) -> Vec<(&String, &serde_json::Value)> {
         let mut list = Vec::new();
         for (name, setting) in &self.values {
@@ -278,7 +282,8 @@ pub fn load_with(
     }
 }
 
-/// The tokens in force if the cluster has changed the configured one.
+/// Returns the current token and the other one that is still accepted. They differ from the configured ones if the
+/// cluster has rotated its token since.
 fn followed(
     tokens: &mut Tokens<'_>,
     cluster: Option<(GroupToken, TokenSource)>,
@@ -302,7 +307,8 @@ fn followed(
 fn read_next_token<T>(tokens: &mut Tokens<'_>, file: &fs::state::StateFile<T>) -> Option<T> {
     let state = tokens.places.beneath(tokens.merged.state_dir());
     file.read(&state).into_result().unwrap_or_else(|unread| {
-        // A user who cannot look into the state directory changes nothing with the configured token.
+        // Report the error only if the file is known to exist, so that users who cannot read the state directory
+        // can still run commands.
         if let Known::Yes(()) = fs::known_there(&file.path(&state)) {
             tokens.fingerprint.watch(&file.path(&state));
             tokens.problems.push(ConfigError::NextToken { unread, advice: file.advice });
@@ -311,13 +317,14 @@ fn read_next_token<T>(tokens: &mut Tokens<'_>, file: &fs::state::StateFile<T>) -
     })
 }
 
+/// The k3s flags that this machine's cluster keeps for life, or `None` if it has no cluster yet.
 fn read_permanent(k3s_files: &dyn K3sFiles, places: &Places, own: &Merged) -> Option<PermanentFlags> {
     let state = places.beneath(own.state_dir());
     let record = muster_sys::ledger::known(&state).assume_absent("the agent parks for an unreadable ledger");
     k3s_files.permanent_flags(&places.beneath(Path::new("/")), &state, &record?.certificate?.ca_hash)
 }
 
-/// k3s applies its drop-ins itself.
+/// Reads the operator's main `config.yaml`. Drop-ins are left out, because k3s applies them itself.
 fn read_k3s_file(k3s_files: &dyn K3sFiles, root: &Path) -> Option<OperatorsFile> {
     k3s_files.operators_files(root).into_iter().rfind(|file| !file.is_drop_in)
 }
@@ -327,10 +334,10 @@ pub(super) fn load(root: &Path, env: &Env, flags: &Flags) -> Result<Loaded, Conf
     load_with(&super::NoK3sFiles, root, env, flags)
 }
 
-/// A machine's history. It decides whether settings that the previous version accepted are errors.
+/// A machine's history, which decides whether a doubtful value is an error or only a warning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum MachineHistory {
-    /// It has a ledger. A new version's stricter checks only warn, and the value is accepted as before.
+    /// Muster has run here: its ledger (state file) exists. A new version's stricter checks only warn.
     Ran,
     /// It is new and may only join. Its cluster may already use the doubtful values.
     Joins,
@@ -353,6 +360,7 @@ impl MachineHistory {
         }
     }
 
+    /// Whether such a machine accepts the doubtful value, with a warning.
     fn takes(self, doubt: &ConfigError) -> bool {
         match self {
             Self::Ran => true,
@@ -362,10 +370,9 @@ impl MachineHistory {
     }
 }
 
-/// Like [`load_with`], for a start of the agent. It saves the settings taken from k3s's files. A single machine
-/// without a token (`servers = 1`, no seeds) first makes one and saves it as `<state-dir>/token`, mode 0600,
-/// never over another one. `draw` gives 32 random bytes.
-/// If that fails, nothing is left behind.
+/// Like [`load_with`], for a start of Muster. It also saves the settings taken from k3s's files. A single machine
+/// without a token (`servers = 1`, no seeds) first generates one from the 32 random bytes of `draw`, and saves it
+/// as `<state-dir>/token` with mode 0600. It never overwrites a token, and leaves no file if it fails.
 pub fn load_making_token_with(
     k3s_files: &dyn K3sFiles,
     root: &Path,
@@ -444,6 +451,7 @@ pub(super) fn unchecked(k3s_files: &dyn K3sFiles, root: &Path, env: &Env, flags:
     Sources { own, inherited, imported, overrides, k3s_file, permanent: None }.resolve(&revision)
 }
 
+/// Reads the tokens, and collects what is wrong with them.
 struct Tokens<'a> {
     places: &'a Places,
     merged: &'a Merged,
@@ -502,7 +510,8 @@ impl Tokens<'_> {
         self.accept(token.unwrap_or(Err(absent)))
     }
 
-    /// A cloud's API secret is read at each lookup and may appear later. Only its ownership is checked here.
+    /// Checks the permissions of a file with a cloud's API secret. Its content is not checked, because the file is
+    /// read at each lookup and may appear later.
     fn of_a_cloud(&mut self, key: Key) {
         let Some(path) = self.merged.text(key).map(Path::new).filter(|path| path.has_root()) else {
             return;
@@ -538,8 +547,8 @@ impl Tokens<'_> {
         }
     }
 
-    /// Parses a token. The previous version took surrounding characters as part of it, so they still count,
-    /// with a warning.
+    /// Parses a token. Surrounding characters such as quotes cause a warning but are not removed, because the
+    /// previous version took them as part of the token.
     fn parse<T>(
         &mut self,
         text: &str,

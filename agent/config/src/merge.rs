@@ -23,11 +23,11 @@ pub enum SetBy {
     Environment(String),
     /// A flag of the command line.
     Flag(String),
-    /// The servers' files, as the cluster has imported them.
+    /// The settings that the cluster has imported from its servers' files.
     Imported,
-    /// The cluster's settings, by their number.
+    /// The revision of the cluster-wide settings with this number.
     Revision(u64),
-    /// This machine's exceptions from them.
+    /// This machine's exceptions from the cluster-wide settings.
     Override,
     /// A value that the cluster keeps for life.
     Cluster,
@@ -61,6 +61,7 @@ impl fmt::Display for SetBy {
     }
 }
 
+/// A value and its origin.
 #[derive(Clone, PartialEq)]
 pub(super) struct Set {
     pub(super) value: Value,

@@ -21,7 +21,7 @@ pub struct Remark {
 }
 
 impl Remark {
-    /// `None` for a doubt about a file.
+    /// The remark for an error about one key's value. `None` for other errors, such as those about a file.
     pub(super) fn of_doubt(doubt: &ConfigError) -> Option<Self> {
         let (ConfigError::Refused { key, .. } | ConfigError::Unfit { key, .. }) = doubt else { return None };
         Some(Self { key: key.clone(), text: doubt.to_string() })
@@ -96,7 +96,8 @@ pub enum ConfigError {
     TokenUnreadable { what: String, source: std::io::Error },
     #[error("{what} is refused")]
     Token { what: String, source: TokenError },
-    /// The cluster has changed the token, and the new one is lost. The configured one is retired.
+    /// The cluster has rotated its token, so the configured one is retired, but the file with the new one cannot
+    /// be read.
     #[error(
         "{unread}. It holds the token that replaced the configured one. Put a good copy back, or delete the file: {advice}"
     )]
@@ -135,8 +136,8 @@ impl ConfigError {
         Self::Unfit { key: key.name().into(), value, place: merged.origin(key), reason: reason.into() }
     }
 
-    /// Whether only a machine that has run before accepts it. Elsewhere it would stop k3s, or let other users
-    /// control root.
+    /// Whether this mistake is tolerated only on a machine that has run before. On a new machine it would stop
+    /// k3s, or let other users control root.
     pub(super) fn only_if_ran_before(&self) -> bool {
         matches!(self, Self::InsecurePermissions { .. } | Self::NoDirectory { .. } | Self::Unfit { .. })
     }
@@ -170,8 +171,8 @@ impl ConfigError {
     }
 }
 
-/// The most errors of one kind that are collected in one place. A file with more is not a configuration at
-/// all.
+/// The most errors of one kind that are collected from one source. A file with more is probably not a
+/// configuration at all.
 pub(super) const MOST_PROBLEMS: usize = 20;
 
 /// Shortens a value for an error message.
@@ -214,7 +215,7 @@ impl ConfigErrors {
         }
     }
 
-    /// The reason that a parked agent reports.
+    /// The reason that Muster reports while it is parked (idle until the configuration is corrected).
     pub fn why(&self) -> Why {
         Why::new(
             Rule::ConfigurationRefused,

@@ -63,8 +63,7 @@ pub(super) fn masked_text(key: Key, text: &str) -> String {
     masked_url(text)
 }
 
-/// The votes that are needed if the configuration does not set founders, and the setting that they follow
-/// from.
+/// How many machines must agree to create a cluster if `founders` is not set, and how that number is derived.
 fn default_votes(merged: &Merged) -> (Option<u64>, &'static str) {
     let servers = merged.whole(Key::Servers);
     match merged.whole(Key::Machines).map(|machines| machines / 2 + 1) {
@@ -95,18 +94,18 @@ pub fn key_of(name: &str) -> String {
     }
 }
 
-/// Raw k3s keys may hold secrets (`etcd-s3-secret-key`, a VPN's join key, a proxy's password in an
-/// environment), and so may the arguments in them (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
+/// Masks the value of a k3s flag that may hold a secret (`etcd-s3-secret-key`, a VPN's join key, a proxy's
+/// password), or that has such an argument (`kube-apiserver-arg = ["oidc-client-secret=..."]`).
 pub(super) fn masked(name: &str, value: &Json) -> Json {
-    // A pool's labels and taints are public, and its name says nothing about its flags.
+    // In a pool's key, `<pool>.<flag>`, only the flag matters. Labels and taints are never secret.
     let name = match name.split_once('.') {
         Some((_, key)) if is_applied_through_api(key) => return value.clone(),
         Some((_, flag)) if is_for_agents(plain_key(flag)) => flag,
         _ => name,
     };
     // `secrets-encryption = true` reveals no secret.
-    let tells = !matches!(value, Json::Bool(_) | Json::Null);
-    if tells && is_secret(name) {
+    let may_be_secret = !matches!(value, Json::Bool(_) | Json::Null);
+    if may_be_secret && is_secret(name) {
         return MASK.into();
     }
     match value {

@@ -1,5 +1,5 @@
-//! Picks the one machine that may create the cluster. A table with a single possible row decides, however
-//! many machines compete.
+//! Picks the one machine that may create the cluster in an external database. Each candidate tries to insert its
+//! name into a table that can hold only one row, so exactly one succeeds.
 
 use muster_core::database::{DatabaseKind, Founder};
 use muster_core::types::Known;

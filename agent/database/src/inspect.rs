@@ -1,4 +1,5 @@
-//! Reads the state of the database.
+//! Reads what an external database holds: whether k3s has saved a cluster in it, and with which token. k3s writes
+//! through kine, which keeps every change as a row of the table `kine`, named like an etcd key.
 
 use muster_core::database::{DatabaseSeen, Fault, Founder, Keys};
 use muster_core::types::Known;
@@ -9,8 +10,8 @@ use super::session::{Session, within};
 use super::sql::{ServerInfo, SqlError, SqlErrorKind};
 use super::{DatabaseAddress, keys, namespace};
 
-/// The last row of each name with keys. The bounds hold under every collation, so that an index finds them in
-/// any table.
+/// The newest version of each bootstrap row, in which k3s saves a cluster's keys. A range is used rather than
+/// `LIKE`, so that the index serves the query under every collation.
 const KEYS: &str = "
     SELECT kine.name, kine.deleted, coalesce(octet_length(kine.value), 0)
     FROM kine JOIN (
@@ -32,7 +33,7 @@ const ENCRYPTED: &[u8] = b"k8s:enc:";
 
 /// Inspects the database for a k3s with this token. Changes nothing.
 ///
-/// The token is the cluster's as k3s gets it: with or without the hash of the CA and the user.
+/// `token` is the server token as k3s gets it, with or without the CA hash and the user in front.
 pub async fn inspect(place: &DatabaseAddress, token: &str) -> Known<DatabaseSeen> {
     within(place, async {
         match Session::open(place).await {

@@ -1,4 +1,5 @@
-//! Finds the rows in which k3s keeps a cluster's keys, and the token that they belong to.
+//! Checks whether the database holds a cluster's keys, and whether they belong to this machine's token. k3s saves
+//! the keys, encrypted with the token, in a row named `/bootstrap/<hash of the token>`.
 
 use muster_core::database::Keys;
 use muster_core::identity::token::is_bootstrap;
@@ -6,7 +7,7 @@ use muster_core::identity::token::is_bootstrap;
 /// The prefix of the names of all rows with keys.
 const PREFIX: &str = "/bootstrap/";
 
-/// The last row with keys of some name.
+/// The newest version of one bootstrap row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct BootstrapRow {
     pub name: String,
@@ -34,7 +35,8 @@ fn row_of(text: &str) -> String {
 /// Classifies the keys in these rows for a k3s with this token. `None` if k3s refuses the token.
 pub(super) fn of(token: &str, rows: &[BootstrapRow]) -> Option<Keys> {
     let own = row_of(normalised(token)?);
-    // k3s re-encrypts keys from its early releases: those without a token, and those of the whole token.
+    // k3s also accepts, and re-encrypts, keys that its early releases saved with an empty token or with the whole
+    // text of the token.
     let early = [row_of(""), row_of(token)];
     let there: Vec<_> = rows.iter().filter(|row| !row.deleted && row.name.starts_with(PREFIX)).collect();
     Some(match there.iter().find(|row| row.name == own) {

@@ -1,4 +1,4 @@
-//! MySQL and MariaDB.
+//! The connection to MySQL or MariaDB, and the checks of whether the server suits k3s.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -23,14 +23,14 @@ struct DropOnThread<T: Send + 'static>(Option<T>);
 impl<T: Send + 'static> Drop for DropOnThread<T> {
     fn drop(&mut self) {
         if let Some(value) = self.0.take() {
-            // Without a thread it is dropped here.
+            // If no thread can be spawned, the value is dropped here after all.
             let _ = std::thread::Builder::new().spawn(move || drop(value));
         }
     }
 }
 
 impl<T: Send + 'static> DropOnThread<T> {
-    fn there(&mut self) -> Result<&mut T, SqlError> {
+    fn get_mut(&mut self) -> Result<&mut T, SqlError> {
         self.0.as_mut().ok_or_else(|| "the connection is closed".into())
     }
 }
@@ -67,7 +67,7 @@ impl MysqlSession {
             .max_allowed_packet(Some(16 << 20))
             .wait_timeout(Some(60));
         let mut opening = DropOnThread(Some(Conn::new(options)));
-        let opened = opening.there()?.await;
+        let opened = opening.get_mut()?.await;
         opening.0 = None;
         let connection = opened.map_err(|error| sql_error(place, &error))?;
         Ok(Self { connection: DropOnThread(Some(connection)), place: place.clone() })
@@ -75,14 +75,14 @@ impl MysqlSession {
 
     /// Runs one statement and returns its rows.
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
-        let answer = self.connection.there()?.exec(statement, params(values)).await;
+        let answer = self.connection.get_mut()?.exec(statement, params(values)).await;
         let rows: Vec<mysql_async::Row> = answer.map_err(|error| sql_error(&self.place, &error))?;
         Ok(rows.into_iter().map(|row| SqlRow(row.unwrap().into_iter().map(cell).collect())).collect())
     }
 
     /// Runs one statement that returns no rows. Returns the number of changed rows.
     pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
-        let connection = self.connection.there()?;
+        let connection = self.connection.get_mut()?;
         connection
             .exec_drop(statement, params(values))
             .await
@@ -92,7 +92,7 @@ impl MysqlSession {
 
     /// Whether the user may run this statement. The server checks it and does not run it.
     async fn may(&mut self, statement: &str) -> Result<bool, SqlError> {
-        let connection = self.connection.there()?;
+        let connection = self.connection.get_mut()?;
         let prepared = match connection.prep(statement).await {
             Ok(prepared) => connection.close(prepared).await,
             Err(error) => Err(error),
@@ -150,7 +150,7 @@ impl MysqlSession {
         if is_on("read_only") {
             faults.push(Fault::Rights("write: the server takes no writes, as a replica does".to_owned()));
         }
-        // Otherwise the server itself treats the two names as the same.
+        // Names that differ only in case can be confused, unless `lower_case_table_names` (column 3) is set.
         if !row.is(3) {
             let names = self.ask(DATABASES, &[&database]).await?;
             faults.extend(
@@ -165,7 +165,7 @@ impl MysqlSession {
     }
 }
 
-/// The server and its limits. A limit of 0 for a user means unlimited.
+/// The server's version, its two connection limits (0 means unlimited), and whether it ignores the case of names.
 const SERVER: &str = "
     SELECT VERSION(), @@max_connections, @@max_user_connections, @@lower_case_table_names";
 
@@ -222,6 +222,8 @@ fn sql_error(place: &DatabaseAddress, error: &mysql_async::Error) -> SqlError {
         }
         other => return tls::refused(place, other).unwrap_or_else(|| first_cause(other)).into(),
     };
+    // The codes mean, line by line: unknown database; unknown table; duplicate database, table or entry; changed
+    // record, lock timeout or deadlock; access denied. 1045, below, is a failed login.
     let why = match refusal.code {
         1049 => SqlErrorKind::NoDatabase,
         1146 => SqlErrorKind::NoTable,

@@ -1,4 +1,4 @@
-//! PostgreSQL.
+//! The connection to PostgreSQL, and the checks of whether the server suits k3s.
 
 use std::error::Error;
 use std::time::Duration;
@@ -51,7 +51,7 @@ impl PostgresSession {
     pub(super) async fn ask(&mut self, statement: &str, values: &[&str]) -> Result<Vec<SqlRow>, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
         let rows =
-            moved(&self.place, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
+            drive(&self.place, &mut self.connection, self.client.query_typed(&statement, &values)).await?;
         rows.iter()
             .map(|row| (0..row.len()).map(|at| row.try_get(at)).collect::<Result<_, _>>().map(SqlRow))
             .collect::<Result<_, _>>()
@@ -61,7 +61,7 @@ impl PostgresSession {
     /// Runs one statement that returns no rows. Returns the number of changed rows.
     pub(super) async fn change(&mut self, statement: &str, values: &[&str]) -> Result<u64, SqlError> {
         let (statement, values) = (numbered(statement), typed(values));
-        moved(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
+        drive(&self.place, &mut self.connection, self.client.execute_typed(&statement, &values)).await
     }
 
     pub(super) async fn close(self) {
@@ -72,7 +72,7 @@ impl PostgresSession {
 }
 
 /// Awaits an answer while polling the connection.
-async fn moved<T>(
+async fn drive<T>(
     place: &DatabaseAddress,
     connection: &mut Connection<TcpStream, Encrypted>,
     answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
@@ -150,7 +150,10 @@ fn sql_error(place: &DatabaseAddress, error: &tokio_postgres::Error) -> SqlError
     SqlError { why, text }
 }
 
-/// The server, its limits, and this user's privileges here.
+/// Returns one row, whose columns are: 0 the version, 1 the lowest connection limit, 2 whether it is read-only, 3
+/// the schema, 4 whether this user may create tables, 5 whether `kine` exists, 6 whether this user owns it, 7 and
+/// 8 a database and a table whose names differ only in case, 9 the client's port, and 10 and 11 whether Muster's
+/// two tables exist.
 const SERVER: &str = "
     SELECT current_setting('server_version'),
         (SELECT min(most) FROM (VALUES
@@ -171,7 +174,8 @@ const SERVER: &str = "
         to_regclass('muster_founder') IS NOT NULL,
         to_regclass('muster_backup') IS NOT NULL";
 
-/// The server and this user's privileges, seen from another database.
+/// For a missing database: the version, the connection limit, whether this user may create databases, and a
+/// database whose name differs only in case.
 const WITHOUT: &str = "
     SELECT current_setting('server_version'), current_setting('max_connections')::int8,
         (SELECT rolcreatedb OR rolsuper FROM pg_roles WHERE rolname = current_user),
@@ -195,7 +199,7 @@ impl PostgresSession {
     pub(super) async fn server(&mut self) -> Result<ServerInfo, SqlError> {
         let rows = self.ask(SERVER, &[]).await?;
         let row = rows.first().ok_or(NO_ROW)?;
-        let mut faults = few(row);
+        let mut faults = check_connection_limit(row);
         let schema = row.text(3);
         if row.is(2) {
             faults.push(Fault::Rights("write: the server takes no writes, as a standby does".to_owned()));
@@ -222,16 +226,16 @@ impl PostgresSession {
         Ok(ServerInfo { release: release(row), kine, founder, backup, faults })
     }
 
-    /// Whether a pooler loses prepared statements between transactions. k3s prepares each statement once per
-    /// connection. This is tested only if the server sees a client other than this machine.
+    /// Whether a connection pooler in front of the server loses prepared statements between transactions. That
+    /// breaks k3s, which prepares each statement once per connection.
     async fn forgets_statements(&mut self) -> bool {
         let look = async {
             let mut other = PostgresSession::open(&self.place, &self.place.database).await.ok()?;
-            let prepared = moved(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
+            let prepared = drive(&self.place, &mut self.connection, self.client.prepare(PROCESS)).await;
             let Ok(prepared) = prepared else { return Some(true) };
             let first = self.run(&prepared).await;
-            // While the other connection is in a transaction, no other client gets its process. A pooler that
-            // pools by statement permits no transaction.
+            // If the other connection's transaction occupies the backend that prepared the statement, the next run
+            // must use another backend, and fails. A pooler that pools by statement refuses `BEGIN`.
             let forgets = match (first, other.simple("BEGIN").await) {
                 (Ok(first), Ok(())) if other.run_once().await.ok()? == first => {
                     self.run(&prepared).await.is_err()
@@ -242,14 +246,13 @@ impl PostgresSession {
             other.close().await;
             Some(forgets)
         };
-        // A pooler that keeps a process for each client may have none left. That shows that it does not share
-        // them.
+        // A timeout is no fault: a pooler that gives each client its own backend may have none left.
         tokio::time::timeout(SECOND_CONNECTION_TIMEOUT, look).await.ok().flatten() == Some(true)
     }
 
     /// The server process that handles a prepared statement.
     async fn run(&mut self, prepared: &Statement) -> Result<String, SqlError> {
-        let row = moved(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
+        let row = drive(&self.place, &mut self.connection, self.client.query_one(prepared, &[])).await?;
         row.try_get(0).map_err(|error| sql_error(&self.place, &error))
     }
 
@@ -259,7 +262,7 @@ impl PostgresSession {
     }
 
     async fn simple(&mut self, statement: &str) -> Result<(), SqlError> {
-        moved(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
+        drive(&self.place, &mut self.connection, self.client.batch_execute(statement)).await
     }
 
     /// Like `server`, for a server that lacks this database.
@@ -267,7 +270,7 @@ impl PostgresSession {
         let database = self.place.database.clone();
         let rows = self.ask(WITHOUT, &[&database]).await?;
         let row = rows.first().ok_or(NO_ROW)?;
-        let mut faults = few(row);
+        let mut faults = check_connection_limit(row);
         if !row.is(2) {
             faults.push(Fault::Rights(format!("create the database {database}")));
         }
@@ -282,7 +285,7 @@ fn release(row: &SqlRow) -> String {
 }
 
 /// The fault of a server whose connection limit, in the second column, is too low.
-fn few(row: &SqlRow) -> Vec<Fault> {
+fn check_connection_limit(row: &SqlRow) -> Vec<Fault> {
     Vec::from_iter(sql::too_few(row.number(1)))
 }
 

@@ -13,9 +13,9 @@ use super::sql::{SqlError, SqlErrorKind};
 /// inspections.
 const RAISE: i64 = 1_000_000;
 
-/// Whether the database was restored since revision `known`: its revision is lower, or another server has
-/// raised it since (`raised`). Growth alone proves nothing, because this machine may have been off for
-/// months.
+/// Whether the database was restored since this machine saw revision `known`: the current revision is lower, or
+/// another server has since raised it to `raised`. A much higher revision proves nothing, because this machine may
+/// have been off for months.
 pub fn is_restored(known: i64, now: i64, raised: i64) -> bool {
     now < known || known < raised
 }
@@ -25,7 +25,7 @@ pub async fn raise(place: &DatabaseAddress, known: i64) -> Known<i64> {
     within(place, async {
         let mut session = Session::open(place).await?;
         let raised = match lift(&mut session, place.kind, known).await {
-            // k3s must start anyway.
+            // Without the privilege, only warn, because k3s must still start.
             Err(sql_error) if sql_error.why == SqlErrorKind::Denied => {
                 tracing::warn!(
                     cause = sql_error.text,
@@ -67,14 +67,14 @@ async fn lift(session: &mut Session, kind: DatabaseKind, known: i64) -> Result<(
         );
         session.ask(&sequence, &[]).await?;
     }
-    // Write a row like those that kine fills gaps with, which clients never see. kine's own count as deleted
-    // and are compacted; this one stays for servers that are off now.
+    // Insert a gap row, which kine hides from clients. Unlike kine's own gap rows it is not marked as deleted, so
+    // it survives compaction and tells servers that are off now about the restore.
     let row = format!(
         "INSERT INTO kine (id, name, created, deleted, create_revision, prev_revision, lease)
          SELECT {to}, 'gap-{to}', 0, 0, 0, 0, 0 FROM (SELECT max(id) AS top FROM kine) AS rows_there WHERE top < {known}"
     );
     session.create(&row).await?;
-    // Make older watches restart. k3s starts at the last row, which must not count as compacted.
+    // Mark everything before the last row as compacted, so that older watches restart. k3s starts at the last row.
     let compacted = "UPDATE kine SET prev_revision = (SELECT one_before FROM (SELECT max(id) - 1 AS one_before FROM kine) AS newest)
                      WHERE name = 'compact_rev_key'";
     session.change(compacted, &[]).await.map(drop)

@@ -33,7 +33,7 @@ impl Session {
 
     async fn to(place: &DatabaseAddress, database: Option<&str>) -> Result<Self, SqlError> {
         Ok(match place.kind {
-            // As kine does: this database is on every server.
+            // PostgreSQL always needs a database to connect to. Like kine, use `postgres`, which every server has.
             DatabaseKind::Postgres => Session::Postgres(Box::new(
                 postgres::PostgresSession::open(place, database.unwrap_or("postgres")).await?,
             )),

@@ -1,5 +1,5 @@
-//! The last good answer for each name of one source. If a name fails for a while, its peers must not be lost
-//! only because another name answers.
+//! Caches the last good answer for each name that a source of peers looks up, so that a name's peers are not
+//! forgotten while its lookups fail.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use muster_core::types::lock;
 use tokio::time::Instant;
 
-/// How long an answer replaces failed ones. An outdated address costs only a datagram.
+/// How long an answer stands in for failed lookups. It can be long, because an outdated address costs only a
+/// datagram.
 pub const LONGEST: Duration = Duration::from_secs(24 * 60 * 60);
 /// The most names to remember. A service has more targets only by mistake.
 const MAX_NAMES: usize = 256;

@@ -21,7 +21,7 @@ use super::{Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKi
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Targets of one SRV name that are resolved.
 const MOST_TARGETS: usize = 64;
-/// The longest time that an answer is used, because a TTL of a day must not hide a new group.
+/// The longest time that an answer is used, so that a TTL of a day does not hide new machines.
 const MAX_TTL: Duration = Duration::from_secs(60);
 
 /// Aliases followed from one name, as the resolver does it.
@@ -58,8 +58,8 @@ impl Source for Dns {
     }
 
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
-        // Created each time: resolv.conf changes with the network, and a cache of our own would only add to
-        // the TTL.
+        // Create a new resolver each time, because resolv.conf changes with the network, and a resolver's cache
+        // would only add to the TTL.
         let resolver = resolver(&self.settings)?;
         let mut lookups = tokio::task::JoinSet::new();
         for name in &self.settings.names {
@@ -85,7 +85,7 @@ impl Source for Dns {
         }
         failed.sort_unstable();
         let failed = muster_core::types::brief(&failed.join("; "));
-        // Earlier answers alone are not a new answer, so they keep their age.
+        // If only cached answers are left, report a failure, so that the caller does not take them for fresh.
         if !fresh {
             return Err(Failure::new(failed));
         }
@@ -128,7 +128,7 @@ struct DnsQuery {
 }
 
 impl DnsQuery {
-    /// A name's answer, or the last good one when it fails.
+    /// Resolves a name, as SRV if it begins with `_`. Falls back to the last good answer if that fails.
     async fn resolve(&self, name: &str, port: u16) -> Result<DnsAnswer, Failure> {
         if name.starts_with('_') {
             let answer = self.service(name).await;
@@ -141,7 +141,7 @@ impl DnsQuery {
     async fn service(&self, name: &str) -> Result<DnsAnswer, Failure> {
         let lookup = match self.resolver.lookup(absolute(name), RecordType::SRV).await {
             Ok(lookup) => lookup,
-            Err(error) => return self.nothing(name, &error).await,
+            Err(error) => return self.empty_or_error(name, &error).await,
         };
         let mut targets: Vec<(u16, String, u16)> = lookup
             .answers()
@@ -173,7 +173,7 @@ impl DnsQuery {
                     answer.addresses.extend(host.addresses);
                     answer.failed.extend(host.failed);
                 }
-                // Retry as soon as the pace allows.
+                // Let the answer expire at once, so that the lookup is soon retried.
                 Err(failure) => {
                     answer.until = Instant::now();
                     answer.failed.push(failure.cause);
@@ -192,7 +192,7 @@ impl DnsQuery {
         let kind = if self.six { RecordType::AAAA } else { RecordType::A };
         let lookup = match self.resolver.lookup(absolute(name), kind).await {
             Ok(lookup) => lookup,
-            Err(error) => return self.or_cached(&key, name, self.nothing(name, &error).await),
+            Err(error) => return self.or_cached(&key, name, self.empty_or_error(name, &error).await),
         };
         let ip = |data: &RData| match data {
             RData::A(a) => Some(IpAddr::V4(a.0)),
@@ -222,9 +222,9 @@ impl DnsQuery {
         Ok(DnsAnswer { addresses, until: Instant::now(), since, fresh: false, failed })
     }
 
-    /// If a name does not exist or has no records, that is an answer: no addresses. For a circle of aliases
-    /// the resolver reports the same, but that is an error.
-    async fn nothing(&self, name: &str, error: &NetError) -> Result<DnsAnswer, Failure> {
+    /// Handles a lookup that returned an error. A name without records is a valid, empty answer. The resolver
+    /// reports a CNAME loop in the same way, so the aliases are followed here to tell the two apart.
+    async fn empty_or_error(&self, name: &str, error: &NetError) -> Result<DnsAnswer, Failure> {
         if !error.is_no_records_found() {
             return Err(Failure::new(error.to_string()));
         }
@@ -240,8 +240,7 @@ impl DnsQuery {
             };
             match alias {
                 Some(alias) => at = absolute(&alias),
-                // Retry as soon as the pace allows, because the group may wait for a record that is about to
-                // appear.
+                // Let the empty answer expire at once, because the record may be about to appear.
                 None => return Ok(answered(Vec::new(), Instant::now())),
             }
         }

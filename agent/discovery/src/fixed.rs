@@ -1,4 +1,5 @@
-//! Peers that are known without the network: the seeds of the configuration, and the peers in the ledger.
+//! Two sources of peers that need no search: the configured seeds, and the peers that this machine has met before
+//! and remembers in its ledger (its state file).
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Finds peers. Each source is queried independently, at its own pace. The answers are merged into candidates
-//! to greet.
+//! Finds peers. Each source is queried independently, at its own pace. The answers are merged into a list of
+//! candidate addresses, and gossip sends each a greeting (a first message).
 //!
 //! ```text
 //! static, dns, remembered, sweep, mdns, exec, file, aws ...   one Source each, one task each (run.rs)

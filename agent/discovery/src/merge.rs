@@ -1,4 +1,4 @@
-//! Merges the answers of all sources into the addresses to greet. Pure.
+//! Merges the answers of all sources of peers into one ranked list of addresses for gossip to contact.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -31,9 +31,9 @@ pub struct Candidate {
     pub age: Duration,
 }
 
-/// Merges answers. The result has each possible peer of this node's address family once, at most [`MOST`] in
-/// all. The newest answers come first (by the minute), then those with the better origin. Each answer has its
-/// share of the places, so that a long list of one source cannot displace the one right address of another.
+/// Merges answers. The result has each possible peer of this node's address family once, at most [`MOST`] in all.
+/// The newest answers come first (by the minute), then those with the more trusted origin. If there are too many,
+/// each source first gets an equal share, so that one source's long list cannot crowd out the others.
 pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
     type Rank = (u64, Origin);
     /// The best rank, the rank of each source, and the lowest age.
@@ -64,15 +64,15 @@ pub fn merge(answers: &[SourceAnswer<'_>], own: SocketAddr) -> Vec<Candidate> {
     ranked.sort_by_key(|(address, (rank, _, _))| (*rank, *address));
     if ranked.len() > MOST {
         let share = MOST / lists.len().max(1);
-        let of_shares: BTreeSet<SocketAddr> = lists
+        let within_share: BTreeSet<SocketAddr> = lists
             .iter()
             .flat_map(|list| {
                 ranked.iter().map(|(address, _)| *address).filter(|a| list.contains(a)).take(share)
             })
             .collect();
-        let mut room = MOST.saturating_sub(of_shares.len());
+        let mut room = MOST.saturating_sub(within_share.len());
         ranked.retain(|(address, _)| {
-            let shared = of_shares.contains(address);
+            let shared = within_share.contains(address);
             let fills = !shared && room > 0;
             room -= usize::from(fills);
             shared || fills

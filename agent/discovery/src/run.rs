@@ -1,5 +1,6 @@
-//! Runs the sources, each in a task of its own, stores the last answer of each, and greets the peers that
-//! they find.
+//! Runs each source of peers in a task of its own, and stores its last answer. Another task greets the addresses
+//! found: it has gossip send them a first message. Discovery is "settled", and slows down, while enough peers are
+//! live.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -22,13 +23,12 @@ const GREETINGS_PER_ROUND: usize = 64;
 /// How long a lost peer still counts as a member of the group.
 const LOST_PEER_LIFETIME: Duration = Duration::from_secs(60 * 60);
 
-/// The size of a complete group.
+/// How many machines are expected, which decides when enough peers are known.
 #[derive(Debug, Clone, Copy)]
 pub struct GroupSize {
-    /// Votes that are needed to create a cluster.
+    /// How many machines must agree to create a cluster.
     pub founders: usize,
-    /// Whether the machines that vote are listed. Then the others search for them, and the group may have any
-    /// size.
+    /// Whether the founders are listed by address. The group may then have any size.
     pub listed: bool,
     /// Wanted servers.
     pub servers: usize,
@@ -165,13 +165,13 @@ impl Poller {
             times = if settled { 0 } else { times.saturating_add(1) };
             let until = Instant::now() + pause;
             // If peers are lost, the search begins at once, unless the source asked for a pause.
-            let left_alone = Instant::now() + retry_after.unwrap_or_default();
+            let not_before = Instant::now() + retry_after.unwrap_or_default();
             loop {
                 tokio::select! {
                     () = tokio::time::sleep_until(until) => break,
                     changed = self.settled.changed(), if settled => {
                         if changed.is_err() || !*self.settled.borrow_and_update() {
-                            tokio::time::sleep_until(left_alone.min(until)).await;
+                            tokio::time::sleep_until(not_before.min(until)).await;
                             break;
                         }
                     }
@@ -180,6 +180,7 @@ impl Poller {
         }
     }
 
+    /// Stores the result of a lookup, and wakes the tasks that depend on it.
     fn note(&self, answer: Result<Found, Failure>) {
         let mut states = lock(&self.states);
         let Some(state) = states.get_mut(self.index) else { return };
@@ -187,7 +188,7 @@ impl Poller {
         let failed = answer.is_err();
         match answer {
             Ok(mut found) => {
-                // An empty part is not a new answer, so the age of the earlier one stays.
+                // A partial answer without addresses does not make the earlier answer any younger.
                 if !found.part || !found.addresses.is_empty() {
                     state.answered = Some(Instant::now());
                 }
@@ -322,6 +323,7 @@ impl Greeter {
         }
     }
 
+    /// Counts the live peers, and those lost within `LOST_PEER_LIFETIME`. `seen` holds when each was last live.
     fn count_peers(&mut self, seen: &mut BTreeMap<NodeId, Instant>) -> PeerCounts {
         let now = Instant::now();
         let view = self.inputs.view.borrow_and_update();
@@ -333,11 +335,13 @@ impl Greeter {
         drop(view);
         seen.retain(|_, at| now.duration_since(*at) <= LOST_PEER_LIFETIME);
         let GroupSize { founders, listed, servers } = self.inputs.size;
-        // A single listed founder does not need the others, but they need it.
+        // A single listed founder could create the cluster alone, but keeps searching because the others need it.
         let founders = if listed { founders.max(2) } else { founders };
         PeerCounts { live, lost: seen.len() - live, founders, servers }
     }
 
+    /// Warns if the cloud's group can grow so large that two sets of founders could each create a cluster. Returns
+    /// whether it warned.
     fn warn_of_a_large_group(&self) -> bool {
         let states = lock(&self.states);
         let most = muster_core::founding::quorum::most_voters(self.inputs.size.founders);

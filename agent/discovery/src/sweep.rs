@@ -20,12 +20,12 @@ pub const GROUP: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0x6d75, 0x7374)
 const BURST_SIZE: u32 = 16;
 /// How long to wait for answers after the last probe.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(300);
-/// The longest delay that a sweep makes up for.
+/// The longest backlog of probes that a sweep catches up on.
 const CATCH_UP: Duration = Duration::from_millis(250);
 /// Multicast probes of one sweep.
 const MULTICAST_PROBES: u32 = 3;
 
-/// Facts about the machine.
+/// The machine's routing information. Tests replace it.
 pub trait Routes: Send + Sync {
     /// The network of this node's address, and the index of its interface.
     fn local(&self, own: IpAddr) -> Result<(Cidr, u32), Failure>;
@@ -113,7 +113,7 @@ fn gcd(a: u64, b: u64) -> u64 {
 #[async_trait]
 impl Source for Sweep {
     fn kind(&self) -> SourceKind {
-        // The largest network that is not refused, at this pace, and the wait for its last answers.
+        // The timeout allows for a /16, the largest permitted network, at the configured rate.
         let longest =
             (1 << 16) * self.settings.networks.len().max(1) as u64 / u64::from(self.settings.rate.max(1));
         let pace = Pace { timeout: Duration::from_secs(longest + 5), ..Pace::of(0, 2_000, 60, 1_800) };
@@ -152,19 +152,19 @@ impl Sweep {
             self.order = Some(SweepOrder::over(self.networks(context.own.ip())?, (self.dice)()));
             self.met.clear();
         }
-        // If enough machines are known at the start, this is the slow check, which searches for another half
-        // of the group. It must not end early, or it would never find that half.
-        let check = *context.enough.borrow();
+        // If enough peers are known at the start, this is the periodic check for a separated half of the group.
+        // That pass must not end early, or it would never find the other half.
+        let is_full_pass = *context.enough.borrow();
         let Some(order) = &mut self.order else { return Err(Failure::new("no pass")) };
         let mut answers = self.prober.answers();
         let every = Duration::from_secs(1) * BURST_SIZE / self.settings.rate.max(BURST_SIZE);
-        let mut beat = Instant::now();
+        let mut next_burst = Instant::now();
         let (mut failed, mut sent, mut ended) = (None, 0_u64, false);
-        while !ended && (check || !*context.enough.borrow()) {
-            tokio::time::sleep_until(beat).await;
-            // Short delays are made up for, because otherwise a /20 would take too long on a busy machine. A
-            // long pause is not, because a flood of probes would follow.
-            beat = (beat + every).max(Instant::now().checked_sub(CATCH_UP).unwrap_or(beat));
+        while !ended && (is_full_pass || !*context.enough.borrow()) {
+            tokio::time::sleep_until(next_burst).await;
+            // Catch up after short delays, or a /20 would take too long on a busy machine. Do not after a long
+            // pause, because a flood of probes would follow.
+            next_burst = (next_burst + every).max(Instant::now().checked_sub(CATCH_UP).unwrap_or(next_burst));
             for _ in 0..BURST_SIZE {
                 let Some(ip) = order.next() else {
                     ended = true;
@@ -191,9 +191,9 @@ impl Sweep {
         while let Ok(answer) = tokio::time::timeout_at(end, answers.recv()).await {
             record(answer, &mut self.met, context);
         }
-        let (gone, total) = order.progress();
+        let (tried, total) = order.progress();
         if !ended {
-            let note = Some(format!("stopped after {gone} of {total} addresses: enough peers are known"));
+            let note = Some(format!("stopped after {tried} of {total} addresses: enough peers are known"));
             return Ok(Found { addresses: self.met.clone(), note, part: true, ..Found::default() });
         }
         self.order = None;

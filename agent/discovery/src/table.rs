@@ -46,7 +46,7 @@ pub struct DiscoveryReport {
 
 /// Queries all sources once, in parallel.
 pub async fn lookup_once(sources: Vec<Box<dyn Source>>, own: SocketAddr) -> DiscoveryReport {
-    // Nothing stops a search here.
+    // `enough` stays false, so that no source ends its search early.
     let (_keep, enough) = watch::channel(false);
     let tasks: Vec<_> =
         sources.into_iter().map(|source| spawn(lookup(source, own, enough.clone()))).collect();
@@ -80,7 +80,7 @@ struct Lookup {
 async fn lookup(mut source: Box<dyn Source>, own: SocketAddr, enough: watch::Receiver<bool>) -> Lookup {
     let (tell, mut received) = mpsc::unbounded_channel();
     let (kind, began) = (source.kind(), Instant::now());
-    // Addresses found before a deadline count.
+    // Collect addresses as they are found, so that they count even if the lookup times out.
     let early = spawn(async move {
         let (mut early, mut first_ms) = (Vec::new(), None);
         while let Some(address) = received.recv().await {

@@ -1,4 +1,4 @@
-//! The keys of `[k3s.datastore]`.
+//! Validates the keys of `[k3s.datastore]`, an external database that replaces k3s's embedded etcd.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,8 +9,8 @@ use muster_core::database::{DatabaseKind, DatabaseTrust};
 
 use super::{Checker, Key, names};
 
-/// The keys that have no meaning without a kind.
-const OTHERS: [Key; 6] = [
+/// The keys that are an error unless `k3s.datastore.kind` is set.
+const KEYS_THAT_NEED_KIND: [Key; 6] = [
     Key::DatastoreHost,
     Key::DatastorePort,
     Key::DatastorePasswordFile,
@@ -20,7 +20,7 @@ const OTHERS: [Key; 6] = [
 ];
 
 impl Checker<'_> {
-    /// `None` means embedded etcd, unless a value was refused.
+    /// The external database. `None` means embedded etcd, or that a value was refused and recorded as a problem.
     pub(super) fn datastore(&mut self) -> Option<DatastoreSettings> {
         let kind = self.text(Key::DatastoreKind, |text| match text {
             "postgres" | "postgresql" => Ok(DatabaseKind::Postgres),
@@ -29,7 +29,7 @@ impl Checker<'_> {
             _ => bail!("valid values are postgres and mysql"),
         });
         if self.merged.get(Key::DatastoreKind).is_none() {
-            let key = OTHERS.into_iter().find(|key| self.merged.get(*key).is_some())?;
+            let key = KEYS_THAT_NEED_KIND.into_iter().find(|key| self.merged.get(*key).is_some())?;
             self.refuse(key, "***", "k3s.datastore.kind is missing: postgres or mysql");
             return None;
         }
@@ -68,7 +68,7 @@ impl Checker<'_> {
         })
     }
 
-    /// A certificate and its key: both or none.
+    /// The client certificate and its key. Setting only one of them is an error.
     fn pair(&mut self) -> Option<(PathBuf, PathBuf)> {
         let certificate = self.text(Key::DatastoreCertFile, names::absolute);
         let key = self.text(Key::DatastoreKeyFile, names::absolute);
@@ -85,7 +85,7 @@ impl Checker<'_> {
     }
 }
 
-/// Accepts only a host. Copied values often have more around it.
+/// Parses a bare host name or address. A pasted URL, user or port is refused with advice.
 fn host(text: &str) -> anyhow::Result<String> {
     if text.contains("://") || text.contains('@') || text.contains('/') {
         bail!("write only a name or an address; port, user and database have keys of their own");

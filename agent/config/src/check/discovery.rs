@@ -1,4 +1,5 @@
-//! The keys of `[discovery]`.
+//! Validates the keys of `[discovery]`: the sources in which a machine looks for its peers, such as DNS, a cloud's
+//! API, or a sweep (a scan of a network).
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,6 +21,7 @@ pub(crate) fn is_told(merged: &Merged) -> bool {
         || FINDS.iter().any(|(_, key)| merged.text(*key).is_some_and(|find| find != "none"))
 }
 
+/// Each cloud with its key `discovery.CLOUD.find`, which says which of its machines are peers.
 const FINDS: [(CloudKind, Key); 6] = [
     (CloudKind::Aws, Key::DiscoveryAwsFind),
     (CloudKind::Gcp, Key::DiscoveryGcpFind),
@@ -30,6 +32,7 @@ const FINDS: [(CloudKind, Key); 6] = [
 ];
 
 impl Checker<'_> {
+    /// `lone` is whether this is a standalone machine, which looks for no peers by default.
     pub(super) fn discovery(&mut self, lone: bool) -> Option<DiscoverySettings> {
         let names = self.list(Key::DiscoveryDnsNames, service_name);
         let servers = self.list(Key::DiscoveryDnsServers, name_server);
@@ -62,8 +65,8 @@ impl Checker<'_> {
         })
     }
 
-    /// The networks to sweep. If no other source of peers is set, this is the local network: a machine with
-    /// only a token must find its group.
+    /// The networks to sweep. Without any other source of peers, the default is the local network, so that a
+    /// machine with only a token finds its cluster.
     fn sweep(&mut self, lone: bool) -> Vec<SweepNetwork> {
         let is_configured = is_told(self.merged) || super::names_peers(self.merged);
         if self.merged.get(Key::DiscoverySweepNetworks).is_none() {
@@ -94,39 +97,40 @@ impl Checker<'_> {
         let region = region.and_then(|key| self.text(key, plain_word));
         let token_file = file.and_then(|key| self.text(key, names::absolute));
         let credential = credential.and_then(|key| self.text(key, plain_word));
-        let (find, given) = (find?, self.merged.text(key)?);
+        let (find, find_text) = (find?, self.merged.text(key)?);
         if find != InstanceFilter::Metadata
             && let Some(file) = file
             && self.merged.get(file).is_none()
         {
             let reason = format!("it needs {}: a file with what the API asks for", file.name());
-            self.refuse(key, given, reason);
+            self.refuse(key, find_text, reason);
         }
         if kind == CloudKind::OpenStack
             && find != InstanceFilter::Metadata
             && (endpoint.is_none() || credential.is_none())
         {
             let reason = "it needs discovery.openstack.auth-url and discovery.openstack.credential-id";
-            self.refuse(key, given, reason);
+            self.refuse(key, find_text, reason);
         }
         Some(CloudSettings { kind, find, endpoint, metadata, region, token_file, credential })
     }
 }
 
+/// Parses the value of a cloud's `find` key: `none`, `group`, or a filter such as `tag:NAME=VALUE`.
 fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
-    let grouped = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
+    let has_groups = matches!(kind, CloudKind::Aws | CloudKind::Gcp | CloudKind::Azure);
     let word = match kind {
         CloudKind::Gcp | CloudKind::Hetzner => "label",
         CloudKind::OpenStack => "metadata",
         _ => "tag",
     };
-    let valued = kind != CloudKind::DigitalOcean;
+    let has_values = kind != CloudKind::DigitalOcean;
     let allowed = || {
-        let group = if grouped { "group, " } else { "" };
-        let value = if valued { "=VALUE" } else { "" };
+        let group = if has_groups { "group, " } else { "" };
+        let value = if has_values { "=VALUE" } else { "" };
         format!("valid values are {group}{word}:NAME{value}, and none for the metadata service alone")
     };
-    let holds = |text: &str| {
+    let is_valid = |text: &str| {
         (1..=255).contains(&text.len())
             && text.bytes().all(|byte| {
                 byte.is_ascii_graphic() && !matches!(byte, b'"' | b'\\' | b'&' | b'<' | b'>' | b'\'' | b',')
@@ -134,24 +138,24 @@ fn find(kind: CloudKind, text: &str) -> anyhow::Result<InstanceFilter> {
     };
     match text {
         "none" => return Ok(InstanceFilter::Metadata),
-        "group" if grouped => return Ok(InstanceFilter::Group),
+        "group" if has_groups => return Ok(InstanceFilter::Group),
         _ => {}
     }
     let rest = text.strip_prefix(word).and_then(|rest| rest.strip_prefix(':')).with_context(allowed)?;
     match rest.split_once('=') {
-        Some((name, value)) if valued && holds(name) && holds(value) => {
+        Some((name, value)) if has_values && is_valid(name) && is_valid(value) => {
             Ok(InstanceFilter::Tag(name.to_owned(), Some(value.to_owned())))
         }
-        None if !valued && holds(rest) => Ok(InstanceFilter::Tag(rest.to_owned(), None)),
+        None if !has_values && is_valid(rest) => Ok(InstanceFilter::Tag(rest.to_owned(), None)),
         _ => bail!(allowed()),
     }
 }
 
 /// Parses a region or a credential's id: letters, digits, hyphens and underscores.
 pub(crate) fn plain_word(text: &str) -> anyhow::Result<String> {
-    let holds = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     ensure!(
-        (1..=64).contains(&text.len()) && text.bytes().all(holds),
+        (1..=64).contains(&text.len()) && text.bytes().all(is_valid),
         "use only letters, digits, hyphens and underscores"
     );
     Ok(text.to_owned())

@@ -1,4 +1,5 @@
-//! Checks the founders: the machines that create the cluster, and the votes that they need.
+//! Validates the settings for creating a cluster. Machines vote on which of them creates it. `founders` is either
+//! the number of votes needed or the list of machines that vote, and `machines` is the size of the group.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use super::Checker;
 use crate::check::names;
 use crate::keys::{Key, Value};
 
-/// The most founders that may be listed. More make a founding slower and no safer.
+/// The most founders that may be listed. More make the vote slower and no safer.
 const MOST_LISTED: usize = 15;
 /// The largest `machines`. Gossip cannot collect more votes in reasonable time.
 const MOST_MACHINES: u64 = 500;
@@ -18,7 +19,7 @@ const MOST_MACHINES: u64 = 500;
 const LIST: &str = "founders = [\"10.0.0.11\", \"10.0.0.12\", \"10.0.0.13\"]";
 
 pub(super) struct Founders {
-    /// Votes that a certificate needs.
+    /// The votes that are needed to create the cluster.
     pub(super) votes: usize,
     /// The machines that vote, if they are listed.
     pub(super) listed: BTreeSet<IpAddr>,
@@ -30,7 +31,7 @@ impl Checker<'_> {
         if let Some(Value::List(_)) = self.merged.get(Key::Founders).map(|set| &set.value) {
             return self.listed(servers);
         }
-        let least = self.whole(Key::Machines, |machines| match machines {
+        let min_votes = self.whole(Key::Machines, |machines| match machines {
             0 => bail!("at least 1 machine boots"),
             n if n > MOST_MACHINES => {
                 bail!("use 1 to {MOST_MACHINES}. For more machines write {LIST} instead")
@@ -38,13 +39,13 @@ impl Checker<'_> {
             n => Ok(votes_among(usize::try_from(n)?)),
         });
         let votes = match self.merged.get(Key::Founders) {
-            None => servers?.max(least.unwrap_or_default()),
+            None => servers?.max(min_votes.unwrap_or_default()),
             Some(_) => self.whole(Key::Founders, |founders| match founders {
                 0 => bail!("at least 1 machine is needed to create the cluster"),
                 1 if servers.is_some_and(|servers| servers != 1) => bail!("1 is allowed only with servers = 1: with one founder, every machine that sees no other one would create a cluster of its own"),
-                n => match (usize::try_from(n), least) {
-                    (Ok(n), Some(least)) if n < least => bail!(
-                        "too small for machines = {}, which needs {least}. Remove founders: it follows from machines",
+                n => match (usize::try_from(n), min_votes) {
+                    (Ok(n), Some(min_votes)) if n < min_votes => bail!(
+                        "too small for machines = {}, which needs {min_votes}. Remove founders: it follows from machines",
                         self.merged.whole(Key::Machines).unwrap_or_default()
                     ),
                     (n, _) => n.ok().context("too large"),
@@ -54,14 +55,15 @@ impl Checker<'_> {
         Some(Founders { votes, listed: BTreeSet::new() })
     }
 
+    /// Validates `founders` where it is a list of addresses.
     fn listed(&mut self, servers: Option<usize>) -> Option<Founders> {
         if let Some(machines) = self.merged.whole(Key::Machines) {
             let reason = "the list of founders is enough for a cluster of any size. Remove machines";
             self.refuse(Key::Machines, &machines.to_string(), reason);
         }
-        let (given, before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
+        let (given, problems_before) = (self.merged.list(Key::Founders).join(", "), self.problems.len());
         let listed: BTreeSet<IpAddr> = self.list(Key::Founders, names::founder).into_iter().collect();
-        if self.problems.len() > before {
+        if self.problems.len() > problems_before {
             return None;
         }
         let reason = match listed.len() {

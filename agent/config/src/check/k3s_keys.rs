@@ -9,9 +9,9 @@ use serde_json::Value;
 use super::names::{NOT_A_FLAG, is_flag};
 use crate::problem::MOST_PROBLEMS;
 
-/// Keys that resemble a k3s flag but are not one, each with the flag that is probably meant. k3s's servers
-/// log and skip an unknown key, and its agents do not start. Flags of newer releases are left alone, because
-/// they resemble no known flag.
+/// Keys that resemble a k3s flag but are not one, each with the flag that is probably meant. A k3s server skips an
+/// unknown key, and an agent does not start. A key that resembles no known flag is left alone, because it may
+/// belong to a newer release.
 pub fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> {
     let near = |key: &str| {
         let distance = |flag: &&str| strsim::damerau_levenshtein(key, flag);
@@ -20,14 +20,14 @@ pub fn misspelt(table: &BTreeMap<String, Value>) -> Vec<(String, &'static str)> 
             .filter(|flag| unknown && flag.len().abs_diff(key.len()) <= 2 && distance(flag) <= 2)
             .min_by_key(distance)
     };
-    // k3s has about 120 flags.
+    // Limit the work on a huge table. k3s has only about 120 flags.
     let keys = table.keys().take(1_000);
     keys.filter_map(|key| Some((key.clone(), near(plain_key(key))?))).take(MOST_PROBLEMS).collect()
 }
 
-/// An argument that k3s passes to a component, replacing its own value.
+/// An argument of etcd or of a Kubernetes component that an operator must not set, because k3s or Muster does.
 struct Argument {
-    /// Key of k3s.
+    /// The flag of k3s that passes it on, such as `etcd-arg`.
     of: &'static str,
     /// Name of the argument; one that ends in `-` means all that begin with it.
     name: &'static str,

@@ -1,5 +1,5 @@
-//! Checks merged values into [`Settings`]. Every refusal names the key, the value, its origin and the allowed
-//! values.
+//! Validates the merged values from all sources (files, environment, flags), and builds [`Settings`] from them.
+//! Every error names the key, the value, where it was set, and the allowed values.
 
 mod bucket;
 mod datastore;
@@ -111,7 +111,8 @@ fn names_peers(merged: &Merged) -> bool {
     !merged.list(Key::Seeds).is_empty() || !merged.list(Key::Founders).is_empty()
 }
 
-/// Collects every problem. The settings are discarded if there is one, so a method may return a refused value.
+/// Collects all errors (`problems`) and all probable mistakes (`doubts`) in one pass. If there is an error, the
+/// settings are discarded, so a method may return a refused value.
 struct Checker<'a> {
     merged: &'a Merged,
     problems: Vec<ConfigError>,
@@ -189,7 +190,7 @@ impl<'a> Checker<'a> {
             zone,
             founding,
             founds: match secrets.token.cluster() {
-                // The token's cluster already exists.
+                // A token that replaced another one belongs to an existing cluster, so it must never create one.
                 Some(token) if follows(token) => Some(FoundingDays::NEVER),
                 token => FoundingDays::of(token.and_then(TokenDate::of), founding_until),
             },
@@ -471,7 +472,7 @@ impl<'a> Checker<'a> {
         table
     }
 
-    /// Warns of list items that are probably mistakes.
+    /// Warns of list items that are probably mistakes. `meant` returns the warning for such an item.
     fn doubts(&mut self, key: Key, meant: impl Fn(&str) -> Option<String>) {
         for (text, reason) in self.merged.list(key).iter().filter_map(|text| Some((text, meant(text)?))) {
             self.doubts.push(self.refusal(key, text, reason));
@@ -482,7 +483,7 @@ impl<'a> Checker<'a> {
         self.problems.push(self.refusal(key, value, reason));
     }
 
-    /// Quotes the value, so that spaces are visible.
+    /// Builds the error for a value. Text is quoted, so that spaces are visible.
     fn refusal(&self, key: Key, value: &str, reason: impl Display) -> ConfigError {
         let reason = if muster_sys::template::is_unreplaced(value) {
             NOT_REPLACED.into()
@@ -498,6 +499,7 @@ impl<'a> Checker<'a> {
         ConfigError::refused(self.merged, key, value, reason)
     }
 
+    /// Parses a key's text with `read`, and records a failure as a problem. `None` if the key is unset or refused.
     fn text<T>(&mut self, key: Key, read: impl FnOnce(&str) -> anyhow::Result<T>) -> Option<T> {
         let text = self.merged.text(key)?;
         read(text).map_err(|reason| self.refuse(key, text, reason)).ok()
@@ -536,7 +538,8 @@ impl<'a> Checker<'a> {
     }
 }
 
-/// Suggests the row for a misspelt name. A name that resembles none may belong to another version.
+/// Suggests the host check that a misspelt name in `host.skip` probably means. A name that resembles none may
+/// belong to another version of Muster.
 fn misspelt_row(name: &str) -> Option<String> {
     let near = words::nearest_row(name);
     let close = strsim::damerau_levenshtein(name, near) <= (name.len() / 4).max(1);

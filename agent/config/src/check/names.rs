@@ -1,4 +1,5 @@
-//! Parsers of single values. Each returns the value, or one sentence that describes the allowed values.
+//! Parsers for single values of the configuration. Each returns the value, or an error that describes the allowed
+//! values.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -10,7 +11,8 @@ use muster_core::config::{BinarySource, Seed};
 
 const API_PORT: u16 = 6443;
 
-/// Parses a seed. People often add the API's port, which is taken to mean that machine.
+/// Parses a seed, the address of a known peer, with advice for common mistakes. People often add the API's port,
+/// which is then replaced by the gossip port.
 pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
     if let Some((_, rest)) = text.split_once("://") {
         let host = rest.split('/').next().unwrap_or_default();
@@ -38,7 +40,7 @@ pub fn peer(text: &str, port: u16) -> anyhow::Result<Seed> {
     Ok(seed)
 }
 
-/// Refuses a range of addresses, which would otherwise pass as a host name.
+/// The warning for a seed that is a range of addresses, which would otherwise pass as a host name.
 pub fn range(text: &str) -> Option<String> {
     let (first, last) = text.split_once('-')?;
     let first: Ipv4Addr = first.parse().ok()?;
@@ -88,13 +90,13 @@ fn address_and_port(text: &str, port: u16) -> Option<SocketAddr> {
 /// label not a number (it would be a mistyped address).
 pub fn dns_name(text: &str) -> anyhow::Result<String> {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let label_holds = |label: &str| {
+    let is_valid_label = |label: &str| {
         (1..=63).contains(&label.len())
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    if name.is_empty() || name.len() > 253 || !name.split('.').all(label_holds) {
+    if name.is_empty() || name.len() > 253 || !name.split('.').all(is_valid_label) {
         bail!("this is neither an address nor a DNS name");
     }
     if name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit())) {
@@ -109,7 +111,8 @@ const LONGEST_LABEL: usize = 63;
 /// Parses a node name as Kubernetes accepts it (RFC 1123 subdomain). `localhost` is refused, because every
 /// machine has that name.
 pub fn node_name(text: &str) -> anyhow::Result<String> {
-    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
+    let is_valid =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'.';
     let edge = |byte: Option<u8>| byte.is_some_and(|byte| byte.is_ascii_alphanumeric());
     let parts = text
         .split('.')
@@ -123,11 +126,11 @@ pub fn node_name(text: &str) -> anyhow::Result<String> {
         });
         bail!("it has {} characters, and Kubernetes takes {LONGEST_LABEL}{advice}", text.len());
     }
-    if !text.bytes().all(holds) || !parts {
+    if !text.bytes().all(is_valid) || !parts {
         let corrected: String = text
             .to_ascii_lowercase()
             .chars()
-            .map(|c| if c.is_ascii() && holds(c as u8) { c } else { '-' })
+            .map(|c| if c.is_ascii() && is_valid(c as u8) { c } else { '-' })
             .collect();
         let corrected = corrected.trim_matches(['-', '.']);
         let advice =
@@ -148,9 +151,9 @@ pub fn node_name_of_host(host: &str) -> anyhow::Result<String> {
 
 /// Parses a cluster's name. It is part of every key derivation, so only one spelling is allowed.
 pub fn cluster(text: &str) -> anyhow::Result<String> {
-    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     ensure!(
-        (1..=63).contains(&text.len()) && text.bytes().all(holds),
+        (1..=63).contains(&text.len()) && text.bytes().all(is_valid),
         "use 1 to 63 characters of a-z, 0-9 and hyphen"
     );
     Ok(text.to_owned())
@@ -179,8 +182,8 @@ fn node_ip(text: &str) -> anyhow::Result<IpAddr> {
     bail!("{kind} cannot be this node's: other nodes must reach it there")
 }
 
-/// Parses a founder. Only an address is accepted, because a name may come to mean another machine during the
-/// vote.
+/// Parses a founder, a machine that votes on creating the cluster. Only an address is accepted, because a name may
+/// come to mean another machine during the vote.
 pub fn founder(text: &str) -> anyhow::Result<IpAddr> {
     if text.parse::<IpAddr>().is_ok() {
         return node_ip(text);
@@ -263,7 +266,7 @@ pub fn k3s_version(text: &str) -> anyhow::Result<String> {
         let hex = |byte: u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte);
         text.strip_prefix('-').is_some_and(|text| (7..=40).contains(&text.len()) && text.bytes().all(hex))
     };
-    let holds = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")).is_some_and(
+    let is_valid = text.strip_prefix('v').and_then(|text| text.split_once("+k3s")).is_some_and(
         |(kubernetes, release)| {
             let kubernetes = match kubernetes.split_once('-') {
                 Some((version, rest)) if candidate(rest) => version,
@@ -273,7 +276,7 @@ pub fn k3s_version(text: &str) -> anyhow::Result<String> {
             three(kubernetes) && (number(release) || commit(release))
         },
     );
-    ensure!(holds, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
+    ensure!(is_valid, "a k3s version looks like v1.33.1+k3s1; it is pinned, channels are not followed");
     Ok(text.to_owned())
 }
 
@@ -289,7 +292,7 @@ pub fn absolute(text: &str) -> anyhow::Result<PathBuf> {
     Ok(path.to_owned())
 }
 
-/// Parses the source of an artefact.
+/// Parses a source of k3s's binary: a URL or an absolute path.
 pub fn source(text: &str) -> anyhow::Result<BinarySource> {
     if text.contains("://") {
         return web_url(text).map(BinarySource::Url);
@@ -346,9 +349,10 @@ pub fn san(text: &str) -> anyhow::Result<String> {
 
 /// A short name of lowercase words: a packaged component.
 pub fn component(text: &str) -> anyhow::Result<String> {
-    let holds = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
+    let is_valid =
+        |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-' || byte == b'_';
     ensure!(
-        !text.is_empty() && text.bytes().all(holds),
+        !text.is_empty() && text.bytes().all(is_valid),
         "a component is named by a-z, 0-9 and hyphen, such as traefik or servicelb"
     );
     Ok(text.to_owned())
@@ -366,24 +370,24 @@ pub fn is_flag(key: &str) -> bool {
     const NO_TEXT: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
     key.starts_with(|c: char| c.is_ascii_lowercase())
         && key.len() <= LONGEST_FLAG
-        && key.chars().all(is_of_flags)
+        && key.chars().all(is_flag_character)
         && !NO_TEXT.contains(&key)
 }
 
-fn is_of_flags(c: char) -> bool {
+fn is_flag_character(c: char) -> bool {
     c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
 }
 
 /// The printable prefix of an invalid key. The rest may be a secret value.
 pub fn flag_begin(key: &str) -> String {
-    key.chars().take_while(|c| is_of_flags(*c)).take(32).chain("...".chars()).collect()
+    key.chars().take_while(|c| is_flag_character(*c)).take(32).chain("...".chars()).collect()
 }
 
-/// A row of host preparation: `swap`, `module.br_netfilter`, `sysctl.net.ipv4.ip_forward`.
+/// Parses the name of a host check, such as `swap`, `module.br_netfilter` or `sysctl.net.ipv4.ip_forward`.
 pub fn host_row(text: &str) -> anyhow::Result<String> {
-    let holds = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/');
+    let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'/');
     ensure!(
-        !text.is_empty() && text.bytes().all(holds),
+        !text.is_empty() && text.bytes().all(is_valid),
         "a row is named as `muster plan` prints it, such as swap or module.br_netfilter"
     );
     Ok(text.to_owned())

@@ -18,8 +18,8 @@ impl Checker<'_> {
         self.merged.text(Key::K3sClusterCidr).and_then(|text| names::networks(text).ok()).unwrap_or_default()
     }
 
-    /// The node's own addresses. Each must be of a family that pods have: k3s uses the first as its own, and
-    /// refuses to start if it is not of the first network's family.
+    /// The node's own addresses. Each must have the family of the pod network in the same position, or k3s refuses
+    /// to start.
     pub fn node_ips(&mut self) -> Vec<IpAddr> {
         let pods = self.pod_networks();
         let read = |text: &str| {
@@ -43,7 +43,8 @@ impl Checker<'_> {
         self.text(Key::NodeIp, read).unwrap_or_default()
     }
 
-    /// Checks that listed founders have addresses of a family that pods have.
+    /// Warns if none of the listed `founders` (the machines that create the cluster) has the first pod network's
+    /// family.
     pub fn founders_fit(&mut self, founders: &BTreeSet<IpAddr>) {
         let pods = self.pod_networks();
         let Some(first) = pods.first() else { return };
@@ -59,10 +60,11 @@ impl Checker<'_> {
         self.doubts.push(ConfigError::unfit(self.merged, Key::K3sClusterCidr, value, reason));
     }
 
-    /// Checks that every wanted server has room for its pods: the controller manager gives each node a part
-    /// of the network.
+    /// Warns if the pod network is too small for the wanted servers. The controller manager gives each node a
+    /// subnet of it.
     ///
-    /// If the operator brings their own network plug-in, that plug-in assigns the addresses.
+    /// The check is skipped without flannel, because the operator's own network plug-in then assigns the
+    /// addresses.
     pub fn room(&mut self) {
         if self.merged.text(Key::K3sFlannelBackend) == Some("none") {
             return;
@@ -100,8 +102,8 @@ impl Checker<'_> {
         }
     }
 
-    /// Pod and service networks and the address of the DNS, in one spelling so that equal parameters have an
-    /// equal hash.
+    /// The pod networks, the service networks and the DNS address. They are normalised, because machines compare a
+    /// hash of these texts.
     pub fn networks(&mut self) -> (Option<String>, Option<String>, Option<String>) {
         let spelt = |networks: &[muster_core::config::discovery::Cidr]| {
             networks.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")

@@ -1,6 +1,7 @@
-//! Checks `[pools.NAME]`.
+//! Validates `[pools.NAME]`: the labels, taints and k3s flags that a group of machines shares.
 //!
-//! The table `pools` is flat, with entries such as `gpu.labels`, so a revision sets each of them by itself.
+//! The table `pools` is stored flat, with entries such as `gpu.labels`, so that each entry can be changed
+//! separately.
 
 use std::collections::BTreeMap;
 
@@ -50,7 +51,7 @@ impl Checker<'_> {
     }
 }
 
-/// The name becomes the value of a label, and a part of a key.
+/// Checks a pool's name. It becomes the value of a label and a part of a key, so it must be valid as both.
 fn check_name(name: &str) -> anyhow::Result<()> {
     ensure!(
         super::names::is_flag(name) && name.len() <= 63 && !name.ends_with('-'),
@@ -99,7 +100,7 @@ fn about(text: &str, reason: &impl std::fmt::Display) -> anyhow::Error {
     anyhow::anyhow!("\"{}\": {reason}", shortened(text))
 }
 
-/// Like k3s's `node-label`, an item may hold several, with commas.
+/// The items of a list. As in k3s's `node-label`, one item may hold several, separated by commas.
 fn list_texts(value: &Value) -> anyhow::Result<Vec<&str>> {
     ensure!(items(value).all(Value::is_string), "it must be a list of texts, such as [\"ONE\", \"TWO\"]");
     Ok(strings(value)

@@ -1,4 +1,4 @@
-//! Values that are accepted, and probably do not do what was meant.
+//! Warns about settings that are valid, but probably do not do what the operator meant.
 
 use muster_core::config::k3s_flags::{FlagOwner, S3_SECRET, hides_s3_secret, plain_key, whose};
 use muster_core::profile::{ROWS, row};
@@ -50,7 +50,7 @@ fn ignored_s3_secret(merged: &Merged) -> Option<String> {
     ))
 }
 
-/// Names in `host.skip` that resemble no row.
+/// Warnings about names in `host.skip` that resemble no host check (a "row").
 fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
     let names =
         merged.list(Key::HostSkip).iter().take(MOST_PROBLEMS).filter(|name| names::host_row(name).is_ok());
@@ -64,7 +64,8 @@ fn unknown_rows(merged: &Merged) -> impl Iterator<Item = String> {
     })
 }
 
-/// k3s also disables manifests of other names, so only a near miss is reported.
+/// Warnings about names in `k3s.disable` that nearly match an add-on. Any other name may be a manifest, which k3s
+/// disables too.
 fn misspelt_add_ons(merged: &Merged) -> impl Iterator<Item = String> {
     merged.list(Key::K3sDisable).iter().take(MOST_PROBLEMS).filter_map(|name| {
         let name = shortened(name);
@@ -99,7 +100,7 @@ fn find_unused(merged: &Merged, key: Key) -> Option<Remark> {
 
 fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
     let flags = merged.table(table);
-    // Those have an error of their own.
+    // Misspelt flags are skipped here, because they get a message of their own.
     let misspelt = k3s_keys::misspelt(&flags);
 
     let mut remarks = Vec::new();
@@ -115,13 +116,13 @@ fn misplaced_flags(merged: &Merged, table: Key) -> Vec<Remark> {
     remarks
 }
 
-/// The kubelet applies these arguments only when it creates its Node.
+/// Whether `kubelet-arg` sets labels or taints. The kubelet applies those only when it creates its Node.
 pub(super) fn sets_labels_or_taints(flag: &str, value: &Value) -> bool {
     let mut arguments = k3s_keys::strings(value).map(argument_name);
     flag == "kubelet-arg" && arguments.any(|name| name == "node-labels" || name == "register-with-taints")
 }
 
-/// The setting that keeps k3s from using a flag (`pkg/cli/server`).
+/// Why k3s ignores this flag, if another setting switches its feature off (see k3s's `pkg/cli/server`).
 fn find_switch(merged: &Merged, flag: &str) -> Option<&'static str> {
     let flags = merged.table(Key::K3sServerConfig);
     let is_on = |switch: &str| {
@@ -169,7 +170,7 @@ fn advise_on_flag(merged: &Merged, table: Key, flag: &str, value: &Value) -> Opt
             "setting labels or taints that no existing Node would get. Use the labels and taints of a pool: \
              docs/node-pools.md"
         }
-        // The name of an invalid key may be a secret.
+        // An invalid key is not reported, because its name may be a pasted secret.
         None if names::is_flag(flag) && !merged.list(Key::K3sAllowChange).iter().any(|name| name == flag) => {
             "no flag of k3s, so servers skip it and agents do not start. Remove it. If a newer k3s has it, name it in \
              k3s.allow-change, too"

@@ -1,5 +1,6 @@
-//! Compares a running cluster with a description, and computes the revision that makes it match. Nothing here reads
-//! a file.
+//! The logic of `muster config apply` and `diff`. A description is a TOML file with the settings that an operator
+//! wants, plus the files that it names. This module computes the revision (the next version of the cluster-wide
+//! settings) that makes a running cluster match it. Nothing here reads a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -17,7 +18,7 @@ use crate::keys::Scope;
 use crate::sources::revision::{check_key, masked};
 use crate::{SetBy, items};
 
-/// These only decide which machines create the cluster, and a machine that was invited later does not have them.
+/// Keys that only decide which machines create the cluster. A machine that was invited later does not have them.
 const OF_CREATION: [&str; 2] = ["founders", "machines"];
 /// Options of `muster up` and `muster user-data` set these keys, so the description that created the cluster may lack
 /// them. Pruning one by accident would demote servers or cut clients off.
@@ -27,7 +28,7 @@ const SET_BY_OPTIONS: [&str; 3] = ["servers", "api.floating-address", "k3s.tls-s
 pub enum Mode {
     /// Keeps what the description does not mention.
     Merge,
-    /// Removes it.
+    /// Removes what the description does not mention.
     Prune,
 }
 
@@ -36,7 +37,7 @@ pub struct Cluster<'a> {
     pub sources: &'a Sources,
     /// The server's own files, as they would be without any revision, by the names that a revision gives them.
     pub own_files: BTreeMap<String, String>,
-    /// The paths of those that another machine needs and lacks.
+    /// The paths of the own files that another machine needs and lacks.
     pub lacked: BTreeSet<PathBuf>,
 }
 
@@ -96,7 +97,8 @@ impl Cluster<'_> {
         self.apply_files(&mut applied, description, current)?;
         if mode == Mode::Prune {
             self.prune_files(&mut applied.revision, description, current);
-            // An invited machine has these in its own file, which no longer counts.
+            // Keep the image's defaults. An invited machine has them only in its own file, which a pruned revision
+            // overrides.
             let of_image = self.sources.list_image_defaults(&applied.revision);
             applied.revision.values.extend(of_image);
             refuse_lost_options(
@@ -150,8 +152,9 @@ impl Cluster<'_> {
         Ok(())
     }
 
-    /// A file that a setting still names stays, so a secret need not be in the description's directory. The names of
-    /// pruned files are kept, because a machine with older user-data would bring them back.
+    /// Removes the files that the description lacks. A file that a setting still names stays, so that a secret
+    /// need not be in the description's directory. The names of pruned files are remembered, because a machine
+    /// with older user-data would bring them back.
     fn prune_files(&self, next: &mut Revision, description: &Description, current: &Revision) {
         next.files.retain(|name, _| {
             description.has_file(name)
@@ -173,7 +176,8 @@ impl Description {
     }
 }
 
-/// k3s's start record has such a file only if a revision carries it, so carrying an unchanged one is a change.
+/// Whether adding this file to the revision restarts k3s even if its content is the same. The record of k3s's
+/// start settings lists such a file only once a revision has it.
 fn restarts_k3s_when_carried(name: &str) -> bool {
     FileKind::of(name)
         .is_some_and(|kind| kind.needs_setting() || matches!(kind, FileKind::Containerd | FileKind::Kubelet))
@@ -193,7 +197,7 @@ fn apply_values(
                 let value = unmask(name, &given.value, now).with_context(|| place.to_string())?;
                 insert_value(&mut applied.revision, name.clone(), value)?;
             }
-            // The caller knows which release runs.
+            // The caller handles `k3s.version`, because only it knows which release runs.
             Scope::Upgrade => {}
             // `muster user-data` chooses the token's place itself.
             _ if given.value == *now || OF_CREATION.contains(&&**name) || name == "token-file" => {}
@@ -238,7 +242,7 @@ pub fn insert_value(revision: &mut Revision, name: String, value: Json) -> anyho
     Ok(())
 }
 
-/// A masked value, or a masked item of a list, stands for the one that the cluster has.
+/// Replaces a masked value, or the masked items of a list, with the secrets that the cluster has now.
 fn unmask(name: &str, given: &Json, now: &Json) -> anyhow::Result<Json> {
     if !is_masked(given) {
         return Ok(given.clone());

@@ -1,5 +1,6 @@
-//! A cluster's description: a TOML file in the form of `muster.toml`, and the files next to it that it names.
-//! `muster user-data`, `muster up` and `muster config apply` all read it here.
+//! Reads a cluster's description: a TOML file in the form of `muster.toml`, and the files next to it that it
+//! names. `muster user-data`, `muster up` and `muster config apply` all read it here. A running cluster stores the
+//! same content as a revision, a numbered version of its cluster-wide settings.
 
 mod cluster;
 #[cfg(test)]
@@ -31,7 +32,7 @@ pub const FILES_KEY: &str = "files";
 pub const MAX_BYTES: usize = 4 << 20;
 const MAX_FILES: usize = 500;
 const MAX_SETTINGS: usize = 2_000;
-/// `containerd/certs.d/HOST/hosts.toml` is the deepest fixed place. The limit also ends a loop of links.
+/// The deepest directory that is searched. The limit also ends a loop of symbolic links.
 const MAX_LEVELS: usize = 10;
 /// What `muster config export` prints in place of a secret.
 const MASK: &str = "***";
@@ -87,7 +88,8 @@ impl Description {
         Ok(description)
     }
 
-    /// Leaves out the files that the settings name, for a caller that has more places to look for them.
+    /// Like [`Self::read`], but without the files that the settings name, for a caller that looks for them
+    /// elsewhere too.
     pub fn read_listed(path: &Path) -> anyhow::Result<Self> {
         let (settings, entries) =
             split_off_files(&read_file(path)?).with_context(|| path.display().to_string())?;
@@ -109,7 +111,8 @@ impl Description {
         Ok(description)
     }
 
-    /// A running cluster has the real values. A new one would take the mask for the secret.
+    /// Fails if a value is [`MASK`]. A running cluster knows the real secret, but a new one would use the mask as
+    /// the secret.
     pub fn refuse_masks(&self) -> anyhow::Result<()> {
         for (name, setting) in &self.values {
             ensure!(!is_masked(&setting.value), "{}: {name} has {MASK} in place of a secret", setting.origin);
@@ -157,7 +160,8 @@ impl Description {
         Ok(())
     }
 
-    /// Returns the number of files in it. Hidden files and notes in Markdown are left out.
+    /// Adds a file, or all files below a directory, and returns their number. Hidden files and Markdown are left
+    /// out.
     fn add_tree(&mut self, source: &str) -> anyhow::Result<usize> {
         let place = self.directory.join(source);
         if fs::known_directory(&place).into_result()?.is_none() {
@@ -178,7 +182,8 @@ impl Description {
         Ok(found)
     }
 
-    /// A path such as `static-pods/a.yaml` says what the file is. Otherwise its content does.
+    /// The file's name in a revision. A path such as `static-pods/a.yaml` gives its kind; otherwise its content
+    /// does.
     fn choose_name(&self, source: &str, text: &str) -> anyhow::Result<String> {
         if path_of(self, source).is_ok() {
             return Ok(source.to_owned());
@@ -208,8 +213,8 @@ impl Description {
         Ok(())
     }
 
-    /// Each is taken from the description's directory, by its file name. The workstation's own file at that path,
-    /// such as its resolv.conf, is never taken.
+    /// Adds the files that the settings name, such as `/etc/x/ca.pem`, if the description's directory has a file
+    /// of that name. The workstation's own file at the full path is never taken.
     fn add_named_files(&mut self) -> anyhow::Result<()> {
         let mut named = NamedFiles::new(self);
         for (name, setting) in self.values.iter().filter(|(_, setting)| setting.scope == Scope::Cluster) {
@@ -256,7 +261,7 @@ fn is_masked(value: &Json) -> bool {
 
 /// Blanks the key `files` out of the text, and returns its entries.
 fn split_off_files(text: &str) -> anyhow::Result<(String, Vec<String>)> {
-    // The parser of the settings explains a syntax error.
+    // Pass invalid TOML on unchanged, because the parser of the settings explains the error better.
     let Ok(document) = DeTable::parse(text) else { return Ok((text.to_owned(), Vec::new())) };
     let Some((key, list)) = document.get_ref().iter().find(|(key, _)| **key.get_ref() == *FILES_KEY) else {
         return Ok((text.to_owned(), Vec::new()));

@@ -1,5 +1,5 @@
-//! The flags that k3s gets in one role. Each layer wins over those before it: the operator's `config.yaml`, Muster's
-//! table for the role, and this machine's node pool.
+//! Merges the flags that k3s gets as a server or as an agent. Each layer wins over those before it: the operator's
+//! `config.yaml`, Muster's `k3s.server-config` or `k3s.agent-config`, and this machine's node pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub(super) fn list_entries<'a>(values: &'a SettingsByName, table: &str) -> Vec<(
     entries
 }
 
-/// Adds the other two layers to one of Muster's tables.
+/// Replaces the entries of `table` in `values` with the merge of all three layers.
 pub(super) fn add_layers(values: &mut SettingsByName, table: Key, file: Option<&OperatorsFile>) {
     let mut flags = file.map(|file| read_file(file, table)).unwrap_or_default();
     for (flag, setting) in list_entries(values, table.name()) {

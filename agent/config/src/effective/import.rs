@@ -1,4 +1,5 @@
-//! The settings that a cluster has imported from its servers' files, and the machines that follow them.
+//! Importing: the values in the servers' configuration files become the cluster's settings, so that all machines
+//! run with the same ones. Agents then use the imported values instead of their own files.
 //!
 //! ```text
 //! creation   the founder's files become the cluster's settings
@@ -28,7 +29,8 @@ pub(super) fn is_imported(key: Key) -> bool {
 }
 
 impl Sources {
-    /// The values that the cluster gets if it imports this machine's files, flags and environment.
+    /// The values that the cluster would get if it imported this machine's files, flags and environment. Node
+    /// labels and taints are left out.
     pub fn list_importable(&self) -> BTreeMap<String, Json> {
         let mut own = self.own.clone();
         self.inherited.apply(&mut own);
@@ -46,8 +48,9 @@ impl Sources {
         values
     }
 
-    /// A short digest of this machine's files if they hold a change that the cluster has not imported. It is too
-    /// short to reveal a secret, and the values are masked first.
+    /// A short digest of this machine's files, if they hold a change that the cluster has not imported. The values
+    /// are masked first, so it reveals no secret. `revision` (the settings from `muster config`) hides any key
+    /// that it sets, and all keys if it is complete.
     pub fn find_change_to_import(&self, revision: &Revision) -> Option<String> {
         let imported = &self.imported.as_ref()?.values;
         if revision.is_complete() || self.follows_import() {
@@ -63,7 +66,8 @@ impl Sources {
         Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
     }
 
-    /// Workers do, and so does every machine that says nothing about the cluster itself.
+    /// Whether this machine uses the imported values instead of its own. That is so if it has `role = "agent"`, or
+    /// sets none of the imported keys.
     pub(super) fn follows_import(&self) -> bool {
         let mut own =
             Key::ALL.iter().filter(|key| is_imported(**key) && !self.own.origin(**key).is_default());

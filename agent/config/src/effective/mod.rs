@@ -1,5 +1,7 @@
-//! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] is the one function that
-//! decides which value counts. It reads no file, so a preview or a check can call it with any revision.
+//! A machine's effective configuration, with the origin of each value. [`Sources::resolve`] decides which source
+//! wins: this machine's files, the values imported from the servers' files, the revision (the cluster-wide
+//! settings from `muster config`), or `override.toml`. It reads no file, so a preview can call it with any
+//! revision.
 
 mod flags;
 mod import;
@@ -29,7 +31,8 @@ use super::texts;
 const NEEDED_TO_JOIN: [&str; 7] =
     ["seeds", "founding-until", "discovery.", "k3s.sources", "k3s.checksums", "k3s.sha256", "k3s.datastore."];
 
-/// A worker's own taint keeps pods off its Node, and no server's preview could show that it is about to be removed.
+/// The k3s flags that a machine keeps even if the cluster decides their table. Dropping a worker's own taint would
+/// let pods onto its Node, and no preview on a server could show that.
 const MARKS_OF_NODE: [&str; 2] = ["node-label", "node-taint"];
 
 /// The value of one key, or of one flag in a table. The value is not masked.
@@ -49,7 +52,7 @@ impl fmt::Debug for Setting {
 /// Settings by their full names, such as `servers` or `k3s.server-config.kubelet-arg`.
 pub type SettingsByName = BTreeMap<String, Setting>;
 
-/// A line of this machine's files that has no effect.
+/// A line in this machine's files that has no effect, because another source wins.
 #[derive(Debug, Clone)]
 pub struct Overridden {
     /// The full name of a key, or of one flag in a table.
@@ -60,12 +63,12 @@ pub struct Overridden {
     pub winner: SetBy,
 }
 
-/// Everything that a machine has to say about its own configuration.
+/// All sources of one machine's configuration, except the revision.
 #[derive(Clone, Default)]
 pub struct Sources {
     /// The defaults, its files, the kernel's command line, the environment and the flags.
     pub(crate) own: Merged,
-    /// What k3s's files had when the machine joined. It only fills in keys that are unset.
+    /// The values that k3s's own files had when the machine joined. They only fill in keys that are unset.
     pub(crate) inherited: Inherited,
     /// What the cluster has taken from its servers' files.
     pub imported: Option<Imported>,
@@ -73,7 +76,7 @@ pub struct Sources {
     pub(crate) overrides: BTreeMap<String, Json>,
     /// The operator's `config.yaml`, which has k3s flags for this machine only.
     pub(crate) k3s_file: Option<OperatorsFile>,
-    /// Known once this machine has been a server of its cluster.
+    /// The flags that the cluster keeps for life. They are known once this machine has been a server.
     pub(crate) permanent: Option<PermanentFlags>,
 }
 
@@ -86,16 +89,16 @@ impl fmt::Debug for Sources {
 pub struct Effective {
     pub values: SettingsByName,
     pub overridden: Vec<Overridden>,
-    /// Where the configured values differ from those that the cluster keeps for life.
+    /// A warning, if the configured values differ from those that the cluster keeps for life.
     pub kept: Option<Why>,
-    /// Muster's own keys, as the checks read them. k3s judges the flags of `config.yaml` itself.
+    /// Muster's own keys, as input for validation. The flags of `config.yaml` are left for k3s to judge.
     pub(crate) merged: Merged,
     /// The names that `config.yaml` adds to the API's certificate.
     own_tls_san: Vec<String>,
 }
 
 impl Effective {
-    /// Gives checked settings the flags of all layers.
+    /// Writes the merged k3s flags of all layers into settings that have been validated.
     pub(crate) fn put_flags(&self, k3s: &mut K3sSettings) {
         for (table, all) in
             [(Key::K3sServerConfig, &mut k3s.server_config), (Key::K3sAgentConfig, &mut k3s.agent_config)]
@@ -113,7 +116,7 @@ impl Effective {
     }
 }
 
-/// A flag is found with or without its `+`.
+/// Looks a setting up by name. A flag is found with or without its trailing `+`.
 pub fn find_setting<'a>(values: &'a SettingsByName, name: &str) -> Option<&'a Setting> {
     let name = plain_key(name);
     values.get(name).or_else(|| values.get(&format!("{name}+")))
@@ -133,7 +136,7 @@ impl Sources {
         effective
     }
 
-    /// The same without the layers that belong to this machine alone.
+    /// Like [`Self::resolve`], without the layers that belong to this machine alone.
     pub fn resolve_for_cluster(&self, revision: &Revision) -> SettingsByName {
         self.resolve_keys(revision, &BTreeMap::new()).values
     }
@@ -163,7 +166,8 @@ impl Sources {
         layers.extend([(&revision.values, SetBy::Revision(revision.number)), (overrides, SetBy::Override)]);
         for (layer, origin) in layers {
             for (name, value) in layer {
-                // The loader has reported each value that does not fit its key. An import may have a newer Muster's.
+                // Skip a value that does not fit its key. The loader has reported it, or it comes from a newer
+                // Muster.
                 if lay_one(&mut merged, name, value, origin.clone()).is_ok() {
                     origins.insert(name, origin.clone());
                 }
@@ -212,7 +216,8 @@ impl Sources {
 
                 for (name, own) in flatten(*key, layer) {
                     let winner = match (find_setting(&effective.values, &name), &authority) {
-                        // A permanent value has a warning of its own.
+                        // The line has the effective value, or the cluster keeps that for life, which has a
+                        // warning of its own.
                         (Some(counts), _) if counts.value == own.value || counts.origin == SetBy::Cluster => {
                             continue;
                         }
@@ -226,7 +231,7 @@ impl Sources {
                             counts.origin.clone()
                         }
                         (_, Some(authority)) => authority.clone(),
-                        // An empty table is meant to drop the earlier flags.
+                        // No warning: a later file sets an empty table on purpose, to drop the earlier flags.
                         _ if self.own.table(*key).is_empty() => continue,
                         _ => self.own.origin(*key),
                     };
@@ -263,15 +268,15 @@ fn is_needed_to_join(name: &str) -> bool {
     NEEDED_TO_JOIN.iter().any(|start| name.starts_with(start))
 }
 
-/// What is left of a key that the cluster decides: the default of the image or of Muster, and the
-/// flags that describe this machine, such as its external address.
+/// The part of this machine's value that still applies although the cluster decides the key: the default of the
+/// image or of Muster, and the flags that describe this machine, such as its external address.
 fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
     let last = own.get(key)?;
     let Value::Table(table) = &last.value else {
         return own.list_layers(key).into_iter().rfind(|set| set.origin.is_default()).cloned();
     };
 
-    // The flags of an image's table that a file has replaced do not come back.
+    // Only the last table counts. The flags of an image's table that it has replaced do not come back.
     let mut table = table.clone();
     table.retain(|flag, value| {
         last.origin.is_default()
@@ -282,7 +287,7 @@ fn keep_machines_part(key: Key, own: &Merged) -> Option<Set> {
     Some(Set { value: Value::Table(table), origin })
 }
 
-/// A table becomes one setting for each flag.
+/// Converts a key's value into settings by their full names. A table becomes one setting for each flag.
 pub(crate) fn flatten(key: Key, set: &Set) -> SettingsByName {
     let origin = &set.origin;
     let Value::Table(table) = &set.value else {

@@ -1,4 +1,5 @@
-//! Reads a file for k3s: its kind, whether k3s can use it, and the objects of a manifest.
+//! Inspects a file that an operator wants the cluster to distribute to k3s, such as a manifest or
+//! `registries.yaml`: its kind, whether k3s can use it, and the objects of a manifest.
 
 use std::collections::BTreeSet;
 
@@ -75,7 +76,8 @@ fn find_unknown_in_registries(document: &Value) -> Option<String> {
     )
 }
 
-/// Whether a document configures a program. It looks like an object, but no API server takes it.
+/// Whether a document configures a program, such as an audit policy. It looks like an object, but cannot be
+/// applied.
 fn is_configuration(document: &Value) -> bool {
     let version = text_at(document, "/apiVersion");
     version.contains(".config.k8s.io/")
@@ -150,7 +152,8 @@ pub fn check_shared_flag(flag: &str, value: &Value) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks a file by its name in a revision. `others` has the names of the files that come with it.
+/// Checks a file's content. `name` is its name in the cluster's settings, such as `manifests/app.yaml`, which
+/// gives its kind. `others` names the files that come with it.
 pub fn check_content<'a>(
     name: &str,
     text: &str,
@@ -181,7 +184,7 @@ pub fn check_content<'a>(
             }
         }
         Some(FileKind::DropIn) => check_flags(text)?,
-        // The parser's message could quote a secret.
+        // Drop the parser's message, because it could quote a secret.
         Some(FileKind::Containerd) if name.ends_with(".toml") && text.parse::<toml::Table>().is_err() => {
             return Err(unusable("it is not valid TOML"));
         }
@@ -217,7 +220,8 @@ fn require_kind(documents: &[Value], kind: &str) -> Result<(), Flaw> {
     }
 }
 
-/// k3s names an add-on by its file up to the first dot. Two files of one add-on delete each other's objects.
+/// The add-on that k3s makes of a manifest: its file name up to the first dot. Two files of one add-on delete each
+/// other's objects.
 fn add_on_of(name: &str) -> Option<&str> {
     let file = name.strip_prefix(FileKind::Manifest.prefix()).filter(|file| !file.ends_with(".skip"))?;
     file.split('.').next()

@@ -1,5 +1,6 @@
-//! The kinds of files that a revision can carry: their names, their places, and who gets them. The places are those
-//! that k3s reads without a flag (`pkg/agent/config`, `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`).
+//! The kinds of file that Muster distributes to all machines as part of a revision (a version of the cluster-wide
+//! settings): their names there, their paths on a machine, and which machines get them. The paths are those that
+//! k3s reads without a flag (`pkg/agent/config`, `pkg/agent/containerd`, `pkg/deploy`, `pkg/configfilearg`).
 
 use std::path::{Path, PathBuf};
 
@@ -88,7 +89,8 @@ impl FileKind {
         matches!(self, Self::AuditPolicy | Self::ServerFile | Self::File)
     }
 
-    /// Whether a change on one machine stays until a revision changes the file. People edit these in place.
+    /// Whether a local edit of such a file stays until a revision changes the file. People often edit these in
+    /// place.
     pub fn keeps_edits(self) -> bool {
         !matches!(self, Self::Registries | Self::AuditPolicy | Self::DropIn | Self::Manifest)
     }
@@ -109,7 +111,7 @@ impl FileKind {
         self.accepts(paths, rest).then(|| format!("{}{rest}", self.prefix()))
     }
 
-    /// Whether this may follow the prefix. Files that k3s or Muster writes are left out.
+    /// Whether `rest` is a valid name after this kind's prefix. Files that k3s or Muster writes are refused.
     fn accepts(self, paths: &impl Directories, rest: &str) -> bool {
         let parts: Vec<&str> = rest.split('/').collect();
         let is_file =
@@ -151,7 +153,7 @@ impl FileKind {
     }
 }
 
-/// The colon is for the port of a registry.
+/// Whether this is a harmless part of a path. The colon is allowed for the port of a registry.
 fn is_plain(part: &str) -> bool {
     part.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_')
         && part.len() <= 105
@@ -162,7 +164,7 @@ fn is_plain(part: &str) -> bool {
 fn may_carry(paths: &impl Directories, rest: &str) -> bool {
     let path = paths.root().join(rest);
     if path.parent() == Some(&paths.k3s_data().join("server")) {
-        // k3s's hardening guide puts policies there.
+        // Allow policy files directly in `server`, because k3s's hardening guide puts them there.
         return [".yaml", ".yml", ".json"].iter().any(|ending| rest.ends_with(ending))
             && !path.ends_with(AUDIT);
     }
@@ -178,7 +180,7 @@ fn may_carry(paths: &impl Directories, rest: &str) -> bool {
     (is_inside || rest == CREDENTIAL_PROVIDERS) && !is_of_k3s && !is_of_muster
 }
 
-/// The place of a file of a revision.
+/// The path on a machine for a file's name in a revision.
 pub fn path_of(paths: &impl Directories, name: &str) -> anyhow::Result<PathBuf> {
     let kind =
         FileKind::of(name).with_context(|| format!("this Muster knows no file like {:?}", brief(name)))?;

@@ -22,7 +22,7 @@ const MAX_MAPPINGS: usize = 100_000;
 /// The most bytes of one file that [`standardise`] reads again.
 const MAX_READ_AGAIN: usize = 4 << 20;
 
-/// The share of the limits that all documents of a file have used.
+/// How much of each limit above all documents of a file have used.
 #[derive(Default)]
 struct LimitUsage {
     repeated: usize,
@@ -100,7 +100,7 @@ pub fn read_documents(text: &str) -> Result<Vec<Value>, YamlError> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Dialect {
     Flags,
-    /// Merge keys count, and aliases may repeat more.
+    /// Kubernetes objects: merge keys (`<<`) work, and aliases may repeat more.
     Objects,
 }
 
@@ -128,8 +128,8 @@ fn parse(text: &str) -> Parser<'_, StrInput<'_>> {
     Parser::new_from_str_with_options(text, options)
 }
 
-/// Go accepts `"a"# comment`, `[-]` and `"\'"`, and this parser does not. Only the parser knows whether those
-/// are part of a text, so each is rewritten where it stops.
+/// Rewrites what Go's parser accepts and this one does not: `"a"# comment`, `[-]` and `"\'"`. These may also occur
+/// inside a string, so each is rewritten only where the parser fails on it.
 fn standardise(text: &str, spent: &mut LimitUsage) -> String {
     let mut text = text.to_owned();
     while spent.read_again < MAX_READ_AGAIN {
@@ -149,7 +149,7 @@ fn standardise(text: &str, spent: &mut LimitUsage) -> String {
     text
 }
 
-/// Searches from the opening double quote to the closing one.
+/// The position of the first `\'` in the double-quoted string with which `quoted` begins.
 fn find_escaped_apostrophe(quoted: &str) -> Option<usize> {
     let mut characters = quoted.char_indices().skip(1);
     loop {
@@ -179,7 +179,8 @@ fn weigh(value: &Value) -> usize {
     }
 }
 
-/// Web pages put non-breaking spaces into examples. YAML treats them as text.
+/// An error for a non-breaking space, as copied from a web page. YAML treats it as text, which causes obscure
+/// errors.
 fn odd_space(text: &str) -> Option<YamlError> {
     let has_one = |line: &str| line.split('#').next().is_some_and(|line| line.contains('\u{a0}'));
     let line = text.lines().position(has_one)?;
@@ -356,7 +357,7 @@ fn scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Value {
     }
 }
 
-/// A leading zero makes a number octal, and underscores count for nothing.
+/// Parses a number as YAML 1.1 does: a leading zero makes it octal, and underscores are ignored.
 fn number(text: &str) -> Option<Value> {
     if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;

@@ -1,4 +1,5 @@
-//! Compares cluster-wide keys in k3s's own files with Muster's settings, and translates them into those.
+//! Compares the cluster-wide keys in k3s's own files, such as `cluster-cidr`, with Muster's settings. Where they
+//! differ, it gives the TOML line that would make the settings match.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -57,9 +58,9 @@ pub fn list_conflicting_keys(keys: &BTreeMap<String, Value>, settings: &K3sSetti
                 let shared = settings.shared_flags().into_iter().find(|(flag, _)| *flag == plain_key(key));
                 shared.and_then(|(_, has)| differs(setting, given.join(","), has))
             }
-            // The keys that accompany the endpoint go into the same section.
+            // Only the endpoint is compared. The other `datastore-*` keys become part of its line.
             _ if plain_key(key) != "datastore-endpoint" => None,
-            // This is k3s's name for its embedded datastore.
+            // `etcd` is k3s's name for its embedded datastore, so it matches settings without a database.
             _ if given == ["etcd"] && settings.datastore.is_none() => None,
             _ => match EndpointParts::of(&given.join(","), keys) {
                 Err(reason) => {

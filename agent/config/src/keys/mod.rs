@@ -14,7 +14,7 @@ use muster_core::config::{BackupSettings, Healing, Limits, Timing};
 pub(super) enum Scope {
     /// Only on the machine that it describes.
     Machine,
-    /// Also for all machines, by a revision.
+    /// On one machine, or on all of them through a revision (a version of the cluster-wide settings).
     Cluster,
     /// Only before the cluster exists.
     ForLife,
@@ -22,7 +22,7 @@ pub(super) enum Scope {
     Upgrade,
 }
 
-/// Who gets a key from a revision or an invitation.
+/// Which machines receive a key's value from the cluster, in its settings or in the invitation to join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
     /// Only machines with the cluster token.

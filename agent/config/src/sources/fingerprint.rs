@@ -31,7 +31,7 @@ pub struct SourceStamps {
     stamps: Stamps,
 }
 
-/// By path, and whether a link there was followed.
+/// The stamps, keyed by the path and by whether a symbolic link at that path was followed.
 type Stamps = BTreeMap<(PathBuf, bool), Stamp>;
 
 impl SourceStamps {

@@ -1,4 +1,5 @@
-//! One TOML drop-in: every key optional, every value with its line, unknown keys refused.
+//! Parses one TOML file of settings. Every key is optional, unknown keys are errors, and each value keeps its line
+//! number for messages.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -88,6 +89,7 @@ impl Reader<'_> {
         SetBy::File { path: self.path.to_owned(), line: self.line(at) }
     }
 
+    /// Adds the keys of a section and its subsections to `into`. `section` is empty at the top level.
     fn section(&self, section: &str, table: &DeTable<'_>, into: &mut Fragment, problems: &mut Problems) {
         for (name, value) in table {
             if problems.len() >= MOST_PROBLEMS {
@@ -130,8 +132,8 @@ impl Reader<'_> {
     }
 }
 
-/// The value in its kind, or the name of the kind that was found. Values of the wrong kind are never quoted: nobody knows what
-/// they hold.
+/// Converts a TOML value to the kind that its key takes. The error names the kind that was found, but never quotes
+/// the value, which may be a secret.
 fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> {
     let text = |item: &Spanned<DeValue<'_>>| match item.get_ref() {
         DeValue::String(text) => Ok(text.to_string()),
@@ -153,7 +155,8 @@ fn value_of_kind(kind: ValueKind, value: &DeValue<'_>) -> anyhow::Result<Value> 
     })
 }
 
-/// One entry for each key of each pool, such as `gpu.labels`. An empty pool needs one too, or it would not exist.
+/// Flattens the node pools to one entry for each key, such as `gpu.labels`. An empty pool gets an empty list of
+/// labels, so that it is not lost.
 fn flatten_pools(pools: BTreeMap<String, Json>) -> BTreeMap<String, Json> {
     let mut flat = BTreeMap::new();
     for (pool, section) in pools {
@@ -164,7 +167,7 @@ fn flatten_pools(pools: BTreeMap<String, Json>) -> BTreeMap<String, Json> {
             Json::Object(keys) => {
                 flat.extend(keys.into_iter().map(|(key, value)| (format!("{pool}.{key}"), value)))
             }
-            // An invitation writes the entries in this form.
+            // Already flat, as in the settings that a joining machine receives.
             entry => _ = flat.insert(pool, entry),
         }
     }

@@ -97,8 +97,8 @@ impl Inherited {
     }
 }
 
-/// A damaged ledger counts as membership of a cluster. A user who may not read the ledger cannot read the
-/// saved file either.
+/// Whether the ledger, Muster's state file, shows that this machine is in a cluster. A damaged ledger counts as
+/// yes. One that this user may not read counts as no, because the saved values would be unreadable too.
 fn is_in_cluster(state: &Path) -> bool {
     match muster_sys::ledger::peek(state) {
         Ok(record) => record.is_some_and(|record| {
@@ -111,7 +111,7 @@ fn is_in_cluster(state: &Path) -> bool {
 /// The value in the last file that has the flag.
 fn last_value(key: Key, files: &[OperatorsFile], root: &Path) -> Option<InheritedValue> {
     let flag = key.name().trim_start_matches("k3s.");
-    // k3s itself applies `disable` in a drop-in, and the gate refuses `data-dir` there.
+    // Ignore two flags in drop-ins: k3s applies `disable` itself, and Muster refuses `data-dir` there.
     let counts =
         |file: &&OperatorsFile| !file.is_drop_in || !matches!(key, Key::K3sDisable | Key::K3sDataDir);
     let (file, value) =

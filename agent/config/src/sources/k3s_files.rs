@@ -20,7 +20,7 @@ pub trait K3sFiles: Sync {
         Vec::new()
     }
 
-    /// `None` until a server of the cluster with this CA has run here.
+    /// The flags that the cluster with this CA keeps for life. `None` until one of its servers has run here.
     fn permanent_flags(&self, _root: &Path, _state: &Path, _ca: &CaHash) -> Option<PermanentFlags> {
         None
     }
@@ -29,7 +29,8 @@ pub trait K3sFiles: Sync {
 /// The k3s flags that a cluster keeps for life, with their values.
 pub type PermanentFlags = BTreeMap<String, String>;
 
-/// Among them if an external database keeps the cluster. It has no value there, because the address may change.
+/// One of the permanent flags if the cluster uses an external database. It is recorded without a value, because
+/// the database's address may change.
 pub const DATABASE_FLAG: &str = "datastore-endpoint";
 
 pub struct NoK3sFiles;

@@ -80,7 +80,7 @@ fn is_private(address: IpAddr) -> bool {
 /// The settings on the kernel's command line.
 #[derive(Default)]
 pub struct CommandLine {
-    /// Keys in their order; a later one counts.
+    /// The settings in the order of the command line. If a key occurs twice, the later value wins.
     pub values: Vec<(Key, Value, SetBy)>,
     pub config_url: Option<BootUrl>,
     pub token_url: Option<BootUrl>,
@@ -105,7 +105,7 @@ impl CommandLine {
     }
 
     fn set(&mut self, name: &str, value: &str) {
-        // The kernel's own parameters take either.
+        // Accept underscores and hyphens alike, as the kernel does for its own parameters.
         let name = name.replace('_', "-");
         let origin = || SetBy::Kernel(format!("{PREFIX}{name}"));
         let key = || format!("{PREFIX}{name}");

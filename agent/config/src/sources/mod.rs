@@ -103,7 +103,8 @@ impl Env {
         Self { revision: Some(revision), ..self }
     }
 
-    /// Leaves out the cluster's settings, and this machine's exceptions from them.
+    /// Makes a load leave out the cluster-wide settings, and this machine's exceptions from them in
+    /// `override.toml`.
     pub fn without_cluster(self) -> Self {
         Self { is_without_cluster: true, ..self }
     }
@@ -142,7 +143,7 @@ impl Env {
 
 impl fmt::Debug for Env {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Names only: a misspelt MUSTER_TOKEN is a variable like any other.
+        // Show only the names, because the value of a misspelt `MUSTER_TOKEN` would be a secret.
         f.debug_struct("Env")
             .field("variables", &self.variables.keys().collect::<Vec<_>>())
             .field("token", &self.token)
@@ -170,7 +171,7 @@ enum SourceFile {
 /// The values from the sources, and their problems.
 #[derive(Default)]
 pub(super) struct SourceValues {
-    /// Without the revision and the overrides.
+    /// The values of the files, the kernel's command line, the environment and the flags.
     pub(super) merged: Merged,
     /// The first problem of each file and of the environment.
     pub(super) problems: Vec<ConfigError>,
@@ -178,8 +179,9 @@ pub(super) struct SourceValues {
     pub(super) doubts: Vec<ConfigError>,
     /// Remarks that need no action.
     pub(super) notes: Vec<String>,
-    /// Lists that a file sets, and the empty variables of their names.
+    /// Empty environment variables that were ignored because a file sets the same list: the key and the variable.
     pub(super) emptied: Vec<(Key, String)>,
+    /// The cluster-wide settings in force.
     pub(super) revision: Revision,
     pub(super) imported: Option<Imported>,
     /// The values of `override.toml`.
@@ -187,7 +189,7 @@ pub(super) struct SourceValues {
 }
 
 impl Places {
-    /// The four places, or the one directory that the command line or the environment names.
+    /// The four standard locations, or the one directory that the command line or the environment names.
     pub(super) fn of(root: &Path, env: &Env, flags: &Flags) -> Self {
         let flag = flags.config_dir.as_ref().map(|path| (path, SetBy::Flag("--config-dir".into())));
         let variable = || Some((env.config_dir.as_ref()?, SetBy::Environment("MUSTER_CONFIG_DIR".into())));
@@ -340,7 +342,8 @@ impl Places {
     /// `/proc`.
     fn command_line(&self) -> Result<CommandLine, ConfigError> {
         let path = self.beneath(Path::new(kernel::COMMAND_LINE));
-        // A wrong guess would drop this machine's settings, or take those of its host.
+        // Fail if it is unknown whether this is a container: a wrong guess would drop this machine's settings, or
+        // take those of its host.
         let container = fs::known_there(&self.beneath(Path::new(kernel::CONTAINER))).into_result();
         let container = container.map_err(|unread| ConfigError::Unreadable {
             path: kernel::CONTAINER.into(),
@@ -367,7 +370,8 @@ impl Places {
         for path in self.files(problems) {
             let beneath = self.beneath(&path);
             let mut insecure = None;
-            // A link to /dev/null reads as an empty file, which sets nothing: the file it replaces is gone.
+            // A link to /dev/null reads as an empty file. As in systemd, it masks an earlier file of the same
+            // name.
             let read = text::read_if(&beneath, text::MOST, |at| {
                 insecure = self
                     .trusted
@@ -436,6 +440,7 @@ pub fn to_fetch(root: &Path) -> Vec<ToFetch> {
     line.map(|line| ToFetch::of(&line)).unwrap_or_default()
 }
 
+/// Applies the `MUSTER_*` environment variables over the values from the files.
 fn lay_environment(values: &mut SourceValues, env: &Env) {
     let SourceValues { merged, problems, notes, emptied, .. } = values;
     let kind = |name: &str, wanted: &str, found: &str| ConfigError::Kind {

@@ -1,4 +1,5 @@
-//! The last two sources: the cluster's revision, and then this machine's deliberate exceptions from it.
+//! The last two sources of settings: the revision (the current version of the cluster-wide settings, of which each
+//! machine keeps a copy), and then this machine's exceptions from it in `override.toml`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -51,8 +52,9 @@ pub fn check_key(name: &str) -> anyhow::Result<()> {
     }
 }
 
-/// Whether a machine with a worker token gets a setting, one of `all`. It gets no secret of the servers, and no
-/// cloud that needs one. The flags that all servers share decide on its ports and its network.
+/// Whether a machine with a worker token receives this setting; `all` names every setting in the revision. Workers
+/// get no secrets, and no settings of a cloud whose discovery needs a secret. Of the servers' flags they get only
+/// those that all servers share, which determine a worker's ports and network.
 pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) -> bool {
     if let Some(flag) = name.strip_prefix("k3s.server-config.") {
         return whose(plain_key(flag)) == Some(FlagOwner::AllServers);
@@ -63,7 +65,8 @@ pub fn is_for_workers<'a>(name: &str, mut all: impl Iterator<Item = &'a str>) ->
     audience_of(name) == Audience::Workers && !cloud.is_some_and(has_secret)
 }
 
-/// A key of a newer version may be a secret.
+/// Who may receive a setting. An unknown key, from a newer version, goes only to servers because it may be a
+/// secret.
 fn audience_of(name: &str) -> Audience {
     let key = Key::named(name).or_else(|| Some(split(name).ok()?.0));
     key.map_or(Audience::Servers, Key::audience)
@@ -176,6 +179,7 @@ fn find_flaw(name: &str, value: &Json) -> Option<String> {
     laid.err().map(|cause| cause.to_string())
 }
 
+/// Reads the saved revision and `override.toml` into `values`, and records what is wrong with them.
 pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watched: &mut SourceStamps) {
     if env.is_without_cluster {
         return;
@@ -192,7 +196,7 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watche
     *revision = match (&env.revision, stored) {
         (Some(proposed), _) => proposed.clone(),
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),
-        // A user who cannot look into the state directory changes nothing.
+        // An ordinary user who cannot look into the state directory gets the default revision instead of an error.
         (_, Known::Unknown(unread))
             if muster_sys::edge::os::is_root() || !fs::known_there(&path).is_unknown() =>
         {

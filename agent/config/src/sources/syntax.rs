@@ -113,7 +113,7 @@ impl<'a> Line<'a> {
         (!name.is_empty()).then(|| Self { section, name, key: Key::named(&full), value })
     }
 
-    /// The corrected line, for a value that may be shown.
+    /// A suggested line with this value. An unknown key's name is replaced by `KEY`, because it may be a secret.
     fn with(&self, value: &str) -> String {
         match self.key {
             Some(_) => format!("{} = {value}", self.name),
@@ -121,6 +121,7 @@ impl<'a> Line<'a> {
         }
     }
 
+    /// Describes the probable mistake in this line, and how to correct it.
     fn fault(&self) -> Option<String> {
         let Some(value) = self.value else {
             if self.name.starts_with('[') {
@@ -168,7 +169,7 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// For a k3s key or an unknown one, only well-known words in the value are examined.
+    /// Explains a bad value of a key that is not Muster's own, such as a k3s flag. It never quotes the value.
     fn free(&self, value: &str) -> Option<String> {
         if ["true", "false", "yes", "no", "on", "off"].contains(&value.to_ascii_lowercase().as_str()) {
             return Some("write true or false, in lower case and without quotes".to_owned());

@@ -22,8 +22,9 @@ const FROM_OUTSIDE: u32 = 65_534;
 pub struct Trusted {
     owner: u32,
     group: u32,
-    /// Owner and group of the directory that was named.
+    /// Owner and group of the directory given with `--config-dir`.
     named: (u32, u32),
+    /// Whether this is a user namespace, where files from outside belong to `FROM_OUTSIDE`.
     outside: bool,
 }
 
@@ -77,7 +78,7 @@ impl Trusted {
     }
 }
 
-/// Whether every user id means the same inside and outside.
+/// Whether the `uid_map` maps every user id to itself, as it does outside a user namespace.
 fn is_whole(map: &str) -> bool {
     map.trim().is_empty() || map.split_whitespace().eq(["0", "0", "4294967295"])
 }

@@ -17,7 +17,7 @@ use crate::sources::trust::{InsecurePermissions, Trusted};
 pub enum TokenText {
     Absent,
     Unreadable(io::Error),
-    /// Others can read or replace the file, so it was not read.
+    /// Others can read or replace the file, so it was not read. The number is its mode.
     Open(u32),
     Text(Zeroizing<String>),
 }
@@ -116,8 +116,8 @@ impl SurroundingText {
         }
     }
 
-    /// The message if the text already counts as part of the token. Removing it on one machine would cut that
-    /// machine off.
+    /// The warning for a machine that already runs with this text as a part of its token. It mostly advises to
+    /// leave the text, because the machine would otherwise no longer match its peers.
     pub fn kept(self) -> &'static str {
         match self {
             SurroundingText::Example => "is the text of the example",

@@ -56,7 +56,7 @@ impl<'a> CloudRequest<'a> {
 }
 
 impl Api {
-    /// Sends the request. Any status is an answer.
+    /// Sends the request, and returns the response whatever its status.
     pub(super) async fn send(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
         let near = request.url.starts_with(METADATA);
         let call = WebRequest {
@@ -71,7 +71,7 @@ impl Api {
         self.web.call(&call).await.map_err(|error| Failure::new(format!("{}: {error}", request.what)))
     }
 
-    /// GET with a secret in a header. Any status is an answer.
+    /// Sends a GET with a secret in a header, and returns the response whatever its status.
     pub(super) async fn get_with(
         &self,
         secret: (&str, &Secret),
@@ -81,7 +81,7 @@ impl Api {
         self.send(&CloudRequest { secrets: vec![secret], ..CloudRequest::get(what, url) }).await
     }
 
-    /// Sends the request. Only a successful status is an answer.
+    /// Sends the request, and fails unless the status is 2xx.
     pub(super) async fn ask(&self, request: &CloudRequest<'_>) -> Result<HttpResponse, Failure> {
         accept(request.what, self.send(request).await?)
     }
@@ -117,7 +117,7 @@ pub(super) fn accept(what: &str, reply: HttpResponse) -> Result<HttpResponse, Fa
     let throttled = reply.status == 429
         || ["RequestLimitExceeded", "Throttling"].iter().any(|word| explanation.contains(word))
         || reason(&reply.body).as_deref() == Some("rateLimitExceeded");
-    // A service that is out of order answers 503, too. Both need a pause.
+    // Back off after a 503 as after throttling.
     if throttled || reply.status == 503 {
         let again = Some(reply.retry_after().unwrap_or(THROTTLE_PAUSE));
         let cause = if throttled { "asked too often" } else { "out of order, status 503" };
@@ -144,8 +144,8 @@ pub(super) fn error_text(body: &[u8]) -> Option<String> {
     code.text().map(|text| brief(text).chars().take(80).collect())
 }
 
-/// Google's reason for an error, which is in a field of its own: a limit on the rate comes with the status of
-/// a missing permission.
+/// The `reason` in one of Google's errors. Only it tells a rate limit from a missing permission, because both have
+/// the same status.
 fn reason(body: &[u8]) -> Option<String> {
     let json: Value = serde_json::from_slice(body).ok()?;
     json.pointer("/error/errors/0/reason")?.as_str().map(str::to_owned)
@@ -156,6 +156,7 @@ fn reason(body: &[u8]) -> Option<String> {
 pub(super) struct CachedToken(Option<(Secret, Instant)>);
 
 impl CachedToken {
+    /// The token, unless it is about to expire.
     pub(super) fn good(&self) -> Option<Secret> {
         let (token, until) = self.0.as_ref()?;
         (clock::now() + TOKEN_EXPIRY_MARGIN < *until).then(|| token.clone())

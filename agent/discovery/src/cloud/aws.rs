@@ -1,6 +1,6 @@
-//! Amazon EC2: the metadata service in its second version, `autoscaling:DescribeAutoScalingInstances` and
-//! `autoscaling:DescribeAutoScalingGroups` for a group, `ec2:DescribeInstances` for addresses. Signed with
-//! the instance's role.
+//! Finds peers on Amazon EC2. It uses IMDSv2, `autoscaling:DescribeAutoScalingInstances` and
+//! `autoscaling:DescribeAutoScalingGroups` for a group, and `ec2:DescribeInstances` for addresses. Requests are
+//! signed with the instance's role.
 
 mod hooks;
 
@@ -116,7 +116,7 @@ impl Aws {
         let domain = self.metadata(api, "meta-data/services/domain").await.ok().flatten();
         let domain = domain.map(|reply| read_text(&reply));
         let domain = domain.unwrap_or_else(|| aws_domain(&region).to_owned());
-        // Both become part of the name of the server that gets the role's credentials.
+        // Validate both, because they become part of the host name to which the role's credentials are sent.
         if !is_host_part(&region) || !is_host_part(&domain) {
             return Err(Failure::new("metadata: its region or domain cannot be part of a host name"));
         }
@@ -131,6 +131,7 @@ impl Aws {
         Ok(identity)
     }
 
+    /// The temporary credentials of this instance's IAM role.
     pub(super) async fn role(&mut self, api: &Api) -> Result<AccessKey, Failure> {
         let AwsInstance { region, domain, .. } = self.identity(api).await?;
         let place = "meta-data/iam/security-credentials/";
@@ -196,7 +197,8 @@ impl Aws {
         .await
     }
 
-    /// The name of the local group, and its details. The list needs only the name.
+    /// The name of this instance's autoscaling group, and its details. These may fail separately, because listing
+    /// the machines needs only the name.
     async fn group(&mut self, api: &Api) -> Result<(String, Result<AwsGroup, Failure>), Failure> {
         let identity = self.identity(api).await?;
         let what = "DescribeAutoScalingInstances";
@@ -222,8 +224,8 @@ impl Aws {
         })
     }
 
-    /// The group's machines by their ids, zone by zone: while a zone is down, EC2 fails every list that names
-    /// no ids.
+    /// Lists the group's machines by their ids, zone by zone. It is the fallback for when a zone is down, because
+    /// EC2 then fails every request that names no ids.
     async fn by_zone(&mut self, api: &Api, group: &AwsGroup) -> Result<Vec<CloudMachine>, Failure> {
         let mut zones: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (zone, id) in &group.instances {

@@ -49,7 +49,8 @@ struct ScaleSet {
     is_flexible: bool,
 }
 
-/// An approval counts for all machines of its event, and the others may not have left.
+/// The approval for a termination event that names only this machine. Shared events are not approved, because an
+/// approval counts for all their machines, and the others may not have left the cluster yet.
 fn find_own_termination(name: &str, events: &Value) -> Option<Consent> {
     let own = items(events, "/Events").find(|event| {
         event["EventType"] == "Terminate"
@@ -91,7 +92,8 @@ impl Azure {
         let json = self.metadata(api, "instance?api-version=2021-02-01").await?;
         let field = |place: &str| text(&json, place).filter(|text| !text.is_empty()).map(str::to_owned);
         let needed = |place: &str| field(place).ok_or_else(|| Failure::new(format!("metadata: no {place}")));
-        // Some regions answer with capitals. The disk driver reports the zone without, and the kubelet compares.
+        // Some regions answer with capitals, but the disk driver reports the zone in lower case, and the kubelet
+        // compares the two.
         let location = field("/compute/location").map(|location| location.to_ascii_lowercase());
         // A zone is a number within its location.
         let zone = match (location, field("/compute/zone")) {
@@ -137,7 +139,7 @@ impl Azure {
         api.get_with(("authorization", &self.token(api).await?), what, url.to_owned()).await
     }
 
-    /// `None` if Azure itself, and not a proxy, reports that there is no such machine.
+    /// Requests a virtual machine. `None` if Azure itself, and not a proxy, reports that it does not exist.
     async fn read_machine(&mut self, api: &Api, path: &str) -> Result<Option<HttpResponse>, Failure> {
         let what = "virtual machine";
         let url = format!("{}{path}?api-version=2023-09-01", base(&self.settings.endpoint, API));

@@ -164,7 +164,8 @@ impl Provider for Gcp {
         };
         let mut page = String::new();
         for _ in 0..MOST_PAGES {
-            // A zone that does not answer must not fail the others, and an instance's metadata may be large.
+            // Accept partial results, so that one unresponsive zone does not fail the list, and request only the
+            // needed fields.
             let mut path = format!(
                 "projects/{}/aggregated/instances?maxResults=250&returnPartialSuccess=true&fields={}",
                 url_encoded(&project),
@@ -207,10 +208,10 @@ impl Provider for Gcp {
         let what = "instances.get";
         let reply = self.get(api, what, &path).await?;
         if reply.status == 404 {
-            // An answer of Google itself, not of a proxy.
+            // Believe a 404 only if it has Google's error body, because a proxy may answer 404 too.
             return read_json(what, &reply).map(|json| json.pointer("/error/code").is_some());
         }
-        // A group gives the name of a machine to the one that replaces it.
+        // Compare the ids, because a group reuses a machine's name for its replacement.
         let json = accept_json(what, reply)?;
         Ok(text(&json, "/id").is_some_and(|now| now != number))
     }

@@ -1,4 +1,5 @@
-//! Asks a cloud about machines by the instance IDs that they have recorded.
+//! Asks the cloud whether the instances of silent machines still exist, by the instance IDs that those machines
+//! have recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(2);
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(120);
 
-/// A question that is repeated less often as it gets older.
+/// The backoff of one repeated lookup: the delay is a quarter of the time since the first attempt.
 struct Retry {
     first: Instant,
     next: Instant,
@@ -37,7 +38,7 @@ impl Retry {
 }
 
 pub struct InstanceLookup {
-    /// The configured clouds. The one that knows this machine is the first.
+    /// The configured clouds. The one in which this machine runs is moved to the front.
     clouds: Vec<Box<dyn InstanceApi>>,
     api: Option<Api>,
     own_retry: Retry,
@@ -114,7 +115,8 @@ impl InstanceLookup {
         Ok(self.api.insert(Api { web }).clone())
     }
 
-    /// An API that does not find this machine, as in a wrong region, would report every other one as gone, too.
+    /// Returns this machine's instance once the API has found it. An API that cannot find it, as in a wrong
+    /// region, would report every other machine as gone too.
     async fn confirm_own_instance(&mut self, api: &Api) -> Result<Instance, Failure> {
         let own = self.identify(api).await?;
         if !self.is_confirmed {
@@ -129,13 +131,14 @@ impl InstanceLookup {
         Ok(own)
     }
 
-    /// Asks only the metadata service, so that a server is in the heartbeat even while the API throttles it.
+    /// Identifies this machine through the metadata service alone, so that its ID is known even while the API is
+    /// throttled.
     async fn identify(&mut self, api: &Api) -> Result<Instance, Failure> {
         if let Some(own) = &self.seen.own {
             return Ok(own.clone());
         }
 
-        // Each attempt takes another cloud.
+        // Rotate the list, so that each attempt tries another cloud.
         let next = self.clouds.pop().ok_or_else(|| Failure::new("no cloud is configured"))?;
         self.clouds.insert(0, next);
         Ok(self.seen.own.insert(self.clouds[0].identify(api).await?).clone())

@@ -29,7 +29,7 @@ impl Machines {
         Self { word, ..Self::default() }
     }
 
-    /// Adds a list. Returns the addresses of the machines that run.
+    /// Records the cloud's latest list of machines. Returns the addresses of those that run.
     pub(super) fn update(&mut self, listed: &[CloudMachine]) -> Vec<IpAddr> {
         let mut running = Vec::new();
         self.held.clear();
@@ -55,7 +55,7 @@ impl Machines {
         running
     }
 
-    /// Some of the known machines that are no longer listed, in turn.
+    /// The next few known machines that are no longer listed. Successive calls go through them round-robin.
     pub(super) fn missing(&mut self, listed: &[CloudMachine]) -> Vec<String> {
         let listed: BTreeSet<&str> = listed.iter().map(|machine| machine.id.as_str()).collect();
         let missing = || self.known.keys().filter(|id| !listed.contains(id.as_str()));
@@ -68,7 +68,7 @@ impl Machines {
         turn
     }
 
-    /// Adds the answer about a missing machine.
+    /// Records whether a machine that is no longer listed has been deleted.
     pub(super) fn set_gone(&mut self, id: &str, gone: bool) {
         let ips = self.known.remove(id).unwrap_or_default();
         if gone {
@@ -82,7 +82,7 @@ impl Machines {
         self.dead.extend(ips.into_iter().map(|ip| (ip, words.to_owned())));
     }
 
-    /// Removes addresses from the dead machines that another machine has now, running or stopped.
+    /// Stops counting an address as dead once another machine, running or stopped, has it.
     fn drop_reused(&mut self) {
         self.dead.retain(|ip, _| !self.held.contains(ip));
         while self.dead.len() > MOST_KNOWN {

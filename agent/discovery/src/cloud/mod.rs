@@ -39,23 +39,24 @@ use self::api::{
 use self::machines::Machines;
 use super::{Facts, Failure, Found, LookupContext, MOST_OF_ONE, Origin, Source, SourceKind};
 
-/// Time limits: for a lookup, for the metadata service within it, and the part reserved for the work after
-/// the list.
+/// The time limit of a whole lookup.
 const TIMEOUT: Duration = Duration::from_secs(25);
-const NEAR: Duration = Duration::from_secs(8);
+/// The part of that for the metadata service.
+const METADATA_TIMEOUT: Duration = Duration::from_secs(8);
+/// The part that is reserved for the work after the list.
 const RESERVE: Duration = Duration::from_secs(2);
 /// The longest time for requests about machines that are no longer listed, because they must not delay the
 /// list.
 const MISSING_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pauses between lists: once enough peers are live, and before that the first one, doubled up to the
-/// longest.
+/// The pause between two list requests once enough peers are live. Before that, the pause starts at `FIRST_PAUSE`
+/// and doubles up to `LONGEST_PAUSE`.
 const SETTLED_PAUSE: Duration = Duration::from_secs(60);
 /// The same for Hetzner and DigitalOcean, which limit the requests per hour of the whole project, including
 /// those for volumes and load balancers.
 const SETTLED_SPARING: Duration = Duration::from_secs(15 * 60);
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// Lookups come up to a fifth early, so a list that is due within this time is requested now.
+/// A list that is due within this time is requested now, because jitter makes lookups come up to a fifth early.
 const EARLY_LOOKUP_MARGIN: Duration = Duration::from_secs(5);
 /// The longest pause that an API can ask for.
 const MOST_ALONE: Duration = Duration::from_secs(600);
@@ -114,13 +115,13 @@ impl Listing {
 /// One cloud's API.
 #[async_trait]
 trait Provider: Send {
-    /// This machine's provider ID, from the metadata service. It is read before the group is answered.
+    /// This machine's provider ID, from the metadata service. It is called before `watch_group`.
     async fn read_provider_id(&mut self, api: &Api) -> Result<String, Failure>;
-    /// Reads what this machine's group waits for, in a cloud whose groups wait.
+    /// Reads whether this machine's scaling group is waiting for it to join or leave, in clouds that support that.
     async fn watch_group(&mut self, _: &Api, _: Answers, _now: Instant) -> Result<GroupSeen, Failure> {
         Ok(GroupSeen::default())
     }
-    /// False if the consent is for another cloud.
+    /// Tells the scaling group to go on with a launch or termination. False if the consent is for another cloud.
     async fn give_consent(&mut self, _: &Api, _: &Consent) -> Result<bool, GroupFailure> {
         Ok(false)
     }
@@ -162,7 +163,7 @@ pub struct Cloud {
 #[derive(Default)]
 struct ListState {
     at: Option<Instant>,
-    /// How many lists there were since enough peers were live.
+    /// How many lists were requested since the last time that enough peers were live. It sets the backoff.
     times: u32,
     /// The end of the pause that the API requested.
     left_alone: Option<Instant>,
@@ -248,7 +249,8 @@ impl Cloud {
 #[async_trait]
 impl Source for Cloud {
     fn kind(&self) -> SourceKind {
-        // A notice comes two minutes ahead at best, on Google 30 seconds. The API has its own pace.
+        // Look every ten seconds, because a termination notice may come only 30 seconds ahead. `ListState` limits
+        // the calls to the API separately.
         let pace = Pace { timeout: TIMEOUT, ..Pace::of(0, 2_000, 10, 10) };
         SourceKind { name: self.settings.kind.word(), origin: Origin::Cloud, pace }
     }
@@ -256,11 +258,11 @@ impl Source for Cloud {
     async fn lookup(&mut self, context: &LookupContext) -> Result<Found, Failure> {
         let api = self.api.clone().map_err(|cause| Failure::new(format!("no web client: {cause}")))?;
         let (began, settled) = (Instant::now(), *context.enough.borrow());
-        let here = timeout(NEAR, self.provider.own_instance(&api)).await;
+        let here = timeout(METADATA_TIMEOUT, self.provider.own_instance(&api)).await;
         let here = here.unwrap_or_else(|_| {
-            Err(Failure::new(format!("metadata: no answer within {} s", NEAR.as_secs())))
+            Err(Failure::new(format!("metadata: no answer within {} s", METADATA_TIMEOUT.as_secs())))
         });
-        let (near, silent) = match here {
+        let (metadata_failure, is_metadata_down) = match here {
             Ok(here) => {
                 self.zone = here.zone.or(self.zone.take());
                 (self.ending.update(here.ending).err(), false)
@@ -268,10 +270,12 @@ impl Source for Cloud {
             Err(failure) => (Some(failure), true),
         };
         if self.settings.find == InstanceFilter::Metadata {
-            return match near {
-                Some(failure) if silent => Err(Failure { facts: Some(Box::new(self.facts())), ..failure }),
-                near => {
-                    let note = near.map(|failure| failure.cause);
+            return match metadata_failure {
+                Some(failure) if is_metadata_down => {
+                    Err(Failure { facts: Some(Box::new(self.facts())), ..failure })
+                }
+                metadata_failure => {
+                    let note = metadata_failure.map(|failure| failure.cause);
                     Ok(Found { facts: self.facts(), note, ..Found::default() })
                 }
             };
@@ -291,8 +295,8 @@ impl Source for Cloud {
                     addresses = Some(found);
                     self.list_state.failed = None;
                 }
-                // Only the API gets a pause. The metadata service does not, because the next notice may come
-                // within a minute.
+                // Back off only from the API. The metadata service is still polled, because a termination notice
+                // may come at any time.
                 Err(failure) => {
                     self.list_state.back_off(&failure);
                     self.list_state.failed = Some(failure.cause);
@@ -302,7 +306,7 @@ impl Source for Cloud {
         if let Some(cause) = &self.list_state.failed {
             return Err(Failure { facts: Some(Box::new(self.facts())), ..Failure::new(cause) });
         }
-        let notes = [self.list_state.note.clone(), near.map(|failure| failure.cause)];
+        let notes = [self.list_state.note.clone(), metadata_failure.map(|failure| failure.cause)];
         let notes: Vec<String> = notes.into_iter().flatten().collect();
         let note = (!notes.is_empty()).then(|| notes.join("; "));
         // Between two lists, the addresses of the last one stay valid, with their age.

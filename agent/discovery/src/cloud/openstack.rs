@@ -16,8 +16,8 @@ use super::{
     OwnInstance, Provider, accept_json, base, endless, ip, items, read_json, secret_file, text,
 };
 
-/// Minimum life of a Keystone token. Its own expiry is by a clock that may differ from ours, so a refused
-/// token is renewed.
+/// How long a Keystone token is cached. Its stated expiry is ignored, because Keystone's clock may differ from
+/// ours; a refused token is renewed.
 const TOKEN_LIFE: Duration = Duration::from_secs(600);
 
 pub(super) struct OpenStack {
@@ -110,7 +110,7 @@ impl Provider for OpenStack {
                     listing.machines.extend(machine(server));
                 }
             }
-            // The link has the address that Nova sees. Behind a proxy that is another one.
+            // Build the next page's URL from the last id, because Nova's own link is wrong behind a proxy.
             let more = items(&json, "/servers_links").any(|link| text(link, "/rel") == Some("next"));
             let last = items(&json, "/servers").last().and_then(|server| text(server, "/id"));
             match last.filter(|_| more) {

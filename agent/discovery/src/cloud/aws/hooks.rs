@@ -1,5 +1,9 @@
-//! Completes Muster's lifecycle hooks for this instance, and sends heartbeats until then. The instance ID
-//! identifies a lifecycle action, so no queue is needed.
+//! Serves Muster's two lifecycle hooks of an AWS autoscaling group, which delay an instance's launch until it has
+//! joined, and its termination until it has left the cluster.
+//!
+//! The caller's `Answers` say whether the machine is ready. Until then this code sends heartbeats. Afterwards it
+//! offers a `Consent`, the request that completes the hook, for the caller to approve. The instance ID identifies
+//! a lifecycle action, so no queue is needed.
 
 use std::time::Duration;
 
@@ -17,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const LONGEST_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest heartbeat timeout that AWS allows. No retry waits longer, because a hook may be running out.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// If heartbeats fail, the hook's last seconds count as a notice, so that a server still gives up its vote.
+/// If heartbeats fail, this last part of the hook's timeout counts as a termination notice, so that a server still
+/// leaves etcd in time.
 const LAST_CALL: Duration = Duration::from_secs(90);
 const SPOT_NOTICE: Duration = Duration::from_secs(120);
 
@@ -67,7 +72,7 @@ struct Membership {
     state: String,
 }
 
-/// The instance's way to one target state.
+/// The state of this instance's move to one target lifecycle state, such as `InService` or `Terminated`.
 pub(super) struct Transition {
     target: String,
     began: Instant,
@@ -131,14 +136,15 @@ impl SpotNotice {
     fn count_time_left(&self, now_unix: i64) -> Duration {
         let Some(end) = &self.time else { return SPOT_NOTICE };
 
-        // Times in this format sort like their texts.
+        // Count up to the end instead of parsing it: these timestamps compare correctly as text.
         let has_ended = |seconds: &u64| clock::utc(now_unix.saturating_add_unsigned(*seconds)) + "Z" >= *end;
         (0..SPOT_NOTICE.as_secs()).find(has_ended).map_or(SPOT_NOTICE, Duration::from_secs)
     }
 }
 
 impl Aws {
-    /// Fails only if the metadata service does. A failure of the API is part of the result.
+    /// Advances the current transition if a call is due, and reports its state. Fails only if the metadata service
+    /// does; a failure of the API is part of the result.
     pub(super) async fn watch_hooks(
         &mut self,
         api: &Api,
@@ -164,7 +170,7 @@ impl Aws {
         let ongoing = self.transition.take().filter(|transition| transition.target == target);
         let mut transition = ongoing.unwrap_or_else(|| Transition::begin(target, now));
         if transition.due.is_some_and(|due| now >= due || answers != transition.answers) {
-            // A consent rests on the earlier answers, even if the API now fails.
+            // Withdraw a consent that was based on the earlier answers, even if the following call fails.
             if answers != transition.answers {
                 transition.due_consent = None;
             }
@@ -186,7 +192,8 @@ impl Aws {
         Ok(seen)
     }
 
-    /// Looks after the hooks that wait. Returns the pause until the next call, if one is needed.
+    /// Serves each hook that is waiting for this instance. Returns the pause until the next call, if one is
+    /// needed.
     async fn advance(
         &mut self,
         api: &Api,
@@ -215,13 +222,15 @@ impl Aws {
                 self.service_hook(api, &member, hook, transition, now).await?;
                 pause = LONGEST_HEARTBEAT_INTERVAL.min(hook.timeout / 3);
             } else if hook.kind == HookKind::Terminate {
-                // The group takes an instance out of its balancers before the hook begins.
+                // The termination hook has not begun yet, because the group first deregisters the instance from
+                // its load balancers.
                 transition.held_until = (member.state == "Terminating").then(|| now + hook.timeout);
             }
         }
         Ok(Some(pause))
     }
 
+    /// Offers to complete the hook if the machine is ready, or else sends a heartbeat if it needs more time.
     async fn service_hook(
         &mut self,
         api: &Api,
