@@ -1,4 +1,4 @@
-//! Carries out the steps of a plan. Each may be repeated without harm.
+//! Carries out the steps (`Act`) that a tick of the control loop has planned. Each may be repeated without harm.
 
 use muster_core::config::K3sSettings;
 use muster_core::decide::admission::Admitted;
@@ -23,8 +23,8 @@ impl RealWorld {
                 drivers.perform(step, &act, seen, context).await?
             }
             Act::PrepareHost => {
-                let runs = lock(&self.ledger).record().data != Data::None;
-                if self.host.begin(&self.settings, runs, self.k3s.release()) {
+                let k3s_runs = lock(&self.ledger).record().data != Data::None;
+                if self.host.begin(&self.settings, k3s_runs, self.k3s.release()) {
                     Outcome::Begun
                 } else {
                     Outcome::AlreadySo
@@ -40,13 +40,14 @@ impl RealWorld {
                 Outcome::Done
             }
             Act::AskMembers { address, ca } => {
+                // Use the password whose ID that server gossips, because servers differ during a token rotation.
                 let view = self.peers.view.borrow().clone();
-                let theirs = view
+                let password_id = view
                     .live()
                     .find(|claim| claim.address == address)
                     .and_then(|claim| claim.token.password.as_ref());
-                let accepted =
-                    theirs.map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
+                let accepted = password_id
+                    .map_or_else(|| self.k3s.history.all().last(), |id| self.k3s.history.by_id(id));
                 let (password, newest) =
                     (&accepted.unwrap_or(&self.k3s.passwords).server, self.k3s.permanent());
                 let is_ours = |shown: &CaHash| {
@@ -104,7 +105,7 @@ impl RealWorld {
             Act::PromoteLearner { member } => {
                 match learner::promote(&self.http, &self.k3s.paths, member).await {
                     Ok(()) => Outcome::Done,
-                    // No fault: k3s promotes the member itself, and logs why it cannot.
+                    // This is not a failure, because k3s promotes the member itself, and logs why it cannot.
                     Err(cause) => {
                         tracing::debug!(%cause, "etcd did not promote this server");
                         Outcome::Begun
@@ -131,6 +132,7 @@ impl RealWorld {
         })
     }
 
+    /// The k3s configuration for the wanted state. `None` if the existing file must stay as it is.
     pub(super) fn spec(&self, wanted: &K3sWanted) -> Result<Option<K3sSpec>, SpecError> {
         self.spec_with(wanted, &self.k3s_settings(wanted))
     }
@@ -182,6 +184,7 @@ impl RealWorld {
         self.settings.api_addresses.iter().map(|url| url_host(url).to_owned()).collect()
     }
 
+    /// Writes k3s's configuration, and the kubelet's files that go with it.
     pub(super) async fn configure(&mut self, wanted: &K3sWanted) -> anyhow::Result<Outcome> {
         let joins_encrypted = self.fetch_cluster_flags(wanted).await?;
         self.follow_k3s_file();
@@ -193,11 +196,12 @@ impl RealWorld {
         }
         let is_member = lock(&self.ledger).record().is_member();
         if let Err(error) = self.group.write_provider_id(&self.k3s.paths, is_member) {
-            // A member has its Node already, and its k3s must start even on a full disk.
+            // A member ignores the error, because it has its Node already and its k3s must start even on a full
+            // disk.
             anyhow::ensure!(is_member, error);
         }
         let outcome = self.k3s.configure(&spec).await?;
-        // k3s must start without these, too.
+        // The remaining failures are only logged, because k3s must start without these files, too.
         match self.k3s.order_shutdown() {
             Ok(period) => self.host.follow_shutdown_period(period),
             Err(error) => tracing::debug!("the kubelet's graceful shutdown was not configured: {error:#}"),

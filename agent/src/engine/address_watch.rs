@@ -1,8 +1,8 @@
 //! Notices that this machine's address has changed while Muster runs, as with a new DHCP lease. Gossip, the
 //! floating address and k3s's configuration all depend on it, so Muster restarts, and its usual rules take over.
 //!
-//! **A member follows only a successor on the same interface.** A server with another address gives up its etcd
-//! member, and an unplugged cable or a restarted VPN must not cause that.
+//! **A member adopts a new address only if it replaces the old one on the same interface.** A server whose address
+//! changes gives up its etcd member, and an unplugged cable or a restarted VPN must not cause that.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::RealWorld;
 use super::start::choose_address;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// A network manager that restarts removes the address for some seconds.
+/// How long a change must last to count, because a restarting network manager removes the address for seconds.
 const SETTLE_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -28,8 +28,9 @@ pub(super) struct AddressWatch {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// A new start of Muster would find what it needs.
+    /// The machine has a usable address, which Muster would pick up after a restart.
     Replaced,
+    /// This address has disappeared, and nothing replaces it.
     Gone(IpAddr),
 }
 
@@ -80,7 +81,8 @@ impl RealWorld {
     }
 }
 
-/// `choose` returns what a new start of Muster would choose.
+/// Compares the node's original address (`first`) and its `second` address with `all` current ones. `choose`
+/// returns the address that Muster would choose after a restart.
 fn find_change(
     first: &Address,
     second: Option<IpAddr>,
@@ -100,7 +102,7 @@ fn find_change(
     gone.map(Change::Gone)
 }
 
-/// Neither the link-local address that a DHCP client falls back to, nor another program's virtual IP is one.
+/// Whether `new` replaces `old`. A DHCP client's link-local fallback and another program's virtual IP do not.
 fn is_successor(new: &Address, old: &Address) -> bool {
     let is_link_local = matches!(new.ip, IpAddr::V4(ip) if ip.is_link_local());
     let is_virtual = netif::has_no_network(new) && !netif::has_no_network(old);

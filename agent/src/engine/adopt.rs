@@ -1,4 +1,5 @@
-//! Reads the facts of an adoption, and changes k3s's files for its steps. `decide/adoption.rs` decides them.
+//! Adoption takes over a k3s that another installer has set up, and may migrate it from sqlite to etcd. This file
+//! reads the facts and changes k3s's files for each step. `decide/adoption.rs` decides the steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,20 +24,21 @@ use crate::adopt::flags::K3sFlags;
 use crate::adopt::originals::Originals;
 use crate::adopt::{service, settings, sqlite};
 
-/// The last step whose files this agent has changed, and how that ended.
+/// The last adoption step for which this process has changed files, and the result.
 pub(super) type Work = Option<(AdoptionStep, Result<(), String>)>;
 
-/// The result of a copy of sqlite whose agent has ended. A second copy would prolong the outage, and might end
-/// the same way, so k3s goes back to sqlite. In any other step, the first reading drops this.
+/// Presumes that Muster was stopped while it copied sqlite's file, so that k3s goes back to sqlite: a second copy
+/// would prolong the outage, and might be interrupted too. In any other step, `read_adoption` drops this result.
 pub(super) fn interrupted_copy() -> Work {
     Some((Switching(Switch::Datastore), Err("Muster was stopped while it copied sqlite's file".to_owned())))
 }
 
-/// How long an agent that must stop keeps working to start k3s. systemd allows it 15 s in all.
+/// How long a stopping Muster keeps working to start k3s. systemd allows it 15 s in all.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl RealWorld {
-    /// Starts a k3s that is stopped for its move to etcd. Without an agent, the gate would stay closed.
+    /// Before Muster exits, starts a k3s that is stopped for its migration to etcd. Without a running Muster, the
+    /// gate (the check before every start of k3s) would keep k3s stopped.
     pub(super) async fn end_move(&mut self) {
         let step = |real: &Self| {
             let ledger = lock(&real.ledger);
@@ -100,7 +102,8 @@ impl RealWorld {
         settings::own_keys(flags, &self.resolve_with(None), role)
     }
 
-    /// The proof: compares the flags that k3s runs with to those that Muster would write.
+    /// Why the adoption cannot go on, if anything prevents it: a refused flag or service, or a difference between
+    /// the flags that k3s runs with and those that Muster would write.
     fn obstacle(&self, record: &Record, role: K3sRole) -> anyhow::Result<Option<String>> {
         let flags = self.running_flags().context("its Node does not have them")?;
         if let Some(refusal) =
@@ -125,7 +128,7 @@ impl RealWorld {
         Ok((!differences.is_empty()).then_some(text))
     }
 
-    /// The same comparison with the flags that k3s reports once it has started from Muster's files.
+    /// Compares k3s's original flags with those that it reports once it has started from Muster's files.
     fn difference_after_start(&self, role: K3sRole) -> anyhow::Result<Option<String>> {
         let paths = &self.k3s.paths;
         let is_new =
@@ -147,7 +150,7 @@ impl RealWorld {
             let work = sqlite::force_snapshot(Arc::clone(&self.http), self.k3s.paths.clone());
             self.sqlite_job.begin(&self.wake, work);
         }
-        // A copy of gigabytes takes longer than the watchdog allows for a tick.
+        // The copy runs as a job, because copying gigabytes takes longer than the watchdog allows for a tick.
         let copied = if step == Switching(Switch::Datastore) { self.sqlite_job.poll() } else { Some(Ok(())) };
         let done = match copied {
             Some(Ok(())) => self.change_files(step, wanted).await,
@@ -174,7 +177,8 @@ impl RealWorld {
         }
         if step != Switching(Switch::Service) {
             let gate = service::gate_drop_in(paths, role, step == Switching(Switch::Datastore));
-            // An earlier run may have ended between its write and the reload.
+            // Skip the reload only if this process has done it: an earlier one may have died between write and
+            // reload.
             if place::put(&[gate])?.is_empty() && self.adoption_work == Some((Watching, Ok(()))) {
                 return Ok(Outcome::AlreadySo);
             }
@@ -197,7 +201,8 @@ impl RealWorld {
         service::remove_gate(paths, role)
     }
 
-    /// Stops a serving k3s, once no balancer sends clients here. Until then every tick asks the guard again.
+    /// Stops a serving k3s, once no load balancer sends clients here. Until then every tick checks again that the
+    /// stop is safe.
     pub(super) async fn stop_in_turn(&mut self, role: K3sRole) -> Outcome {
         if !self.peers.listener.has_traffic_left() {
             return Outcome::Begun;

@@ -1,4 +1,5 @@
-//! The part of this machine that a driver can reach.
+//! What a driver (the code that does a feature's I/O) may use of this machine: `Context` to read, and `Controls`
+//! while it performs a step.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Context<'_> {
         self.mailbox.clone()
     }
 
-    /// This machine's last published claim.
+    /// The claim (signed state) that this machine last published in gossip.
     pub(crate) fn claim(&self) -> Option<&Claim> {
         self.claim
     }
@@ -68,12 +69,12 @@ impl Context<'_> {
         self.view.borrow().clone()
     }
 
-    /// The ledger as it is now. In a step, it is newer than the view by this tick's write.
+    /// The current ledger. During a step it includes this tick's write, which the step's `View` does not.
     pub(crate) fn record(&self) -> Record {
         self.record.clone()
     }
 
-    /// The steps of one type that run as jobs, or have lately failed or paused.
+    /// The steps of type `S` that are running as jobs, have recently failed, or wait for their retry delay.
     pub(crate) fn attempts<S: Step>(&self) -> impl Iterator<Item = (&S, &Attempt)> {
         self.retries.attempts().iter().filter_map(|attempt| Some((attempt.step.get()?, attempt)))
     }
@@ -110,7 +111,7 @@ pub(super) trait PrepareForK3sStop {
     async fn prepare_for_k3s_stop(&self);
 }
 
-/// The context of a step, with what the core does on its behalf.
+/// A `Context`, plus the actions that the engine offers to a driver while it performs a step.
 pub(crate) struct Controls<'a> {
     pub(super) context: Context<'a>,
     pub(super) others: &'a dyn PrepareForK3sStop,
@@ -164,7 +165,7 @@ impl Controls<'_> {
         self.context.k3s.stop_out_of_turn().await
     }
 
-    /// Makes the next tick probe k3s again, after a change.
+    /// Drops the cached facts about k3s after a change, so that the next tick probes k3s again.
     pub(crate) fn forget_k3s(&mut self) {
         self.context.k3s.forget();
     }

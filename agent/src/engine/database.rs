@@ -1,4 +1,5 @@
-//! Inspects the cluster's external database in the background.
+//! Inspects the cluster's external SQL database in the background, and takes the lock in it that lets one machine
+//! create the cluster. "Revision" here is the database's counter of changes, not a version of the settings.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ use tokio::sync::Notify;
 
 use super::tasks::{Output, Probe, Sensor};
 
-/// The interval between inspections.
+/// The delay between two inspections of the database.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the revision is written to the disk.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,8 +36,8 @@ pub(super) const REVISION: StateFile<(String, i64)> = StateFile {
     encode: |(cluster, revision)| Some(format!("{cluster} {revision}\n").into_bytes().into()),
 };
 
-/// The highest revision that this machine has seen of its cluster's database: a lower one shows that it was
-/// restored.
+/// Tracks the highest revision that this machine has seen in its cluster's database. A lower revision shows that
+/// the database was restored from a backup.
 #[derive(Default)]
 struct Revision {
     state_dir: PathBuf,
@@ -44,7 +45,8 @@ struct Revision {
     known: i64,
     /// The saved revision, and when it was saved.
     saved: Option<(i64, Instant)>,
-    /// Whether the last inspection found another database. A single one may have reached a lagging replica.
+    /// Whether the last inspection suggested a restore. It takes two, because one may have reached a lagging
+    /// replica.
     doubted: bool,
 }
 
@@ -55,18 +57,18 @@ impl Revision {
         Self { state_dir, cluster, known: saved.map_or(0, |(_, known)| known), saved: None, doubted: false }
     }
 
-    /// Compares a result with the earlier ones.
+    /// Sets `seen.restored` by comparing the inspected revision with the highest known one.
     fn compare(&mut self, seen: &mut DatabaseSeen) {
-        let now = std::mem::take(&mut seen.revision);
+        let current = std::mem::take(&mut seen.revision);
         let cluster = seen.cluster.as_deref().map(cluster_of);
         if cluster.is_none() || cluster != self.cluster {
             return;
         }
-        let other = self.known > 0 && muster_database::is_restored(self.known, now, seen.raised);
-        seen.restored = other && self.doubted;
-        self.doubted = other;
-        if !other {
-            self.record(now);
+        let looks_restored = self.known > 0 && muster_database::is_restored(self.known, current, seen.raised);
+        seen.restored = looks_restored && self.doubted;
+        self.doubted = looks_restored;
+        if !looks_restored {
+            self.record(current);
         }
     }
 
@@ -104,7 +106,7 @@ impl Sensor for Inspector {
     }
 }
 
-/// The external database. It has no settings where k3s's own etcd keeps the cluster.
+/// The external database. `settings` is `None` if the cluster uses k3s's embedded etcd.
 pub(super) struct Database {
     settings: Option<DatastoreSettings>,
     pub(super) token: Secret,
@@ -173,7 +175,8 @@ impl Database {
         })
     }
 
-    /// Requests the right to create the cluster, taking it from the named machine, which is permanently gone.
+    /// Takes the lock for creating the cluster. `instead` names a holder that is permanently gone, whose lock is
+    /// released first.
     pub(super) async fn hold(&self, me: &Founder, instead: Option<&str>) -> anyhow::Result<Outcome> {
         let founder = self.seen(clock::now()).yes().and_then(|seen| seen.founder.clone());
         let place = self.place().context("cannot read the database")?;
@@ -204,7 +207,7 @@ impl Database {
         Ok(Outcome::Done)
     }
 
-    /// Releases the right to create the cluster.
+    /// Releases the lock for creating the cluster.
     pub(super) async fn free(&self, me: &Founder) -> anyhow::Result<Outcome> {
         let place = self.place().context("cannot read the database")?;
         let freed = muster_database::free(&place, me).await;

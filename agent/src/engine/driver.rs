@@ -1,8 +1,9 @@
-//! The effects of one feature: all that the engine asks of it.
+//! The trait for a feature's driver. A feature decides with pure functions; its driver reads the facts for it,
+//! with background tasks called sensors, and performs the steps that it plans.
 //!
 //! **Only [`Driver::perform`] changes anything.** Everything else gets a client that cannot write. The exceptions
-//! keep their own time, whatever the loop does: the Leases, the heartbeat and the check of the backup store, the
-//! heartbeats of a cloud's hooks, and the election of the floating address.
+//! run on their own timers, independent of the loop: the Leases, the heartbeat and the check of the backup store,
+//! the heartbeats of a cloud's hooks, and the election of the floating address.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,9 +26,9 @@ use super::requests::RequestFile;
 /// A tick calls `read`, `update_sensors`, `supply`, `perform` for each step, and `show`.
 pub(crate) trait Driver: Sized + 'static {
     type Feature: Feature;
-    /// The engine reports those that are damaged.
+    /// The driver's state files. The engine reports those that are damaged.
     const STATE_FILES: &'static [&'static dyn AnyStateFile] = &[];
-    /// The engine reports those that are damaged, and deletes those that are over.
+    /// The files of operators' requests. The engine reports damaged ones, and deletes expired ones.
     const REQUESTS: &'static [RequestFile] = &[];
 
     async fn start(context: &Context<'_>, launch: &Launch<'_>) -> Self;
@@ -37,7 +38,7 @@ pub(crate) trait Driver: Sized + 'static {
     /// Starts and stops its sensors.
     fn update_sensors(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>) {}
 
-    /// The loop waits for it, so slow work belongs in [`Controls::start_job`].
+    /// Performs one step. The loop waits for this call, so slow work belongs in [`Controls::start_job`].
     async fn perform(
         &mut self,
         step: Admitted<<Self::Feature as Feature>::Step>,
@@ -47,7 +48,7 @@ pub(crate) trait Driver: Sized + 'static {
 
     // Most drivers need none of the rest.
 
-    /// Whether the runner must forget its last attempt at this step: it ends the job, or the pause after a failure.
+    /// Whether the runner must forget its last attempt at this step, which cancels the job or ends the backoff.
     /// The engine asks before `update_sensors`.
     fn is_obsolete(
         &self,
@@ -58,12 +59,13 @@ pub(crate) trait Driver: Sized + 'static {
         false
     }
 
+    /// Fills in the values that the engine needs from this feature.
     fn supply(&self, _seen: View<'_, Self::Feature>, _supplies: &mut Supplies) {}
 
     /// Adds to the status what no decision reads.
     fn show(&mut self, _seen: View<'_, Self::Feature>, _context: &Context<'_>, _status: &mut Status) {}
 
-    /// Its answers to other machines, on the gossip port.
+    /// The handler for this feature's requests from other machines, on the gossip port.
     fn route(&self, _context: &Context<'_>) -> Option<Route> {
         None
     }
@@ -73,10 +75,10 @@ pub(crate) trait Driver: Sized + 'static {
         false
     }
 
-    /// k3s is about to stop.
+    /// Called just before k3s stops.
     async fn prepare_for_k3s_stop(&self) {}
 
-    /// Muster is about to stop. Probes and jobs end by themselves.
+    /// Called just before Muster stops. Probes and jobs end by themselves.
     async fn shut_down(&mut self, _is_rebooting: bool) {}
 }
 
@@ -88,7 +90,7 @@ pub(crate) struct Launch<'a> {
     pub(crate) signer: Arc<Signer>,
 }
 
-/// The core's readings that a driver needs for its own.
+/// What the engine has already read in this tick, as input for a driver's `read`.
 #[derive(Clone, Copy)]
 pub(crate) struct Tick<'a> {
     pub(crate) now: Instant,
@@ -108,14 +110,14 @@ pub(crate) struct Supplies {
     pub(crate) gossip_tokens: Option<(Secret, Option<Secret>)>,
     /// The group that the binding for administrators names.
     pub(crate) bound_admins: Option<String>,
-    /// The other machines that this server's own record has as removed, if it knows that record.
+    /// The other machines that this server has recorded as removed. `None` if its record is unknown.
     pub(crate) removed: Option<BTreeSet<NodeId>>,
     /// The release whose images this machine fetches, until the first attempt ends.
     pub(crate) fetched_images: Option<String>,
-    /// The claims whose pods could start on no other machine.
+    /// The PersistentVolumeClaims whose pods could start on no other machine.
     pub(crate) local_claims: Vec<String>,
     /// The settings that workstations are shown.
     pub(crate) settings: Option<Arc<Loaded>>,
-    /// Warnings about this machine that a receipt may name.
+    /// Warnings about this machine that a receipt (the answer to an operator's command) may include.
     pub(crate) warnings: Vec<Why>,
 }

@@ -1,4 +1,5 @@
-//! The drivers, in a form that the engine can call without knowing them.
+//! Holds the drivers (the code that does each feature's I/O) as trait objects, so that the engine can call them
+//! without knowing their types.
 
 use std::any::Any;
 use std::pin::Pin;
@@ -51,6 +52,7 @@ fn start<'a, D: Driver>(context: &'a Context<'a>, launch: &'a Launch<'a>) -> Sta
     Box::pin(async { Box::new(D::start(context, launch).await) as Box<dyn AnyDriver> })
 }
 
+/// The running drivers, in the order of `list`, and their background jobs.
 #[derive(Default)]
 pub(super) struct Drivers {
     pub(super) list: DriverList,
@@ -72,12 +74,13 @@ impl Drivers {
         self.running.iter().filter_map(|driver| driver.route(context)).collect()
     }
 
+    /// The index in `running` of the driver that performs this step.
     fn find_place(&self, step: &FeatureStep) -> usize {
         self.list.names().position(|name| name == step.feature).expect("every feature has a driver")
     }
 
     pub(super) async fn read(&mut self, tick: Tick<'_>, context: Context<'_>) -> Features {
-        // The results come first: a reading from before the end of a job would repeat its step.
+        // Deliver the results of finished jobs first, because facts read without them would make the steps repeat.
         for (step, result) in self.jobs.take_ended() {
             let outcome = match result {
                 Ok(deliver) => {

@@ -1,5 +1,5 @@
-//! Watches this machine's autoscaling group, asks it for time, and answers `GET /arrived`. The feature `consent`
-//! completes the hooks.
+//! Watches this machine's autoscaling group, extends its lifecycle hooks, and answers `GET /arrived`, which tells
+//! the group that a new machine is ready. Completing a hook is called consent, and the feature `consent` does it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -24,15 +24,15 @@ use super::neighbours::NeighbourCheck;
 use super::settings_check::SettingsCheck;
 use super::tasks::{Output, Probe, Sensor};
 
-/// The identity under which this machine has arrived.
+/// The node ID under which this machine has arrived. A file that was copied from another machine does not match.
 pub(super) const ARRIVED: StateFile<NodeId> = StateFile::json("arrived.json", LEARNED_AGAIN);
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause after the first failure to read the provider ID. It doubles up to [`POLL_INTERVAL`].
+/// The backoff after the first failure to read the provider ID. It doubles up to [`POLL_INTERVAL`].
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 
-/// The probe for a group's updater. It never fails again once it has passed, because a group may replace a
-/// machine that fails it.
+/// The health check for a group's rolling update. It never fails again once it has passed, because a group may
+/// replace a machine that fails it.
 #[derive(Clone)]
 pub(super) struct ArrivalProbe(Arc<AtomicBool>);
 
@@ -57,7 +57,7 @@ pub(super) struct Group {
     answers: watch::Sender<Answers>,
     link: Probe<CloudLink>,
     pub(super) settings_check: Probe<SettingsCheck>,
-    /// The server that the settings check asks about its password. A refresh may replace it meanwhile.
+    /// The server that the settings check asks about its password. An instance refresh may replace that server.
     pub(super) password_server: watch::Sender<Option<IpAddr>>,
     pub(super) neighbours: NeighbourCheck,
 }
@@ -92,7 +92,7 @@ impl Group {
         }
     }
 
-    /// Publishes the answers of this tick.
+    /// Computes this tick's answers to the group, and passes them to the cloud task and to `/arrived`.
     pub(super) fn answer(&mut self, seen: &Observed, settings: &Settings, plan: &Plan) {
         let answers = group::answer(seen, settings, plan);
         self.publish(answers);
@@ -104,7 +104,7 @@ impl Group {
         });
 
         let has_arrived = answers.has_arrived && !seen.discovery.group.in_warm_pool;
-        // An older version has saved no arrival.
+        // A server that has served also passes during an outage, because an older Muster saved no arrival.
         if has_arrived || (seen.record.served && group::is_server_in_outage(seen)) {
             self.probe.0.store(true, Ordering::Relaxed);
         }
@@ -123,7 +123,7 @@ impl Group {
         match self.link.get(clock::now()).provider_id {
             Some(id) => provider_id::write(paths, &id),
             None if is_member => Ok(()),
-            // An image may contain the ID of the machine that it was made from.
+            // Remove the file, because an image may contain the ID of the machine that it was made from.
             None => fs::remove(&provider_id::path(paths)),
         }
     }
@@ -137,7 +137,8 @@ struct CloudReading {
 }
 
 impl CloudReading {
-    /// A consent cannot be taken back, so it must not outlast the answers or the reading that it rests on.
+    /// Drops a pending consent when the facts behind it change or are unknown, because a sent one cannot be
+    /// revoked.
     fn withdraw_consent(&mut self) {
         if let Some(group) = &mut self.group {
             group.due_consent = None;
@@ -145,6 +146,7 @@ impl CloudReading {
     }
 }
 
+/// The background task that talks to the cloud.
 struct CloudLink {
     /// The configured clouds. Once the provider ID is known, the first is the one that runs this machine.
     clouds: Vec<Cloud>,

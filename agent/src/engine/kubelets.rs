@@ -8,14 +8,15 @@ use muster_core::types::{Instant, chain};
 use muster_kube::KubeReader;
 use muster_sys::edge::clock;
 
-/// A kubelet renews its Lease every 10 s. After a longer silence, the census finds its Node.
+/// How long a Lease must be unrenewed to count as overdue. A kubelet renews it every 10 s. After the end of this
+/// range, the periodic list of all Nodes finds the Node.
 const OVERDUE: Range<Duration> = Duration::from_secs(12)..Duration::from_secs(300);
-/// A long list is read less often.
+/// The pause between two lists grows by this much for each Lease, so that a long list is read less often.
 const PAUSE_PER_LEASE: Duration = Duration::from_millis(20);
 
 struct Renewal {
     version: String,
-    /// On this machine's clock, because the kubelet's may be wrong.
+    /// When this version was first seen, by this machine's clock, because the kubelet's clock may be wrong.
     first_seen: Instant,
 }
 
@@ -51,7 +52,7 @@ impl KubeletLeases {
         }
     }
 
-    /// The names of the overdue Nodes that fell silent last.
+    /// The names of at most `limit` overdue Nodes, preferring those that have stopped renewing most recently.
     pub(crate) fn list_overdue(&self, limit: usize) -> BTreeSet<String> {
         let measure_silence = |renewal: &Renewal| self.listed - renewal.first_seen;
 

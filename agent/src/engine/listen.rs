@@ -34,10 +34,10 @@ use tokio::sync::Notify;
 
 use crate::balance::Ready;
 
-/// How long a shutdown may take to reach Muster, while pods end.
+/// How long a requested reboot may take to stop Muster, because pods are stopped first.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Returns `None` if the request is for something else.
+/// A request handler. It returns `None` if the request is for another route.
 pub(crate) type Route = Box<dyn Fn(&Request<Incoming>) -> Option<PendingResponse> + Send + Sync>;
 
 /// A route that answers at once.
@@ -88,21 +88,23 @@ impl Listener {
             Some(HttpServer::start(SocketAddr::new(any_address(own), port), answers, CONNECTION_TIMEOUT));
     }
 
+    /// Sets the addresses of removed machines. `None` means that they are unknown, so every caller is refused.
     pub(super) fn refuse(&self, addresses: Option<BTreeSet<IpAddr>>) {
         *lock(&self.refused) = addresses;
     }
 
-    /// Why it does not listen.
+    /// Why the listener could not be started, if it failed.
     pub(crate) fn failure(&self) -> Option<String> {
         self.server.as_ref()?.failure()
     }
 
-    /// Whether k3s may stop, because the balancers have sent their clients elsewhere. The first call announces it.
+    /// Whether the load balancers have sent their clients elsewhere, so that k3s may stop. The first call
+    /// announces the stop.
     pub(super) fn has_traffic_left(&self) -> bool {
         let was_announced = self.ready.is_stop_announced();
         let may_stop = self.ready.may_stop();
 
-        // The floating address moves at once, while this server still answers.
+        // Wake the loop, so that the floating address moves at once, while this server still answers.
         if !was_announced && self.ready.is_stop_announced() {
             self.wake.notify_one();
         }

@@ -1,4 +1,5 @@
-//! Marks the data that a step moves aside while the cluster also holds it. Only marked data is ever pruned.
+//! Muster moves old k3s data aside instead of deleting it. This file marks such a directory as redundant if the
+//! cluster also holds the data. Only marked directories are ever pruned.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ pub(crate) const MARK: &str = "muster-redundant.json";
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Mark {
+    /// The branch of the cluster's history that also holds the data.
     #[serde(rename = "lineage")]
     pub(crate) branch: Branch,
     pub(crate) moved_unix: i64,
@@ -24,7 +26,7 @@ pub(crate) fn list_discarded(data_dir: &Path) -> anyhow::Result<BTreeSet<PathBuf
     let data = resolved(data_dir)?.context("k3s has no data directory")?;
     let mut found = BTreeSet::new();
     for aside in discarded::find(&data)? {
-        // A link is a person's work.
+        // Skip symbolic links, because only an operator makes them.
         if fs::known_link(&aside.path).is_absent() {
             found.extend(resolved(&aside.path)?);
         }
@@ -32,7 +34,7 @@ pub(crate) fn list_discarded(data_dir: &Path) -> anyhow::Result<BTreeSet<PathBuf
     Ok(found)
 }
 
-/// Marks the directories that one step creates. After a crash in between they stay without a mark.
+/// Marks the directories that one step creates. If Muster crashes during the step, they stay unmarked.
 pub(crate) struct Marker {
     data_dir: PathBuf,
     before: BTreeSet<PathBuf>,

@@ -1,5 +1,5 @@
-//! The real world: the ledger on disk, gossip on the wire, k3s through systemd, all behind the one trait of
-//! the engine.
+//! Implements `World`, the control loop's interface to the outside, for a real machine: the ledger (Muster's
+//! durable state file) on disk, gossip on the network, and k3s through the init system.
 //!
 //! [`RealWorld`] owns everything. `observe` reads, `act` performs steps, `tasks` lists and runs the background
 //! work, and `start` builds it all from the configuration. The features come in through `driver`.
@@ -71,7 +71,7 @@ pub use self::drivers::DriverList;
 pub use self::start::begin;
 pub(crate) use self::tasks::record_panics;
 
-/// The ledger is shared with gossip, which takes a new generation from it when its task must be restarted.
+/// The ledger is shared with gossip, which takes a new generation number from it when its task must be restarted.
 pub(crate) type SharedLedger = Arc<Mutex<Ledger>>;
 
 pub struct RealWorld {
@@ -102,7 +102,7 @@ pub struct RealWorld {
 }
 
 impl RealWorld {
-    /// Stops the background tasks. k3s keeps running: the cluster outlives the agent.
+    /// Stops the background tasks. k3s keeps running, because the cluster does not depend on Muster.
     pub async fn shut_down(mut self) {
         self.end_move().await;
         self.k3s.last_run.stop_watching();
@@ -119,6 +119,7 @@ impl RealWorld {
         self.peers.gossip.shutdown().await;
     }
 
+    /// Borrows the drivers and their context separately, so that both can be used at once.
     fn split_off_drivers(&mut self) -> (&mut drivers::Drivers, context::Context<'_>) {
         let context = context::Context {
             settings: &self.settings,
@@ -259,7 +260,8 @@ impl World for RealWorld {
     }
 
     fn is_outdated(&self) -> bool {
-        // Only a power-off puts the request there. A restart would interrupt the hand-over, whose time is short.
+        // A request to leave in the run directory means that the machine is powering off. Muster must not restart
+        // then, because that would interrupt the hand-over, whose time is short.
         if requests::read::<LeaveRequest>(&self.settings.run_dir).yes().is_some() {
             return false;
         }

@@ -1,4 +1,5 @@
-//! Before a cluster is created, asks the machines that the cloud lists whether one of them is a server already.
+//! Before a cluster is created, probes the machines that the cloud lists but gossip does not know, to find out
+//! whether one of them is a k3s server already.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Takes the [`Readings`] of one tick from the ledger, the gossip view, k3s and the probes.
+//! Takes the [`Readings`] of one tick of the control loop from the ledger (Muster's durable state file), gossip,
+//! k3s and the probes.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -28,8 +29,8 @@ impl RealWorld {
         if let Some(certificate) = &record.certificate {
             peers.revoke(&certificate.cluster_id, self.drivers.supplies.removed.as_ref());
         }
-        // A cluster id must be random. Nobody would refuse a fixed one, so the agent waits until there are
-        // random bytes.
+        // These bytes may become a new cluster's ID. Nothing would detect a fixed fallback value, so Muster waits
+        // until there are random bytes.
         let random: [u8; 32] = loop {
             match clock::random() {
                 Ok(bytes) => break bytes,
@@ -111,9 +112,10 @@ impl RealWorld {
         }
     }
 
-    /// Local faults that block nothing. They go to the status, past the decision.
+    /// Local faults that block nothing. They go straight to the status, and no decision reads them.
     fn warnings(&mut self, peers: &PeerView, record: &Record) -> Vec<Why> {
-        // These are about files that Muster writes.
+        // k3s's warnings are about files that Muster writes, so they are dropped while Muster adopts a foreign
+        // k3s.
         let damage = state_files::damage(&self.drivers.list, &self.settings.state_dir);
         let of_k3s =
             self.k3s.warnings(self.node.address, damage).into_iter().filter(|_| record.adopting().is_none());
@@ -123,7 +125,7 @@ impl RealWorld {
 
     fn host_seen(&mut self, now: Instant, peers: &PeerView, record: &Record) -> HostSeen {
         self.host.refresh(now);
-        // A member's k3s runs already, or must start whatever the state of its host.
+        // Only a new machine waits for a check against its release, because a member's k3s must start in any case.
         let release = if record.data == Data::None { self.k3s.release() } else { None };
         let mut seen = self.host.seen(release);
         seen.due = self.host.is_due(now, self.k3s.release());
@@ -147,7 +149,8 @@ impl RealWorld {
         seen
     }
 
-    /// Reads an operator's requests to annul or allow a founding. An unreadable request adds a warning.
+    /// Reads an operator's requests to abandon (annul) a cluster, or to allow a new one. An unreadable request
+    /// adds a warning.
     fn read_founding(
         &self,
         record: &Record,
@@ -169,7 +172,7 @@ impl RealWorld {
     ) -> Requests {
         let (state, run, mut unread) = (&self.settings.state_dir, &self.settings.run_dir, Vec::new());
         faults.extend(self.drivers.list.requests.iter().filter_map(|file| (file.find_fault)(state)));
-        // The request of a power-off is the more urgent one.
+        // A request in the run directory comes from a power-off. It is more urgent, so it is read first.
         let (leave, unread_leave) =
             match reported(run).transpose().or_else(|| reported(state).transpose()).transpose() {
                 Ok(leave) => (leave, None),
@@ -180,7 +183,7 @@ impl RealWorld {
                 Err(fault) => (None, Some(fault)),
             };
         let (recover, fold) = (or_report(current(state, record), &mut unread), current(state, record));
-        // The plan has room for one.
+        // `Requests::unread` holds only one fault, so a second one becomes a warning.
         let fold = or_report(fold, if unread.is_empty() { &mut unread } else { &mut *faults });
         Requests {
             leave,
@@ -196,6 +199,7 @@ impl RealWorld {
     }
 }
 
+/// Returns the request, or adds the reason why it is unreadable to `unread`.
 fn or_report<R>(found: Result<Option<R>, Why>, unread: &mut Vec<Why>) -> Option<R> {
     found.map_err(|fault| unread.push(fault)).ok()?
 }

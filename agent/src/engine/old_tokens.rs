@@ -1,5 +1,6 @@
-//! The cluster's former tokens. A machine that still has one is always told that it is retired, so it creates
-//! no second cluster.
+//! Remembers the gossip keys of the cluster's former tokens. A machine that still has such a token is told that it
+//! is retired, so it creates no second cluster. Servers pass retired keys on in their claims (the state that they
+//! gossip).
 //!
 //! ```text
 //! every key that opened here --a majority of the servers sends with another one--> retired --claims--> every member
@@ -20,7 +21,7 @@ use muster_sys::edge::fs::state::{LEARNED_AGAIN, StateFile};
 use serde::{Deserialize, Serialize};
 
 pub(crate) const FILE: StateFile<StoredKeys> = StateFile::json("retired-tokens.json", LEARNED_AGAIN);
-/// The most keys to remember. Anyone with the current token can announce any number.
+/// The most keys to remember. The limit is needed because anyone with the current token can announce any number.
 const MAX_KEYS: usize = 64;
 
 /// The file's content: gossip keys in hexadecimal. No token can be computed from them.
@@ -46,19 +47,20 @@ pub(crate) fn gossip_keys(settings: &Settings) -> GossipKeys {
     }
 }
 
-/// The old tokens, on a machine with the cluster token.
+/// The current and the retired gossip keys of a machine that has the cluster token.
 #[derive(Default)]
 pub(crate) struct OldTokens {
     state_dir: PathBuf,
     name: String,
     /// None with a worker token.
     keys: Option<GossipKeys>,
-    /// The keys of the tokens that the current one carries, which are never forgotten. One is the first token's:
-    /// unlike its successors, that token could create a cluster.
+    /// The keys of the earlier tokens that the current token contains, which are never forgotten. They include the
+    /// first token's, because unlike its successors, that token could create a cluster.
     carried: BTreeSet<String>,
     memory: Option<StoredKeys>,
+    /// Whether `memory` is saved in its file.
     written: bool,
-    /// Whether gossip still has an older key ring.
+    /// Whether the keys have changed since `update` last returned them to gossip.
     turned: bool,
 }
 
@@ -140,7 +142,7 @@ impl OldTokens {
         memory.filter(|memory| memory.cluster == *cluster).unwrap_or_else(none)
     }
 
-    /// The retired keys for a server's claim.
+    /// The retired keys, encrypted with the current one, for a server to gossip.
     pub(crate) fn sealed_keys(&self, role: Role) -> Vec<String> {
         let keys = self.keys.iter().filter(|_| role == Role::Server);
         keys.flat_map(|keys| keys.retired.iter().filter_map(|old| past::seal(keys, &self.name, old)))

@@ -18,10 +18,11 @@ pub(super) struct Peers {
     pub(super) gossip: Gossip,
     pub(super) old_tokens: OldTokens,
     pub(super) view: watch::Receiver<Arc<PeerView>>,
-    /// The last published claim.
+    /// The claim (the signed state that this machine gossips) that was last published.
     pub(super) claim: Option<Claim>,
     /// Whether gossip must start again, because the ledger has skipped generations after a rollback.
     pub(super) is_outdated: bool,
+    /// The settings that all machines must share, with their hash.
     pub(super) shared: Arc<HashedParameters>,
     pub(super) duplicates: Duplicates,
     pub(super) supervisors: Supervisors,

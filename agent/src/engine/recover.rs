@@ -1,8 +1,7 @@
-//! k3s's reset of etcd, for a recovery or a restore. It runs as a service of its own.
+//! Runs k3s's reset of etcd, either to recover from a lost quorum or to restore a backup.
 //!
-//! As a child of the agent, the reset would share its sandbox and die with it. So the agent writes a service
-//! for it. The init system bounds its time. Its log and its files tell whether it succeeded, never its exit
-//! code.
+//! As a child process of Muster, the reset would share Muster's sandbox and die with it, so it runs as a service
+//! of its own, with a time limit. Its log and its files tell whether it succeeded, never its exit code.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -37,12 +36,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a service may take to run after its start was ordered.
 const START_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The files of the reset under this ballot. A recovery has numbers from 1.
+/// The files of the reset that restores a backup. `ballot` numbers this attempt to create the cluster. The
+/// recovery number is 0, which no recovery has, because those count from 1.
 pub(super) fn restore_files(paths: &Paths, ballot: u64) -> ResetFiles {
     ResetFiles::new(paths, 0, u32::try_from(ballot).unwrap_or(u32::MAX))
 }
 
-/// The named machine has the right to restore the cluster.
+/// The error that another machine, named here, holds the right to restore the cluster.
 #[derive(Debug, thiserror::Error)]
 #[error("{0} restores this cluster, or has done so")]
 pub(super) struct RestoreClaimed(pub(super) String);
@@ -53,7 +53,8 @@ impl RestoreClaimed {
     }
 }
 
-/// The installed k3s is older than a backup's, or cannot start on its data.
+/// The error that this release, the backup's, must be installed first, because the installed k3s is older or
+/// cannot start on the backup's data.
 #[derive(Debug, thiserror::Error)]
 #[error("it was made with k3s {0}, which is installed first")]
 pub(super) struct NeedsRelease(pub(super) String);
@@ -74,7 +75,7 @@ pub(super) struct EtcdFiles {
     pub(super) revision: Option<u64>,
 }
 
-/// A reset in progress. Its copies may take minutes.
+/// The state of a reset in progress. It is prepared in the background, because its copies may take minutes.
 #[derive(Default)]
 pub(super) struct Reset {
     job: Job<anyhow::Result<()>>,
@@ -87,7 +88,7 @@ pub(super) struct Reset {
     awaits_release: bool,
     /// Whether the backup's patch release could not be fetched.
     pub(super) accepts_older_patch: bool,
-    /// The backup that no other machine may restore any more.
+    /// The backup for which this machine's right to restore is final, so that no other machine may restore it.
     pub(super) sealed: Option<String>,
     /// k3s's settings in the restored backup, which Muster itself does not have yet.
     pub(super) settings: Option<K3sSettings>,
@@ -105,7 +106,7 @@ impl Reset {
         Self { flags: flags.clone(), ..Self::default() }
     }
 
-    /// Whether a reset is being prepared.
+    /// Collects the result of a finished preparation, and returns whether a preparation is still running.
     pub(super) fn runs(&mut self) -> bool {
         if let Some(result) = self.job.poll() {
             self.restorer = result.as_ref().err().and_then(RestoreClaimed::by);
@@ -136,9 +137,11 @@ impl Reset {
         }
     }
 
-    /// A lost cluster does not wait for a source while the installed k3s can read its backup.
+    /// Stops waiting for the backup's release of k3s if its download has failed and the installed k3s can read the
+    /// backup, so that a lost cluster does not stay down for a patch release.
     pub(super) fn give_up_patch_release(&mut self, binary: &Binary, k3s: &K3s) {
         let has_failed = self.awaits_release && matches!(binary, Binary::Failed { .. });
+        // `step` checks that k3s can go from the first release to the second.
         let is_dispensable = |release: &mut String| has_failed && step(release, &k3s.version()).is_ok();
         let Some(release) = self.release.take_if(is_dispensable) else { return };
 
@@ -181,7 +184,8 @@ impl Reset {
 }
 
 impl RealWorld {
-    /// The result is cached, because each file of the log has 64 MB.
+    /// Reads how far this member's etcd has got, from its files. The result is cached, because each WAL file has
+    /// 64 MB.
     pub(super) async fn read_etcd_log(
         &mut self,
         now: Instant,

@@ -25,7 +25,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 pub(crate) trait Request: Serialize + DeserializeOwned {
-    /// Its advice is for an unreadable request. It is empty for a drill, which then simply ends.
+    /// The request's file. Its advice is shown if the file is unreadable. A drill (a simulated failure) has no
+    /// advice, because it then simply ends.
     const FILE: StateFile<Self>;
 }
 
@@ -81,7 +82,7 @@ pub(crate) fn submit<R: Request>(state_dir: &Path, request: &R) -> anyhow::Resul
     Ok(R::FILE.replace(state_dir, request)?)
 }
 
-/// [`submit`] for the service itself: it fails on a damaged file.
+/// Like [`submit`], but for the service itself, so it fails on a damaged file instead of moving it aside.
 pub(crate) fn save<R: Request>(state_dir: &Path, request: &R) -> anyhow::Result<()> {
     Ok(R::FILE.write(state_dir, request)?)
 }
@@ -91,7 +92,7 @@ pub(crate) fn submit_for_this_boot<R: Request>(run_dir: &Path, request: &R) -> a
     Ok(fs::write_volatile(&path::<R>(run_dir), &serde_json::to_vec(request)?, 0o600)?)
 }
 
-/// Returns false if there was no request.
+/// Deletes a request. Returns false if there was none.
 pub(crate) fn withdraw<R: Request>(directory: &Path) -> Result<bool, FsError> {
     let path = path::<R>(directory);
     if fs::known_there(&path).is_absent() {
@@ -104,6 +105,7 @@ pub(crate) fn read<R: Request>(directory: &Path) -> Known<R> {
     R::FILE.read(directory)
 }
 
+/// Reads a request. An unreadable one gives a warning for the operator.
 pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
     read(directory).into_result().map_err(|unread| {
         Why::new(
@@ -114,7 +116,7 @@ pub(crate) fn reported<R: Request>(directory: &Path) -> Result<Option<R>, Why> {
     })
 }
 
-/// Reads a request that still counts.
+/// Reads a request, unless it has expired.
 pub(crate) fn current<R: Request + Expires>(directory: &Path, record: &Record) -> Result<Option<R>, Why> {
     Ok(reported(directory)?.filter(|request| counts(request, directory, record)))
 }
@@ -125,7 +127,7 @@ fn counts<R: Request + Expires>(request: &R, directory: &Path, record: &Record) 
     request.counts(record, ReadAt { monotonic: clock::now(), unix: clock::wall_seconds(), written_unix })
 }
 
-/// Deletes the requests that are over. An unreadable one is kept.
+/// Deletes the expired requests. An unreadable one is kept.
 pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) {
     delete_if_expired::<OpenRequest>(run_dir, record);
     delete_if_expired::<AnnulRequest>(state_dir, record);
@@ -135,7 +137,7 @@ pub(crate) fn delete_expired(state_dir: &Path, run_dir: &Path, record: &Record) 
     delete_if_expired::<AdoptRequest>(state_dir, record);
 }
 
-/// Deletes a request that is over.
+/// Deletes a finished or expired request. A failure is only logged.
 pub(crate) fn finish<R: Request>(directory: &Path) {
     if let Err(error) = withdraw::<R>(directory) {
         tracing::warn!(error = %chain(&error), "a finished request could not be deleted");

@@ -1,4 +1,4 @@
-//! Planned restarts on this machine: what makes one due, and carrying it out.
+//! Planned restarts of k3s on this machine: reads the facts that make one due, and carries it out.
 
 use muster_core::decide::change::MachineHealth;
 use muster_core::decide::heal::RestartSeen;
@@ -19,7 +19,7 @@ impl RealWorld {
             leads: leader.as_ref() == Some(&self.node.name),
             release: self.k3s.running.clone(),
             changed: self.k3s.changed.clone(),
-            // They are about files that Muster writes.
+            // The hazards concern files that Muster writes, so they do not apply while it adopts a foreign k3s.
             hazards: if record.adopting().is_none() { self.k3s.start_hazards() } else { Vec::new() },
             ready_since: Some(self.k3s.on_disk.1),
             servers: self.settings.servers,
@@ -29,7 +29,8 @@ impl RealWorld {
         }
     }
 
-    /// Restarts k3s, once no balancer sends clients here. Until then every tick asks the guard again.
+    /// Restarts k3s, once no load balancer sends clients here. Until then every tick checks again that the restart
+    /// is safe. `next` switches to the staged release.
     pub(super) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
         // The clients of an only machine have nowhere else to go.
         let is_alone = self.peers.view.borrow().peers.is_empty();
@@ -39,7 +40,8 @@ impl RealWorld {
         self.drivers.prepare_for_k3s_stop().await;
         self.peers.listener.ready.stopped();
 
-        // The next observation may outlast the Lease. The next server must not count on this one's vote meanwhile.
+        // Gossip now that this server's health is unknown, so that the next server to restart does not count on
+        // its vote. The Lease for restarts may expire before the next tick could say so.
         if role == K3sRole::Server
             && let Some(last) = self.peers.claim.clone()
         {

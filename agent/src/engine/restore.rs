@@ -1,5 +1,6 @@
-//! Restores a backup as a provisional cluster: fetches it, checks it, and hands it to k3s's reset. Like every
-//! provisional cluster, it counts only once a certificate is chosen.
+//! Restores a backup as a new cluster: fetches it, checks it, and hands it to k3s's reset of etcd. The cluster is
+//! provisional until the other founders approve it. A record in the store (the backup bucket) gives one machine
+//! the right to restore.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -52,7 +53,7 @@ struct RestoreJob {
     paths: Paths,
     files: ResetFiles,
     node: NodeNames,
-    /// The Node that a lone restorer had as a member of the lost cluster.
+    /// If this machine restores alone, the name of the Node that it had in the lost cluster.
     former_node: Option<String>,
     /// This machine's own settings, for a backup that has none.
     settings: K3sSettings,
@@ -155,12 +156,13 @@ async fn seal(store: Option<&Store>, folder: Option<&str>, node: &str) -> anyhow
     }
 }
 
-/// Unpacks a backup into an empty `room`.
+/// Empties the directory `room`, and unpacks a backup into it.
 fn unpack(id: &str, file: &Path, key: &BackupKey, room: &Path) -> anyhow::Result<(About, Manifest)> {
     fs::remove_tree(room)?;
     fs::create_directory(room, 0o700)?;
 
-    // A backup that needs a later token is intact. An older one in its place would lose data.
+    // A backup whose key this machine lacks must not count as damaged, because falling back to an older one would
+    // lose data.
     let has_key = || pack::about(file).is_ok_and(|about| key.of_file(about.token.as_deref(), "").is_some());
     let cause = match pack::open(file, key, Some(room)) {
         Ok((about, manifest)) if about.id == id => return Ok((about, manifest)),
@@ -182,7 +184,7 @@ impl RestoreJob {
         tokio::task::spawn_blocking(move || self.lay_out(&room, about, &manifest)).await?
     }
 
-    /// Keeps two halves of a partitioned network from both restoring the cluster.
+    /// Takes the right to restore, so that two halves of a partitioned network do not both restore the cluster.
     async fn take_right(&self) -> anyhow::Result<()> {
         let RestoreTerms { folder, restorer, heard, replaces, is_ordered, .. } = &self.terms;
         let Some(folder) = folder else { return Ok(()) };
@@ -201,6 +203,7 @@ impl RestoreJob {
     /// Tries the nearest copy, then each peer's, then the store's.
     async fn open_intact_copy(&self, scratch: &Path, room: &Path) -> anyhow::Result<(About, Manifest)> {
         let mut file = self.finder.find(&self.backup, &self.peers, scratch).await?;
+        // One peer at a time, and finally no peer, which means the store.
         let mut sources = self.peers.chunks(1).chain([&[][..]]);
         loop {
             let (id, key, room) = (self.backup.clone(), self.finder.key.clone(), room.to_owned());
@@ -213,7 +216,7 @@ impl RestoreJob {
             if peers.is_empty() && !self.is_stored().await? {
                 return Err(damage);
             }
-            // A copy that cannot be fetched may be intact.
+            // A failed fetch is an ordinary error and not damage, because that copy may be intact.
             file = self.finder.fetched(&self.backup, peers, scratch).await?;
         }
     }
@@ -243,8 +246,8 @@ impl RestoreJob {
         let source = room.join(SNAPSHOT);
         let mut gone = self.terms.gone_nodes.clone();
         let members = snapshot::list_members(&source)?;
-        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it. Its
-        // password is new, so that Secret still goes.
+        // An agent that restores its cluster keeps its Node, with the labels and taints that people gave it. The
+        // Secret with its node password is still removed, because the password is new.
         let kept = self.former_node.as_deref().filter(|name| !members.contains(*name));
         if self.terms.forgets_members {
             gone.extend(members);
@@ -286,7 +289,8 @@ impl RestoreJob {
             key_file::before_restore(paths, snapshot)?;
         }
 
-        // k3s takes no token from its configuration for a reset on an empty machine.
+        // Write the token to k3s's own file, because a reset on an empty machine takes none from the
+        // configuration.
         let token = Secret::new(format!("{}\n", self.passwords.server.expose()));
         place::put(&[WantedFile { path: server.join("token"), content: token, mode: 0o600 }])?;
         place::put(&reset::files(&spec, paths, &self.files, Some(snapshot), self.init))?;

@@ -1,4 +1,5 @@
-//! Gives k3s the flags that its cluster needs where the settings differ, `secrets-encryption` above all.
+//! Chooses the flags that k3s needs to match its cluster even if this machine's settings differ, above all
+//! `secrets-encryption`. "Keys" are the encryption keys for Secrets.
 
 use anyhow::Context as _;
 use muster_core::config::K3sSettings;
@@ -17,18 +18,18 @@ use muster_sys::edge::clock;
 use crate::engine::RealWorld;
 
 impl RealWorld {
-    /// Takes up an edit of the operator's `config.yaml`.
+    /// Reloads k3s's settings if the operator has edited `config.yaml`.
     pub(super) fn follow_k3s_file(&mut self) {
         if !self.loaded.set_k3s_file(own::read_users_file(&self.k3s.paths)) {
             return;
         }
         self.settings.k3s = self.loaded.settings.k3s.clone();
         self.k3s.settings = self.loaded.settings.k3s.clone();
-        // They have the old file, and a restore that is still under way reads them again.
+        // The backup's settings were merged with the old file, so drop them. A restore under way reads them again.
         self.reset.settings = None;
     }
 
-    /// The settings for k3s, without the changes that are held back.
+    /// The settings for k3s, without the changes that are held back because they need more than a restart.
     pub(crate) fn k3s_settings(&self, wanted: &K3sWanted) -> K3sSettings {
         let mut settings = self.reset.settings.as_ref().unwrap_or(&self.settings.k3s).clone();
         if self.joins() {
@@ -47,7 +48,8 @@ impl RealWorld {
         matches!(lock(&self.ledger).record().data, Data::Joining { role: Role::Server, .. })
     }
 
-    /// A server with keys keeps the flag, and so does a member whose data cannot be seen.
+    /// Whether k3s gets `secrets-encryption`. A server with keys keeps the flag whatever the settings say, and a
+    /// member whose data cannot be seen keeps its configured value.
     pub(crate) fn encrypts(&self, settings: &K3sSettings) -> bool {
         let (paths, is_member) = (&self.k3s.paths, lock(&self.ledger).record().is_member_server());
         let wanted = encryption::is_wanted(settings, paths);
@@ -57,8 +59,8 @@ impl RealWorld {
         }
     }
 
-    /// Gives a joining server the cluster's flag, and keeps any server but a new cluster's first from making
-    /// a key.
+    /// Sets `secrets-encryption` as the cluster needs it, and keeps any server but a new cluster's first from
+    /// making a key. `joins` says whether the cluster that this server joins encrypts.
     pub(crate) fn with_clusters_keys(&self, spec: K3sSpec, joins: Option<bool>) -> anyhow::Result<K3sSpec> {
         let has_started = encryption::has_keys(&self.k3s.paths).is_some();
         let is_fresh = !has_started && !lock(&self.ledger).record().is_member_server();
@@ -76,7 +78,7 @@ impl RealWorld {
     fn with_keys_of_database(&self, spec: K3sSpec) -> anyhow::Result<K3sSpec> {
         let (paths, database) = (&self.k3s.paths, self.database.seen(clock::now()));
         let by_default = encryption::is_wanted_when_new(&self.settings.k3s, paths);
-        // k3s is not started while the database does not answer.
+        // The default does no harm here, because k3s is not started while the database does not answer.
         let Known::Yes(database) = database else { return Ok(spec.with_encryption(by_default)) };
 
         let encrypts = spec.encrypts() || database.encrypts.unwrap_or(by_default);

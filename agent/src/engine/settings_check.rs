@@ -1,4 +1,6 @@
-//! Tries the settings of a new machine that no server has, as `decide/new_settings.rs` asks.
+//! Tests a new machine's settings where they differ from every server's, before the machine becomes a server:
+//! k3s's flags, password, database and release. Flags are "rehearsed": k3s is started with them in a sandbox.
+//! `decide/new_settings.rs` decides which checks are due.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,13 +28,13 @@ use tokio::sync::watch;
 use super::RealWorld;
 use super::tasks::{Output, Sensor};
 
-/// The pause after a failure that a mirror or a person may end.
+/// The delay after a failure that a mirror or an operator may fix.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 /// The settings do not change while Muster runs, so a rehearsal with a result is not repeated.
 const IDLE_INTERVAL: Duration = Duration::from_secs(86_400);
 
 pub(super) struct SettingsCheck {
-    /// Each is struck off once it has a lasting result.
+    /// The checks that are still to do. Each is removed once it has a final result.
     due: DueChecks,
     flags_failure: Option<String>,
     rehearsals: u32,
@@ -48,7 +50,7 @@ pub(super) struct SettingsCheck {
 }
 
 impl RealWorld {
-    /// A check that has begun keeps running, so that it removes its sandbox.
+    /// Starts the check when it is due. It is never stopped here, so that it can remove its sandbox.
     pub(super) fn update_settings_check(&mut self, seen: &Observed) {
         let Some(certificate) = &seen.record.certificate else { return };
         if !seen.record.is_member() || seen.k3s.ready != Known::Yes(true) {
@@ -132,7 +134,8 @@ impl SettingsCheck {
         CheckResult::Passed
     }
 
-    /// Fails if the rehearsal must be repeated.
+    /// Rehearses the flags, and records a rejection in `flags_failure`. An error means that the rehearsal must be
+    /// repeated.
     async fn rehearse(&mut self) -> anyhow::Result<()> {
         if self.init.kind() != InitKind::Systemd {
             tracing::warn!("this machine's flags are not rehearsed, because the sandbox needs systemd");
@@ -166,7 +169,8 @@ impl SettingsCheck {
         super::database::inspect_with(datastore, self.database_token.expose()).await
     }
 
-    /// The password goes to no server with another CA.
+    /// Asks a server whether it accepts `k3s.token-file`. The password is sent only if the server has the
+    /// cluster's CA.
     async fn is_password_accepted(&self) -> anyhow::Result<bool> {
         let Some(password) = &self.settings.k3s.token else { return Ok(true) };
         let server = *self.password_server.borrow();

@@ -1,5 +1,5 @@
-//! Builds [`RealWorld`] from the settings: address, ledger, gossip, probes. A failure names its cause and leaves
-//! nothing half-done, so the caller can retry.
+//! Builds [`RealWorld`], the engine's state, from the settings: address, ledger (Muster's durable state file),
+//! gossip and probes. A failure reports its cause and leaves nothing half-done, so the caller can retry.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, Mutex};
@@ -62,7 +62,7 @@ use crate::adopt::settings::ADDRESSES;
 /// The first failure. Everything opened before it is closed again.
 pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<RealWorld, Why> {
     let settings = &loaded.settings;
-    // k3s's file has the name and the address that a member must keep.
+    // A member cannot start without k3s's configuration, which has the name and the address that it must keep.
     if let Known::Unknown(unread) = fs::known_bytes(&Paths::of(settings).config())
         && saved_record(settings).is_some_and(|record| record.is_member())
     {
@@ -74,7 +74,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
         hides_name(&Paths::of(settings), is_member).map_err(|unread| K3sFault::Unreadable(unread).why())?;
     }
     let name = kept.map_or_else(|| node_name(settings), Ok)?;
-    // Names may take seconds to resolve.
+    // Use a blocking thread, because names may take seconds to resolve.
     let copy = settings.clone();
     let peers = tokio::task::spawn_blocking(move || peers_at(&copy)).await;
     let peers = peers.map_err(|error| no_address(&AddressError::Unreadable(error.to_string())))?;
@@ -109,7 +109,7 @@ pub async fn begin(loaded: &Loaded, flags: &Flags, list: &DriverList) -> Result<
     Ok(real)
 }
 
-/// This machine's name and address, and its ways to the system.
+/// This machine's name and address, with its init system and its network.
 pub(super) struct Place {
     pub(super) name: String,
     pub(super) chosen: netif::Choice,
@@ -118,7 +118,7 @@ pub(super) struct Place {
     pub(super) network: Arc<dyn Network>,
 }
 
-/// Also returns the answers for the gossip port, on which nothing listens yet.
+/// Builds the world. Also returns the HTTP routes for the gossip port, on which nothing listens yet.
 pub(super) async fn assemble(
     loaded: &Loaded,
     flags: &Flags,
@@ -134,7 +134,7 @@ pub(super) async fn assemble(
 
     let gossips = gossips_at_start(settings, address, lock(&ledger).record());
     let gossip = start_gossip(settings, gossips, address, network, gossip_signer, &ledger).await?;
-    // The listening time starts here, however long the rest takes.
+    // The time spent listening for peers counts from here, however long the rest of the start takes.
     let started = clock::now();
     let view = gossip.view();
     let wake = Arc::new(Notify::new());
@@ -223,7 +223,7 @@ fn no_address(error: &AddressError) -> Why {
     Why::new(rule, error.to_string(), next)
 }
 
-/// Adds the places of the settings that choose the address to an error about it.
+/// Appends to an error about the node's address where `node-ip` and `interface` are set.
 pub fn with_origins(error: &str, shown: &[ShownSetting]) -> String {
     let set =
         shown.iter().filter(|one| ["node-ip", "interface"].contains(&&*one.key) && one.origin != "default");
@@ -269,8 +269,8 @@ pub(super) fn choose_address(
     netif::node_address(wanted, peers, booting)
 }
 
-/// The addresses with which k3s is set up on this machine; none where its data are not Muster's. A member
-/// that changed its address would have to join again.
+/// The addresses with which Muster has set k3s up on this machine, if it has. They are kept, because a member that
+/// changed its address would have to join again.
 fn kept_address(settings: &Settings) -> Vec<IpAddr> {
     let file = kept_file(settings, |data| !matches!(data, Data::None | Data::Discarding { .. }));
     let adopted = || ADDRESSES.read(&settings.state_dir).assume_absent("its damage is reported");
@@ -300,7 +300,8 @@ pub(crate) fn kept_name(settings: &Settings) -> Option<String> {
     kept_file(settings, member).and_then(|file| file.node_name).or_else(of_last_membership)
 }
 
-/// A file that does not parse may name this node, so the host name must not take its place.
+/// Fails if a configuration file of k3s does not parse. That file may name this node, so the host name must not be
+/// used instead.
 fn hides_name(paths: &Paths, is_member: bool) -> Result<(), Unread> {
     let path = paths.config();
     let parse = |text: String| Known::of_result(path.display().to_string(), muster_k3s::parse_config(&text));
@@ -314,7 +315,7 @@ fn saved_record(settings: &Settings) -> Option<Record> {
     muster_sys::ledger::known(&settings.state_dir).assume_absent("the agent parks for an unreadable ledger")
 }
 
-/// k3s's configuration as Muster wrote it, where the ledger has such data.
+/// k3s's configuration as Muster wrote it, if `holds` is true for the ledger's state of the data.
 fn kept_file(settings: &Settings, holds: impl Fn(&Data) -> bool) -> Option<ConfigFile> {
     let data = saved_record(settings)?.data;
     if !holds(&data) {
@@ -418,7 +419,8 @@ fn open_ledger(settings: &Settings) -> Result<Ledger, Why> {
             "the ledger was another machine's: put aside, and a new identity was made"
         );
     }
-    // The start of gossip writes the ledger, so older programs are locked out before k3s's files change.
+    // Starting gossip saves this flag in the ledger, which locks older versions of Muster out before k3s's files
+    // change.
     ledger.has_new_passwords = PasswordHistory::of(settings).has_changed();
     Ok(ledger)
 }

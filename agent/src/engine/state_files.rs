@@ -14,7 +14,7 @@ pub(crate) use super::k3s::repair::REPAIRS;
 pub(crate) const RESTORED_RELEASE: StateFile<String> =
     StateFile::json("restored-release.json", "it is not needed once the restored cluster serves");
 
-/// Each driver names its own.
+/// The engine's own state files. Each feature's driver lists its own in `STATE_FILES`.
 const OF_KERNEL: &[&dyn AnyStateFile] = &[
     &super::old_tokens::FILE,
     &permanent::FILE,
@@ -40,13 +40,14 @@ fn list_all(drivers: &DriverList) -> impl Iterator<Item = &'static dyn AnyStateF
     OF_KERNEL.iter().chain(&drivers.state_files).copied()
 }
 
-/// The names of the state files and of the requests, for the lab.
+/// The names of the state files and of the requests, for the integration tests in `tests/lab`.
 pub fn names(drivers: &DriverList) -> Vec<&'static str> {
     let requests =
         super::requests::FILES.iter().copied().chain(drivers.requests.iter().map(|file| file.name));
     list_all(drivers).map(AnyStateFile::name).chain(requests).collect()
 }
 
+/// A warning for each damaged state file.
 pub(super) fn damage(drivers: &DriverList, state_dir: &Path) -> impl Iterator<Item = Why> {
     list_all(drivers).filter_map(move |file| file.damage(state_dir))
 }

@@ -1,4 +1,4 @@
-//! Searches the store for the backups of a lost cluster.
+//! Searches the store (the backup bucket) for the backups of a lost cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +68,7 @@ impl BackupStore {
 /// Asks the store whether a cluster with this name and token existed.
 struct Search {
     store: Arc<Store>,
-    /// Whether new machines restore a silent cluster automatically.
+    /// Whether new machines automatically restore a cluster whose heartbeat in the store has stopped.
     restores: bool,
     cache: DescriptionCache,
 }

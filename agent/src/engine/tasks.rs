@@ -87,7 +87,7 @@ pub(crate) trait Sensor: Send + 'static {
     type Reading: Clone + Default + Send + Sync + 'static;
     /// An older reading counts as unknown.
     const MAX_AGE: Duration = Duration::MAX;
-    /// The pause before the first reading.
+    /// The delay before the first reading.
     const DELAY: Duration = Duration::ZERO;
 
     /// Takes a reading and publishes it. Returns the interval until the next one.
@@ -137,7 +137,7 @@ impl<T> Output<T> {
     }
 }
 
-/// Runs a [`Sensor`] in the background while it is wanted, and again after a panic.
+/// Runs a [`Sensor`] in the background while it is wanted, and restarts it after a panic.
 pub(crate) struct Probe<S: Sensor> {
     pub(crate) output: Output<S::Reading>,
     task: Option<Task>,
@@ -187,7 +187,7 @@ impl<S: Sensor> Probe<S> {
     }
 }
 
-/// Work with a result, one piece at a time.
+/// A slot for one background task at a time, and for its result.
 pub(crate) struct Job<T>(Option<(Task, oneshot::Receiver<T>)>);
 
 impl<T> Default for Job<T> {
@@ -218,6 +218,7 @@ impl<T: Send + 'static> Job<T> {
         true
     }
 
+    /// Whether a job has begun whose result has not been collected by `poll` yet.
     pub(crate) fn runs(&self) -> bool {
         self.0.is_some()
     }

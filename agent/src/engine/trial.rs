@@ -1,4 +1,5 @@
-//! Runs the checks of the local k3s in the background, and remembers across reboots which workloads ran.
+//! Gathers the facts for a trial: the check, after a change to k3s, that the workloads that ran before still run.
+//! The checks run in the background, and the list of running workloads is saved across reboots.
 
 use std::collections::BTreeSet;
 

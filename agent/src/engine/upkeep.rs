@@ -1,4 +1,5 @@
-//! Saves facts and steers the background tasks after every observation, whatever the plan.
+//! Saves facts, and starts or stops the background tasks, on every tick of the control loop, whatever it has
+//! planned.
 
 use muster_core::decide::change::wants_turn;
 use muster_core::decide::heal::{ended, instances_to_look_up, is_missed};
@@ -77,7 +78,8 @@ impl RealWorld {
         self.database.run_if(tasks::inspects_database(&seen.record, &self.settings));
     }
 
-    /// Lets the drivers start and stop their sensors, and takes what they supply.
+    /// Lets the features' drivers start and stop their background readers, and applies the values that they
+    /// supply.
     pub(super) fn update_drivers(&mut self, seen: &Observed) {
         let (drivers, context) = self.split_off_drivers();
         drivers.update_sensors(seen, context);
@@ -86,7 +88,7 @@ impl RealWorld {
         self.k3s.use_passwords(supplies.passwords.as_deref());
         self.survey.follow_leave(seen, &supplies.local_claims);
         self.reporter.warnings.append(&mut supplies.warnings);
-        // Gossip must use a token before the claim says so.
+        // Switch gossip to the new token now, before this machine announces that it uses that token.
         if let Some((token, other)) = supplies.gossip_tokens.take() {
             self.peers.old_tokens.switch_to(token, other.as_ref());
         }

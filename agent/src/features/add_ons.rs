@@ -1,4 +1,6 @@
-//! Reads CoreDNS and Traefik in the background, and changes them.
+//! The driver for k3s's add-ons, CoreDNS and Traefik: reads their objects in the background, and performs the
+//! changes that the feature plans. The "mandate" is the set of conditions under which this server manages the
+//! add-ons. Without one it does nothing.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,9 +25,9 @@ const STEADY_INTERVAL: Duration = Duration::from_secs(60);
 const BUSY_INTERVAL: Duration = Duration::from_secs(3);
 /// How long Kubernetes may take to react to a change.
 const BUSY_PERIOD: Duration = Duration::from_secs(45);
-/// The pause before a reading under a new mandate.
+/// The delay before the next reading after the mandate has changed.
 const MANDATE_DELAY: Duration = Duration::from_secs(1);
-/// The healer's loop waits for a change.
+/// The time limit for a change. It is short, because the control loop waits for the change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const NO_ADMIN: &str = "there is no admin certificate";
@@ -37,7 +39,7 @@ pub(super) struct AddOnDriver {
     spreader: Spreader,
     /// The objects from which this tick's steps follow.
     found: Option<Arc<AddOnObjects>>,
-    /// A reading that began earlier leads to no step.
+    /// Readings that began before this time are ignored, because they predate the last change.
     valid_from: Instant,
 }
 
@@ -47,7 +49,7 @@ struct Pace {
     /// When the mandate or an add-on last changed.
     changed: Instant,
     is_draining: bool,
-    /// The pause between this news and the next reading.
+    /// The delay between an update of this value and the next reading.
     delay: Duration,
 }
 
@@ -89,7 +91,7 @@ impl Driver for AddOnDriver {
             });
         }
 
-        // The next mandate must not act on a reading that is a minute old.
+        // Drop a reading that needs no step, so that the next mandate does not act on one that is a minute old.
         if let Some(found) = &self.found
             && self.spreader.list_steps(mandate, &found.seen).is_empty()
         {
@@ -110,7 +112,7 @@ impl Driver for AddOnDriver {
 
         let result = timeout(CHANGE_TIMEOUT, api.change_add_ons(found, step)).await;
         self.pace.send_modify(|pace| pace.delay = BUSY_INTERVAL);
-        // After a failure the reading stays, and so does the step.
+        // After a failure the reading stays valid, so the step is planned again.
         result.context("the API did not answer in time")??;
 
         tracing::info!(?step, "an add-on of k3s was changed");

@@ -1,4 +1,5 @@
-//! Reads and writes the binding for administrators' kubeconfigs.
+//! The driver for the ClusterRoleBinding that gives administrators' kubeconfigs their rights: reads it in the
+//! background, and creates or replaces it.
 
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ impl Driver for BindingDriver {
     }
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> AdminBinding {
-        // During a rotation the claim is ahead of the settings.
+        // Prefer the token that this machine gossips, because during a rotation it is newer than the one in the
+        // settings.
         let claimed = context.claim().and_then(|claim| claim.token.uses.clone());
         let token = Some(claimed.unwrap_or_else(|| context.settings.token_id()));
         AdminBinding { token, bound: self.watch.get(tick.now) }

@@ -1,5 +1,6 @@
-//! When a change of the cluster's settings may begin, and when it is done or goes back. No progress is stored:
-//! every server derives the result from the claims.
+//! Decides when a change of the cluster's settings may begin, and when its rollout has succeeded or failed. No
+//! progress is stored: every server derives the result from the machines' claims (the state that each gossips). A
+//! stamp identifies one revision of the settings at one stage, such as proposed or rolling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,9 +14,9 @@ use muster_core::gossip::{Ask, Claim, Role};
 use muster_core::types::receipt::{Blocker, Cause};
 use muster_core::types::{Instant, brief};
 
-/// How long a machine that has accepted a change may be silent. It is enough for a reboot.
+/// How long a machine that has accepted a change may be unreachable. It is enough for a reboot.
 const SILENCE_LIMIT: Duration = Duration::from_secs(300);
-/// Machines that do not gossip report to each server once a minute.
+/// The time in which a server hears from every live machine. Those that do not gossip report once a minute.
 const ALL_HEARD_WITHIN: Duration = Duration::from_secs(90);
 
 /// A machine's answer to a proposal.
@@ -42,7 +43,7 @@ pub fn describe_objection(name: &str, claim: &RevisionClaim) -> Blocker {
     Blocker::new(Cause::Machine, format!("{name} objects: {}", brief(&claim.cause))).on(name)
 }
 
-/// The live machines with their claims, this one included. Older ones take no part.
+/// The names and revision claims of the live machines, this one included. An older Muster has no such claim.
 fn list_claims<'a>(
     seen: View<'a>,
     own: &'a RevisionClaim,
@@ -60,7 +61,7 @@ pub fn admit_change(seen: View<'_>, overrides_pause: bool) -> Result<Admitted<to
     Ok(admitted)
 }
 
-/// The machines that have accepted the proposal of a change, unless one objects.
+/// Returns the machines that have accepted the proposed change, or the first objection.
 pub fn collect_votes(
     _: Admitted<to::ChangeSettings>,
     seen: View<'_>,
@@ -77,14 +78,14 @@ pub fn collect_votes(
         match Vote::of(claim, &proposal) {
             Vote::Objects => return Err(describe_objection(name, claim)),
             Vote::Accepts => _ = accepted.insert(name.to_owned()),
-            // It has just appeared, and checks the settings when it fetches them.
+            // This machine has just appeared, and will check the settings when it fetches them.
             Vote::Pending => {}
         }
     }
     Ok(accepted)
 }
 
-/// The machines that do not answer, and for which this copy waits.
+/// The unreachable machines that the change waits for. `copy` is this machine's copy of the revisions.
 pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str> {
     let mut awaited: BTreeSet<&str> = copy.checked_by.iter().map(String::as_str).collect();
     let has_copy = |claim: &Claim| stamp(claim) == Some(&copy.stamp);
@@ -102,7 +103,7 @@ pub fn list_awaited<'a>(seen: View<'a>, copy: &'a Revisions) -> BTreeSet<&'a str
     for (claim, is_live) in seen.claims() {
         let has_applied = has_copy(claim) && of(claim).is_some_and(|its| its.progress == Progress::Applied);
         let is_out = claim.asks() == Some(Ask::Leaving) || claim.role == Role::Undecided;
-        // An earlier identity under the same name has an older copy.
+        // Only a recent stamp counts, because an older one may be from an earlier machine of the same name.
         let has_left = is_out && stamp(claim).is_some_and(|its| its.number + 1 >= copy.stamp.number);
         if is_live || !is_rolling || has_applied || has_left {
             awaited.remove(&*claim.name);
@@ -150,7 +151,8 @@ impl Rollout {
                 let cause = "it accepted the change, and has not answered for 5 minutes".to_owned();
                 return Some(Err(Failure { machine: name.to_owned(), cause }));
             }
-            // Silence must not bring a mistake back. The machine gets the undo when it returns.
+            // An unreachable machine delays an undo but never fails it, because that would bring the bad settings
+            // back. The machine gets the undo when it returns.
             is_done &= copy.is_undo && silence >= ALL_HEARD_WITHIN;
         }
         is_done.then_some(Ok(()))

@@ -1,6 +1,8 @@
-//! Restarts for an undo, or for a change that may cure this machine. A sick machine cannot wait for its turn: the
-//! Lease needs an API that writes, and sick servers would wait for each other. The guard of the restart still
-//! protects the quorum, and healthy machines wait as usual.
+//! Lets a broken machine restart k3s at once, to undo a change of the settings or to apply one that may fix it.
+//!
+//! Normally machines restart one at a time, each while it holds a Lease (its "turn"). A broken machine cannot wait
+//! for that: the Lease needs a writable API, and broken servers would wait for each other. The last check before
+//! the restart still protects the quorum, and healthy machines wait as usual.
 
 use std::time::Duration;
 
@@ -10,10 +12,10 @@ use muster_core::feature::View;
 use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Hazard, Instant};
 
-/// A healthy server is not ready for a moment when etcd's leader restarts.
+/// How long k3s must stay broken. Even a healthy server is briefly not ready when etcd's leader restarts.
 const BROKEN_AFTER: Duration = Duration::from_secs(10);
 
-/// Whether k3s does not work here. With a full etcd it may still be Ready.
+/// Whether the local k3s is not ready, is persistently unhealthy, or has a full etcd (it may be Ready then).
 pub fn is_broken(seen: View<'_>) -> bool {
     let is_unhealthy =
         seen.restart.health.unhealthy.as_ref().is_some_and(|unhealthy| unhealthy.is_persistent);
@@ -36,13 +38,14 @@ impl UrgentRestart {
         }
 
         let lasts = seen.age(*self.broken_since.get_or_insert(seen.now)) >= BROKEN_AFTER;
+        // After a split of the cluster, or while servers have different keys for Secrets, a restart may lose data.
         let risks_data =
             [Hazard::Split, Hazard::KeysDiffer].iter().any(|one| seen.core.hazard(*one).yes().is_some());
         lasts && !risks_data && !waits_for_earlier_server(seen)
     }
 }
 
-/// Sick servers that still vote restart in the order of their names.
+/// Whether another broken server must restart first. Broken etcd voters restart in the order of their names.
 fn waits_for_earlier_server(seen: View<'_>) -> bool {
     if seen.record.role() != Some(Role::Server) || !seen.k3s.votes() {
         return false;

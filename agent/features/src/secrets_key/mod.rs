@@ -1,6 +1,6 @@
-//! Rotates the key for Secrets in k3s's three steps. One server, the driver, takes a step and restarts, and
-//! then the other servers restart. The driver is the server where the command ran, or the healer for a
-//! cluster's first key.
+//! Rotates the encryption key for Secrets in k3s's three steps. One server, called the driver here, takes a step
+//! and restarts, and then the other servers restart. The driver is the server where `muster secrets rotate` ran.
+//! For a cluster's first key it is the healer (the server that holds the Lease for repairs).
 //!
 //! **No step is taken before every server runs with the keys of the step before.** Otherwise one server would
 //! write Secrets that another one cannot read, or write with a key that is about to be deleted. k3s keeps the
@@ -24,8 +24,8 @@ use muster_core::types::{
 
 pub use step::{KeysRequest, KeysStep};
 
-/// k3s writes its files first and the datastore second. It would refuse to start after a stop between the
-/// two.
+/// How long a restart waits for k3s to save its keys. k3s writes its files first and the datastore second, and
+/// would refuse to start after a stop between the two.
 const SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// How long k3s may take to rewrite Secrets. It silently gives up if one is deleted in the meantime. After a
@@ -42,7 +42,7 @@ pub struct SecretsKey {
     pub since: KeysSince,
 }
 
-/// The memory of when each of these began.
+/// Since when each of these conditions has been true.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeysSince {
     /// Another server has newer keys for Secrets.
@@ -122,7 +122,7 @@ impl KeysSeen {
     }
 }
 
-/// The driver's keys, if its k3s is certain to use them.
+/// The keys on the driver's disk, if its k3s is certain to use them: it started with them, or no step was taken.
 fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref()?;
@@ -130,13 +130,14 @@ fn loaded<'a>(seen: View<'a, SecretsKey>, request: &KeysRequest) -> Option<&'a K
     (untouched || keys.at_start == keys.on_disk).then_some(state)
 }
 
-/// The claim that a driver publishes.
+/// What this server gossips about its keys while it is the driver.
 pub fn keys_claim(seen: View<'_, SecretsKey>) -> Option<KeysClaim> {
     let request = seen.own.request.as_ref()?;
     Some(KeysClaim { loaded: loaded(seen, request).cloned() })
 }
 
-/// k3s saves the keys some time after a step, so the step lasts until the driver runs with them.
+/// The rotation's state in the queue of operations. k3s saves the keys some time after a step, so the step is
+/// critical until the driver runs with the new keys.
 fn state_of_driver(driver: &KeysClaim) -> QueueState {
     match &driver.loaded {
         Some(keys) if !keys.is_rewriting() => QueueState::Running,
@@ -166,12 +167,11 @@ fn is_driven(seen: View<'_, SecretsKey>) -> bool {
     seen.own.request.is_some() || seen.other_servers().any(|claim| claim.restart.keys.is_some())
 }
 
-/// The keys of a server that should encrypt Secrets, while the first key is not in full use and no server
-/// drives.
+/// This server's keys, if the change to the cluster's first key is wanted or half done, and has no driver.
 fn awaiting_driver(seen: View<'_, SecretsKey>) -> Option<&KeyState> {
     let keys = &seen.own.keys;
     let state = keys.on_disk.as_ref().filter(|_| seen.record.is_member_server())?;
-    // Every later change has two keys until it ends.
+    // A single key identifies the first change, because every later change has two keys until it ends.
     let begun = keys.count == Known::Yes(1) && state.next_step() != Some(KeyStep::Prepare);
     (!is_driven(seen) && (begun || keys.wanted && keys.count == Known::Yes(0))).then_some(state)
 }
@@ -187,7 +187,7 @@ fn first_key_waits(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'
     begins.or_else(|| restart_stops_api(voters(seen.core.members()).count()).then(|| few.into()))
 }
 
-/// The request with which the healer begins to drive for a cluster's first key, or takes over.
+/// The request that makes the healer the driver for a cluster's first key, to begin that change or to resume it.
 pub fn first_key_request(seen: View<'_, SecretsKey>) -> Option<KeysRequest> {
     let state = awaiting_driver(seen)?;
     (seen.core.is_healer() && first_key_waits(seen, state).is_none())
@@ -227,7 +227,7 @@ fn with_other_keys(seen: View<'_, SecretsKey>) -> Option<(&str, Option<&KeyState
     })
 }
 
-/// Servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
+/// Reports servers that cannot read each other's Secrets. A restart or a replacement could make that worse.
 fn keys_differ(seen: View<'_, SecretsKey>) -> Option<Why> {
     seen.own.since.keys_differ.filter(|since| seen.age(*since) >= ANNOTATION_DELAY)?;
     let (name, theirs) = with_other_keys(seen)?;
@@ -265,7 +265,7 @@ fn has_own_key(seen: View<'_, SecretsKey>) -> Known<Why> {
     }
 }
 
-/// Why it is not certain that every server uses these keys.
+/// Describes the first server that may not use the keys `state` yet. `None` if every server is certain to.
 fn straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static, str>> {
     let Some((members, nodes)) = seen.k3s.members.yes().zip(seen.nodes.yes()) else {
         return Some("waits until the servers are listed".into());
@@ -310,6 +310,8 @@ fn straggler(seen: View<'_, SecretsKey>, state: &KeyState) -> Option<Cow<'static
     )
 }
 
+/// What the rotation needs next on this server: a restart that loads keys, or k3s's next step. A `hold` is the
+/// reason why that must wait.
 fn keys_change(seen: View<'_, SecretsKey>, role: Role) -> Option<Due<KeysStep>> {
     let restart = seen.restart;
     let state = seen.own.keys.on_disk.as_ref().filter(|_| role == Role::Server)?;

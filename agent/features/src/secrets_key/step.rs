@@ -1,4 +1,4 @@
-//! The steps towards a new key for Secrets.
+//! The steps of a rotation of the encryption key for Secrets.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use muster_core::ledger::Record;
 use muster_core::types::{KeyState, KeyStep, Rule};
 use serde::{Deserialize, Serialize};
 
-/// The request that `muster secrets rotate` leaves for the agent.
+/// The request that `muster secrets rotate` leaves for Muster. The server that has it drives the rotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeysRequest {
+    /// The state of the keys when the request was made.
     pub from: KeyState,
 }
 

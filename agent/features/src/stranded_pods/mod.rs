@@ -1,4 +1,5 @@
-//! Restarts the pods whose address is from an earlier range of this Node. No other machine can reach them.
+//! Restarts the pods whose IP address is from an earlier pod CIDR of this Node, because no other machine can reach
+//! them.
 
 mod step;
 
@@ -10,7 +11,7 @@ use muster_core::types::{Rule, Unread, Why};
 
 pub use step::RestartPods;
 
-/// The running pods whose address lies outside this Node's range.
+/// The running pods whose address lies outside this Node's pod CIDR.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StrandedPods {
     pub addresses: Vec<IpAddr>,

@@ -6,8 +6,9 @@
 //! done:  the old one is retired
 //! ```
 //!
-//! A machine takes a step once every live member reports the previous one, so no machine sends with a token
-//! that another cannot read. A stale view only makes it wait. Each step is saved before it is taken.
+//! A machine advances a stage once every live member reports the previous one in its claim (the state that it
+//! gossips), so no machine sends with a token that another cannot read. A stale view only makes it wait. Each step
+//! is saved before it is taken.
 //!
 //! Workers take no part in these stages. Afterwards the servers answer a worker's polls by saying that its token is
 //! retired, and the worker asks them for the new one.
@@ -62,11 +63,11 @@ impl Feature for Token {
 /// This machine's tokens. They are named by their public ids.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TokenSeen {
-    /// The token under which this agent started.
+    /// The token with which this Muster process started.
     pub began: String,
     /// The new token on its disk.
     pub next: Option<TokenChange>,
-    /// A token that a server has just sent, and whether it succeeds the one on the disk.
+    /// A token that a server has just sent, and whether it is a successor of the token on the disk.
     pub received: Option<(TokenChange, bool)>,
     /// Whether a restart is scheduled.
     pub restarts: bool,
@@ -101,7 +102,7 @@ impl TokenChange {
     }
 }
 
-/// Agents restart one at a time, so that one of them always holds the API's address.
+/// The gap between the machines' restarts of Muster, so that one machine always holds the floating address.
 const RESTART_SPACING: Duration = Duration::from_secs(15);
 
 type TokenRule = fn(View<'_, Token>, &Settings, &TokenSeen) -> Option<TokenStep>;
@@ -130,7 +131,8 @@ fn accepts(_: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenSte
     better.then_some(TokenStep::Accept)
 }
 
-/// It is saved, so that it also holds where the removal is no longer announced.
+/// Drops removed machines from the token's recipients. The lists are saved, so that these machines stay excluded
+/// when their removal is no longer announced.
 fn unlists_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let (next, removed) = (own.next.as_ref()?, &seen.peers.removed);
     let mut members = next.members.clone();
@@ -141,6 +143,7 @@ fn unlists_removed(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opti
     (!next.workers.is_disjoint(removed)).then(|| TokenStep::ListWorkers(&next.workers - removed))
 }
 
+/// Makes the first list of the machines that get the new token. After a leak, only live machines are listed.
 fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.members.is_empty())?;
     // Include machines that are off: they ask when they return.
@@ -149,14 +152,14 @@ fn lists_members(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option
         seen.heard().filter(|claim| claim.is_of(cluster) && !claim.token.worker).map(|claim| &claim.owner);
     let is_live = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.live);
     let is_doubted = |id: &&NodeId| next.leaked || next.left_out.contains(*id);
-    // A machine stays remembered after it was given a worker token.
+    // The ledger still remembers a machine after it was given a worker token, so workers are filtered out.
     let is_worker = |id: &&NodeId| seen.peers.peers.get(*id).is_some_and(|peer| peer.claim.token.worker);
     let known = heard.chain(seen.record.peers.keys().filter(|id| !is_worker(id)));
     let known = known.filter(|id| (!is_doubted(id) || is_live(id)) && !seen.peers.removed.contains(*id));
     Some(TokenStep::List(known.chain([&seen.node.id]).cloned().collect()))
 }
 
-/// A machine that boots during the change may still join with the old token, and would then be shut out.
+/// Adds machines that boot during the change, because they may join with the old token and then be shut out.
 fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
@@ -168,7 +171,8 @@ fn lists_newcomers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Opti
     (is_server(seen.record) && !live.is_subset(&next.members)).then(|| TokenStep::List(&live | &next.members))
 }
 
-/// Each server lists the workers that it knows, because one that has just restarted may not know them all.
+/// Lists the workers that get the new worker token. Every server adds those that it knows, because a server that
+/// has just restarted may not know them all.
 fn lists_workers(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage != Stage::Done && !next.leaked)?;
     let cluster = &seen.record.certificate.as_ref()?.cluster_id;
@@ -196,9 +200,11 @@ fn advances(seen: View<'_, Token>, settings: &Settings, own: &TokenSeen) -> Opti
     (stage != next.stage).then_some(TokenStep::Reach(stage))
 }
 
+/// Schedules Muster's restart once the change is done, staggered by node ID.
 fn restarts(seen: View<'_, Token>, _: &Settings, own: &TokenSeen) -> Option<TokenStep> {
     let next = own.next.as_ref().filter(|next| next.stage == Stage::Done && next.id != own.began)?;
-    // Only the restart brings k3s's new passwords, and the servers may have deleted the old ones by its join.
+    // A machine that has not joined restarts at once: only the restart gives it k3s's new passwords, and the
+    // servers may have deleted the old ones by the time it joins.
     if matches!(seen.record.data, Data::None | Data::Joining { .. }) {
         return Some(TokenStep::RestartAfter(Duration::ZERO));
     }
@@ -260,7 +266,7 @@ struct RotationView<'a> {
     members: Vec<&'a Claim>,
 }
 
-/// The next stage, or the same one if it must wait.
+/// The next stage of the token `id`, or `stage` again if the change must wait.
 fn after(stage: Stage, id: &str, group: &RotationView<'_>) -> Stage {
     let is = |claimed: &Option<String>| claimed.as_deref() == Some(id);
     let uses = |claim: &&Claim| is(&claim.token.uses);
@@ -282,7 +288,7 @@ fn behind(stage: Stage, id: &str, group: &RotationView<'_>) -> Vec<String> {
 }
 
 /// The machines from which this one accepts a token: those that it knew as servers. An agent keeps no list of
-/// voters.
+/// voters, so it trusts every peer in its ledger.
 pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
     let agent = matches!(record.data, Data::Member { role: Role::Agent, .. });
     let known = record.peers.iter().filter(|(_, peer)| agent || peer.voter).map(|(id, _)| id);
@@ -290,8 +296,8 @@ pub fn trusted(record: &Record) -> BTreeSet<NodeId> {
     known.chain(first).cloned().collect()
 }
 
-/// After a leak, a thief's machine must not hold the change up. Agents that fall behind learn that their
-/// token is retired, and ask for the new one.
+/// Whether the change waits for this peer. After a leak it waits only for trusted servers, so that a thief's
+/// machine cannot hold it up. Agents that fall behind learn that their token is retired, and ask for the new one.
 fn is_awaited(claim: &Claim, next: &TokenChange, record: &Record) -> bool {
     next.members.contains(&claim.owner)
         && (!next.leaked || claim.role == Role::Server && trusted(record).contains(&claim.owner))

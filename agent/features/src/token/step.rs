@@ -1,4 +1,4 @@
-//! The steps towards a new token.
+//! The steps of a rotation of the cluster token.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,10 +17,11 @@ pub enum TokenStep {
     Accept,
     /// Save which machines get the new token.
     List(BTreeSet<NodeId>),
-    /// Save which machines get its worker token.
+    /// Save which workers get the new worker token.
     ListWorkers(BTreeSet<NodeId>),
+    /// Save that this machine has reached a stage of the rotation.
     Reach(Stage),
-    /// Restart the agent, so that it derives everything from the new token.
+    /// Restart Muster after this delay, so that it derives all its keys from the new token.
     RestartAfter(Duration),
 }
 

@@ -1,4 +1,5 @@
-//! Summarises a Node, and the list of all Nodes.
+//! Converts Kubernetes Nodes into the facts that healing decides on. The census is a summary of all Nodes. A Node
+//! is "silent" or "left behind" when its kubelet has stopped reporting.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,9 +12,9 @@ use muster_k3s::secrets::key_file;
 use muster_kube::{KubeReader, NodeInfo};
 use muster_sys::edge::clock;
 
-/// The time for reading the pods of silent Nodes. The Lease is not renewed meanwhile.
+/// The time limit for reading the pods of silent Nodes. It is short, because the Lease is not renewed meanwhile.
 const POD_CHECK_BUDGET: Duration = Duration::from_secs(2);
-/// How often the pods of a silent server are read. A deletion reads them again.
+/// How often the pods of a silent server are read. They are read once more before its Node is deleted.
 const POD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) async fn take_census(
@@ -38,7 +39,7 @@ pub(super) async fn take_census(
     }
 }
 
-/// As [`node_seen`], and reads the pods of a silent Node.
+/// Like [`node_seen`], but also finds out whether the pods of a silent Node may hold volumes.
 pub(super) async fn inspect_node(api: &KubeReader<'_>, node: &NodeInfo) -> NodeSeen {
     let mut seen = node_seen(node);
     if seen.is_left_behind() {
@@ -68,7 +69,7 @@ impl SilentServers {
     }
 }
 
-/// How many Nodes with ranges of this size fit into the pod networks.
+/// How many Nodes fit into the pod `networks`, if each gets pod CIDRs as large as `ranges`.
 fn count_ranges(networks: &str, ranges: &[String]) -> Option<u64> {
     let count = |range: &String| {
         let range = Cidr::containing(range)?;
@@ -79,7 +80,8 @@ fn count_ranges(networks: &str, ranges: &[String]) -> Option<u64> {
     ranges.iter().filter_map(count).min()
 }
 
-/// Converts a Node into the facts that healing reads. Its pods are unknown here, so they may use volumes.
+/// Converts a Node into the facts that healing reads. Its pods are not read here, so they are presumed to use
+/// volumes unless the Node is marked out of service.
 pub(crate) fn node_seen(node: &NodeInfo) -> NodeSeen {
     NodeSeen {
         name: node.name.clone(),

@@ -1,4 +1,5 @@
-//! Changes Nodes and members of etcd, and answers the guards' questions about them just before.
+//! Changes Nodes and etcd members for healing. Also reads the fresh facts for a guard: the check that is repeated
+//! just before a step that cannot be undone.
 
 use std::collections::BTreeSet;
 
@@ -40,13 +41,14 @@ impl RealWorld {
                 Question::ServerDown => facts.server_down = self.k3s.server_is_down().await,
             }
         }
-        // After the questions, which may have taken seconds: the Lease may have run out meanwhile.
+        // Check the healer's Lease last, because it may have expired while the questions were answered.
         facts.heals = seen.heal.is_still_mine(&self.survey.lease(), clock::now());
         facts
     }
 
-    /// Reads the members again. Only a healthy local etcd proves a quorum at this moment. Members that count
-    /// as live must prove it now, too, because their claims may be old.
+    /// Reads etcd's members again, and finds which are alive. Only a healthy local etcd proves a quorum at this
+    /// moment. Members that are live in gossip are probed as well, because what they have gossiped may be out of
+    /// date.
     async fn quorum_now(&self) -> Known<Quorum> {
         let facts = self.k3s.probe_now().await;
         let live = try_yes!(facts.live.as_ref());
@@ -95,7 +97,8 @@ impl RealWorld {
 
     pub(crate) async fn heal(&mut self, remedy: Remedy, why: &Why) -> Outcome {
         let outcome = carry_out(self, &remedy).await;
-        // Hundreds of deletions must not hold up a change of the members.
+        // A recorded remedy makes the healer wait for a new survey. Cleaning up after dead machines is not
+        // recorded, because hundreds of deletions must not hold up a change of the members.
         if matches!(outcome, Outcome::Done)
             && !matches!(remedy, Remedy::MarkSilent { .. } | Remedy::Free { .. } | Remedy::Forget { .. })
         {
@@ -186,13 +189,14 @@ impl ClusterOps for RealWorld {
 
     async fn remove(&mut self, member: &EtcdMember, node: Option<&NodeSeen>) -> Outcome {
         if member.seen.node == self.node.name {
-            // A server that had the time to move its pods also lets its clients go elsewhere first.
+            // A server that had the time to drain also waits until its clients have gone elsewhere.
             if self.survey.is_drained(&self.node.name) && !self.peers.listener.has_traffic_left() {
                 return Outcome::Begun;
             }
             leadership::pass_on(&self.http, &self.k3s, &self.node.name, &self.peers.view).await;
             self.drivers.prepare_for_k3s_stop().await;
         }
+        // With an external database, a server's membership is only a label on its Node.
         if member.seen.datastore == Datastore::Database {
             let Some(node) = node else {
                 return Outcome::Refused(format!("node {} is new", member.seen.node));
@@ -216,8 +220,8 @@ impl ClusterOps for RealWorld {
     }
 
     async fn delete_node(&mut self, node: &NodeSeen) -> Outcome {
-        // This server's etcd ends with its Node: clients go elsewhere first. The next turn asks the guard
-        // again.
+        // Deleting this server's own Node stops its etcd, so clients must go elsewhere first. The next tick runs
+        // the guard again.
         if node.name == self.node.name && !self.peers.listener.has_traffic_left() {
             return Outcome::Begun;
         }
@@ -275,11 +279,12 @@ impl ClusterOps for RealWorld {
 const NO_ADMIN: &str = "this server has no admin certificate yet";
 const UNCERTIFIED: &str = "this machine has no certificate for Kubernetes yet";
 
+/// The labels that give a Node an order, such as to reboot or to become a server.
 fn order_labels(node: &NodeSeen, order: Order) -> Value {
     if node.cordoned {
         return json!({ ORDER: order.word() });
     }
-    // The healer lists Nodes by the second label. Its value leaves the Node's scheduling to the operator.
+    // The healer finds Nodes by `CORDONED`. The value "operator" leaves the Node's scheduling to the operator.
     json!({ ORDER: order.word(), CORDONED: "operator" })
 }
 

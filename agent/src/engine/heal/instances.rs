@@ -1,4 +1,4 @@
-//! Looks up instances in the cloud, in the background.
+//! Asks the cloud, in the background, which machines it has terminated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ impl Instances {
         Self { probe: Probe::new(wake), wanted: watch::Sender::default() }
     }
 
+    /// Sets the instances to look up, and runs the task if a configured cloud supports lookups.
     pub(crate) fn look_up(&mut self, wanted: BTreeSet<Instance>, clouds: &[CloudSettings]) {
         self.wanted.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
         self.probe.run_if(clouds.iter().any(CloudSettings::looks_up_instances), || Lookups {

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::engine::k3s::{K3s, member};
 
-/// A failure costs one election, so it is only logged.
+/// Moves the leadership if the server named `own` has it. A failure costs one election, so it is only logged.
 pub(in crate::engine) async fn pass_on(
     http: &Http,
     k3s: &K3s,
@@ -40,6 +40,7 @@ async fn transfer(
 
     let view = peers.borrow().clone();
     let candidates = view.live().filter(|claim| claim.serves() && find_id(&claim.name).is_some());
+    // Prefer a server that is not about to go itself.
     let successor = candidates.min_by_key(|claim| claim.is_departing());
 
     match successor.and_then(|claim| find_id(&claim.name)) {

@@ -1,5 +1,5 @@
-//! `muster remove` on another machine asks this one to leave by an annotation on its Node. Here that order
-//! becomes the same request as that of `muster leave`, so the same rules and guards apply.
+//! `muster remove` on another machine orders this one to leave, through an annotation on its Node. This file turns
+//! that order into the same request that `muster leave` makes, so the same rules and safety checks apply.
 
 use std::path::Path;
 
@@ -11,8 +11,8 @@ use muster_sys::edge::fs::state::StateFile;
 
 use crate::engine::requests;
 
-/// The file with the last accepted order. The annotation may outlast `muster leave --cancel`, or come back
-/// with a backup.
+/// The file with the last accepted order. It keeps an order from being obeyed twice, because the annotation may
+/// outlast `muster leave --cancel`, or come back with a backup.
 pub(crate) const LAST_ORDER: StateFile<String> = StateFile {
     name: "leave-order",
     advice: "this machine then obeys its last request to leave again, if its Node still has it",
@@ -27,7 +27,7 @@ pub(crate) fn accept(node: &NodeInfo, own: &NodeId, state_dir: &Path) -> anyhow:
     node.annotations.get(LEAVE).map_or(Ok(()), |order| accept_order(order, own.as_str(), state_dir))
 }
 
-/// Makes a revoked machine leave although it has no order, for example because it was off.
+/// Makes a removed machine leave although it has received no order, for example because it was off.
 pub(crate) fn obey_removal(state_dir: &Path) -> anyhow::Result<()> {
     if !requests::read::<LeaveRequest>(state_dir).is_absent() {
         return Ok(());
@@ -41,7 +41,7 @@ fn accept_order(order: &str, own: &str, state_dir: &Path) -> anyhow::Result<()> 
         return Ok(());
     }
     let reason = format!("muster remove on {}", muster_core::types::brief(by));
-    // The order's own time gives the request the id that the command follows.
+    // The request's ID comes from the order's timestamp, so that `muster remove` can follow its progress.
     let unix = time.trim_end_matches(IGNORE_BUDGETS).parse().unwrap_or_default();
     let request = LeaveRequest::by_person(reason, time.ends_with(IGNORE_BUDGETS), unix);
     requests::submit(state_dir, &request)?;

@@ -1,4 +1,4 @@
-//! Takes the readings for healing.
+//! Gathers the facts from which healing (the repair of the cluster's servers and Nodes) is decided.
 
 mod census;
 pub(super) mod cluster;
@@ -53,7 +53,7 @@ impl RealWorld {
         let facts = self.k3s.facts();
         HealReadings {
             node: self.k3s.node().map(|node| OwnNode {
-                // An older version has written only the identity, so that Node is marked again.
+                // An older Muster wrote only the identity. Such a Node counts as unmarked, so it is marked again.
                 identity: node
                     .annotations
                     .get(SCALE_DOWN_DISABLED)

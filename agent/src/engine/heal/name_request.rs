@@ -1,4 +1,4 @@
-//! Frees a name for a machine that asks to join under it.
+//! Frees a node name for a machine that asks to join under it, by deleting the old Node and k3s's node password.
 
 use muster_core::engine::Outcome;
 use muster_core::types::NodeId;
@@ -8,6 +8,7 @@ use super::census::node_seen;
 
 pub(super) struct NameRequest<'a> {
     pub(super) name: &'a str,
+    /// The identity of the machine that asks.
     pub(super) by: &'a NodeId,
     /// Whether gossip has seen the name's last owner die.
     pub(super) seen_dead: bool,
@@ -15,6 +16,7 @@ pub(super) struct NameRequest<'a> {
 }
 
 impl NameRequest<'_> {
+    /// Does the next deletion. A former server that returns as an agent keeps its own Node.
     pub(super) async fn grant(&self, api: &KubeApi<'_>) -> anyhow::Result<Outcome> {
         let Self { name, by, seen_dead, is_agent } = *self;
         if let Some(node) = api.node(name).await.into_result()? {

@@ -1,5 +1,6 @@
-//! A working server's survey of the cluster: it reads the Lease and the servers' Nodes, and probes every
-//! member. It runs in the background, because probing a dead machine takes seconds.
+//! A working server's survey of the cluster: it reads the servers' Nodes, probes every etcd member, and competes
+//! for the healer's Lease, whose holder repairs the cluster. The survey runs in the background, because probing a
+//! dead machine takes seconds. Drains run here, too. A census is a summary of all Nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,9 +31,9 @@ use crate::engine::tasks::{Job, Output, Probe, Sensor};
 const STEADY_INTERVAL: Duration = Duration::from_secs(3);
 /// The interval while something is wrong.
 const ALERT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often all Nodes are listed, while silent machines depend on it.
+/// How often all Nodes are listed while decisions about unreachable machines depend on the list.
 const CENSUS_INTERVAL: Duration = Duration::from_secs(60);
-/// How often they are listed only to be counted.
+/// How often all Nodes are listed only to be counted.
 const IDLE_CENSUS_INTERVAL: Duration = Duration::from_secs(600);
 /// How many Nodes of terminated machines are read in one round.
 const MAX_ENDED_PER_ROUND: usize = 16;
@@ -48,9 +49,10 @@ pub(crate) struct Survey {
     drains: Drains,
     /// This machine's request to leave.
     leave: Option<LeaveRequest>,
-    /// Whether this machine ends, and can still wait for its pods.
+    /// Whether this machine is about to be terminated, and still has time to wait for its pods.
     can_wait: bool,
-    /// The claims whose pods keep running meanwhile, because they could start nowhere else.
+    /// The PersistentVolumeClaims whose pods are not evicted during that wait, because they could start nowhere
+    /// else.
     kept: Vec<String>,
     /// When this server last changed a Node or a member.
     remedied: Option<Instant>,
@@ -58,15 +60,15 @@ pub(crate) struct Survey {
 
 /// How a drain ended.
 enum Drained {
-    /// The machine may go.
+    /// The machine may leave or reboot.
     Yes,
     /// The API did not answer.
     Failed,
-    /// Pods hold its reboot, for this reason.
+    /// Pods block the machine's reboot, for this reason.
     Held(String),
     /// This machine leaves, and Kubernetes has refused to evict these pods.
     Refused(String),
-    /// This machine leaves, and pods may still run. That holds only a machine that ends, while it can wait.
+    /// This machine leaves, and pods may still run. That delays the leave only while `can_wait` is true.
     Unfinished(String),
 }
 
@@ -80,18 +82,19 @@ struct Findings {
 /// The loop's input to the survey.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Questions {
-    /// Addresses of the members.
+    /// The addresses of the etcd members to probe.
     pub(crate) ask: BTreeSet<IpAddr>,
+    /// The Nodes to fetch by name.
     pub(crate) names: BTreeSet<String>,
     /// Names of machines that their cloud has terminated.
     pub(crate) ended: BTreeSet<String>,
     /// Whether a silent machine may have lost its Node.
     pub(crate) misses_machines: bool,
     pub(crate) forgets_agents: bool,
-    /// Whether a cloud can confirm the end of a machine.
+    /// Whether a cloud can confirm that a machine is terminated.
     pub(crate) has_cloud: bool,
     pub(crate) pod_networks: String,
-    /// Whether this server asks for its turn to restart k3s.
+    /// Whether this server wants the Lease that lets one machine at a time restart k3s (the turn).
     pub(crate) turn_wanted: bool,
 }
 
@@ -123,15 +126,17 @@ impl Survey {
 
     pub(crate) fn read(&self, now: Instant) -> SurveyReading {
         let Findings { began, found, .. } = self.probe.get(now);
-        let is_fresh = began != Instant::ZERO;
-        SurveyReading { predates_remedy: is_fresh && self.remedied.is_some_and(|at| began <= at), ..found }
+        let has_result = began != Instant::ZERO;
+        SurveyReading { predates_remedy: has_result && self.remedied.is_some_and(|at| began <= at), ..found }
     }
 
     pub(crate) fn read_drains(&mut self, now: Instant) -> Drains {
-        let stops = self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
+        let respects_budgets =
+            self.can_wait || self.leave.as_ref().is_some_and(LeaveRequest::stops_at_budgets);
         let drains = &mut self.drains;
+        // Remaining pods do not delay a leave that cannot wait, or that overrides disruption budgets.
         let ended = self.drain.poll().map(|ended| match ended {
-            Drained::Refused(_) if !stops => Drained::Yes,
+            Drained::Refused(_) if !respects_budgets => Drained::Yes,
             Drained::Unfinished(_) if !self.can_wait => Drained::Yes,
             other => other,
         });
@@ -150,7 +155,8 @@ impl Survey {
         drains.clone()
     }
 
-    /// A new request to leave does not wait for the drain that held an earlier one.
+    /// Tracks this machine's request to leave. A new request is not delayed by the blocked drain of an earlier
+    /// one.
     pub(crate) fn follow_leave(&mut self, seen: &Observed, local_claims: &[String]) {
         self.can_wait = pods::can_wait(seen);
         self.kept = if self.can_wait { local_claims.to_vec() } else { Vec::new() };
@@ -171,7 +177,7 @@ impl Survey {
         self.remedied = Some(clock::now());
     }
 
-    /// Keeps a remedy from being repeated because of a census that predates it.
+    /// Updates the last findings after a repair of this Node, so that stale findings do not repeat the repair.
     pub(crate) fn amend_census(&self, name: &str, is_deleted: bool) {
         self.probe.output.amend(|last| {
             last.found.overdue.remove(name);
@@ -205,12 +211,12 @@ impl Survey {
         begun
     }
 
-    /// Whether a machine was drained by this agent, and nothing else since.
+    /// Whether this Muster has drained the machine, and no other machine since.
     pub(crate) fn is_drained(&self, name: &str) -> bool {
         self.drains.drained.as_deref() == Some(name)
     }
 
-    /// A machine that is schedulable again is drained again before the next change.
+    /// Forgets that a machine was drained. It is schedulable again, so the next change must drain it again.
     pub(crate) fn forget_drain(&mut self, name: &str) {
         self.drains.drained.take_if(|drained| drained == name);
     }
@@ -239,7 +245,7 @@ impl Sensor for Round {
         let (surveyor, began) = (&self.surveyor, clock::now());
         let questions = self.questions.borrow().clone();
         let mut names = questions.names.clone();
-        // Only machines that still have a Node: the others are remembered for a day.
+        // Fetch only terminated machines that still have a Node, because the others stay in `ended` for a day.
         if let Some(census) = output.peek(|last| last.found.census.clone()) {
             names.extend(questions.ended.intersection(&census.names).take(MAX_ENDED_PER_ROUND).cloned());
         }
@@ -287,7 +293,7 @@ impl Sensor for Round {
         if steady && !questions.turn_wanted { STEADY_INTERVAL } else { ALERT_INTERVAL }
     }
 
-    /// The turn stays until it is too old.
+    /// Clears the findings, except for the turn's Lease, which stays until it is too old.
     fn clear(last: &mut Findings) {
         (last.found.lease, last.found.nodes, last.found.reach) = Default::default();
         last.found.census = None;
@@ -310,6 +316,7 @@ pub(crate) struct Surveyor {
     pub(crate) loopback: IpAddr,
     /// Selects the certificate for Kubernetes. Only a leaving agent uses its kubelet's.
     pub(crate) role: K3sRole,
+    /// The wanted number of servers.
     pub(crate) target: usize,
     pub(crate) wake: Arc<Notify>,
 }
@@ -330,13 +337,13 @@ impl Surveyor {
         KubeApi::local(&self.http, self.role, &self.paths, at)
     }
 
-    /// Evicts a machine's pods.
+    /// Evicts a machine's pods, except for those that use the PersistentVolumeClaims in `kept`.
     async fn drain(&self, node: &NodeSeen, purpose: DrainFor, kept: &[String], timeout: Duration) -> Drained {
         let leaves = purpose == DrainFor::Leave;
-        let gives_way = purpose == DrainFor::Reboot { forced: false };
+        let may_postpone = purpose == DrainFor::Reboot { forced: false };
         let drained = async {
             let api = self.kube().required("there is no admin certificate")?;
-            anyhow::Ok(if gives_way {
+            anyhow::Ok(if may_postpone {
                 api.drain_unless_lost(&node.name, &node.uid, timeout).await?
             } else {
                 api.drain(&node.name, &node.uid, leaves, kept, timeout).await?
@@ -344,13 +351,13 @@ impl Surveyor {
         };
         let drained = drained.await.map_err(|error| format!("{error:#}"));
         if drained.is_err() {
-            // A machine that waits for its pods begins the next drain at once.
+            // Back off here, because a machine that waits for its pods begins the next drain at once.
             tokio::time::sleep(DRAIN_RETRY_DELAY).await;
         }
 
         match drained {
             Ok(left) => {
-                if let Some(cause) = holds_reboot(&left).filter(|_| gives_way) {
+                if let Some(cause) = holds_reboot(&left).filter(|_| may_postpone) {
                     tracing::warn!(node = %node.name, "the reboot is put off: {cause}");
                     return Drained::Held(cause);
                 }
@@ -382,8 +389,8 @@ impl Surveyor {
         }
     }
 
-    /// Publishes a renewal at once, because the round may wait seconds for a silent server. A new holder
-    /// waits for the round.
+    /// Renews or takes the healer's Lease. A renewal is published at once, because the round may wait seconds for
+    /// an unreachable server. A newly won Lease is published only with the round's other findings.
     async fn renew_lease(&self, output: &Output<Findings>, tracker: &mut LeaseTracker) -> Known<Holder> {
         let lease = self.lease(lease::NAME, tracker).await;
         output.amend(|last| {
@@ -401,7 +408,7 @@ impl Surveyor {
         reach: &BTreeMap<IpAddr, Reach>,
     ) -> bool {
         let Known::Yes(nodes) = nodes else { return false };
-        // A replaced server keeps its Node.
+        // Ignore replaced servers, which keep their Nodes.
         let is_replaced = |node: &NodeSeen| {
             node.server && node.is_left_behind() && !node.addresses.iter().any(|at| reach.contains_key(at))
         };
@@ -427,6 +434,7 @@ impl Surveyor {
                 return Known::Unknown(unread);
             }
         };
+        // `Some` if the Lease is to be written, with the version to overwrite, or with `None` to create it.
         let over = match memory.next_action(clock::now(), &self.id, seen) {
             LeaseAction::Wait => None,
             LeaseAction::Renew(seen) | LeaseAction::Take(seen) => Some(Some(seen)),
@@ -455,8 +463,9 @@ impl Surveyor {
         }
     }
 
-    /// Nodes with an etcd member, and Nodes that Muster cordoned or whose machine is gone: every order
-    /// follows a cordon. A member's Node that lacks k3s's label is in no list, so it is fetched by name.
+    /// The servers' Nodes, and Nodes that Muster has cordoned or whose machine is gone. That covers every Node
+    /// with an order, because an order follows a cordon. `names` are fetched singly, as a member's Node may lack
+    /// k3s's label.
     async fn nodes(&self, names: &BTreeSet<String>, silent: &mut SilentServers) -> Known<Vec<NodeSeen>> {
         let what = "the servers' Nodes";
         let Some(api) = try_known!(self.reader()) else {
@@ -515,8 +524,8 @@ impl Surveyor {
         questions.join_all().await.into_iter().collect()
     }
 
-    /// Probes a server's supervisor, then its API or its etcd. etcd speaks only gRPC there, so any reply to HTTP
-    /// is a sign of life. The cluster's CA is verified, so that no other program passes for it.
+    /// Probes a server's supervisor, then its API or its etcd. etcd speaks only gRPC on that port, so any reply to
+    /// HTTP is a sign of life. The cluster's CA is verified, so that no other program passes for etcd.
     pub(crate) async fn reach(&self, address: IpAddr) -> Reach {
         let supervisor = format!("{}/ping", server_url(address));
         let first = self.probe(&supervisor, &Trust::Anyone, Credentials::Nothing).await;

@@ -1,4 +1,5 @@
-//! Detects live machines that have the same identity hashes as this one.
+//! Detects cloned machines: live peers with the same machine-id, hardware UUID or MAC address as this one.
+//! Machines gossip only keyed hashes of these IDs, the identity hashes.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -78,8 +79,8 @@ fn describe_shared(fact: UniqueFact, with: &str) -> Why {
     }
 }
 
-/// One reason for each thing that is shared. A node at this node's own address may be this machine before it
-/// was reimaged: [`same_address`] judges it.
+/// One warning for each shared ID. A peer at this node's own address is skipped, because it may be this machine
+/// before it was reimaged: [`same_address`] judges it.
 fn duplicates(own: &IdentityHashes, address: IpAddr, view: &PeerView) -> Vec<Why> {
     let others = view.peers.values().filter(|peer| peer.live && peer.claim.address != address);
     let shared = own.shared(others.map(|peer| (peer.claim.name.as_str(), &peer.claim.identity_hashes)));
@@ -95,7 +96,7 @@ pub(crate) fn same_address(
     address: IpAddr,
     view: &PeerView,
 ) -> Vec<String> {
-    let before = |peer: &Peer| {
+    let is_former_self = |peer: &Peer| {
         let hashes = &peer.claim.identity_hashes;
         // A machine with a worker token has no hashes.
         if [own, hashes].contains(&&IdentityHashes::default()) {
@@ -108,7 +109,7 @@ pub(crate) fn same_address(
             _ => equal(own.mac, hashes.mac),
         }
     };
-    let claims = |peer: &&Peer| peer.live && peer.claim.address == address && !before(peer);
+    let claims = |peer: &&Peer| peer.live && peer.claim.address == address && !is_former_self(peer);
     view.peers.values().filter(claims).map(|peer| peer.claim.name.clone()).collect()
 }
 

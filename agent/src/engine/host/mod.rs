@@ -1,4 +1,6 @@
-//! Prepares the host and measures the machine, in the background. The loop is woken when a result changes.
+//! Prepares the host for k3s and measures the machine, in the background. One run of the preparation is a "pass".
+//! The measurements give the machine a class, which ranks its fitness as a server. A changed result wakes the
+//! loop.
 
 pub(super) mod duplicates;
 pub(super) mod path_mtu;
@@ -26,9 +28,9 @@ use super::tasks::{Job, Probe};
 
 /// How soon a host with a blocking fault is checked again. A fix must show within seconds.
 const HOST_INTERVAL: Duration = Duration::from_secs(2);
-/// The same for a host with faults that block nothing.
+/// How soon a host is checked again if its faults block nothing.
 const HOST_SLOW_INTERVAL: Duration = Duration::from_secs(60);
-/// The same for a host whose firewall Muster opens, which must admit new nodes.
+/// How soon a host is checked again if Muster manages its firewall, which must admit new nodes.
 const FIREWALL_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) struct Host {
@@ -38,7 +40,7 @@ pub(super) struct Host {
     limits: Limits,
     /// The delay of a shutdown that logind must allow.
     shutdown_period: Duration,
-    /// Whether that has changed since the last pass began.
+    /// Whether `shutdown_period` has changed since the last pass began.
     is_outdated: bool,
     ports: Probe<PortSensor>,
     hazards: Probe<HazardSensor>,
@@ -55,7 +57,7 @@ struct Pass {
     seen: HostSeen,
     /// The faults that block nothing here.
     tolerated: Vec<Why>,
-    /// Whether the kubelet of that release would refuse this host's cgroups.
+    /// Whether the kubelet of `release` would refuse this host's cgroups.
     has_old_cgroups: bool,
     wanted: HostWanted,
     /// The k3s release for which the host was checked, if it was known.
@@ -130,6 +132,7 @@ impl Host {
         seen
     }
 
+    /// What a running k3s needs of this host. `None` until the host is prepared.
     pub(super) fn profile(&self) -> Option<HostWanted> {
         self.last.seen.prepared.then(|| HostWanted { k3s_runs: true, ..self.last.wanted.clone() })
     }
@@ -160,7 +163,8 @@ impl Host {
         self.examined.as_ref().and_then(|seen| muster_host::fitness(seen, &self.limits))
     }
 
-    /// A small path MTU is reported but does not lower the class, because it is the fault of neither machine.
+    /// The host's current warnings. A small path MTU is among them but does not lower the class, because it is the
+    /// fault of neither machine.
     pub(super) fn warnings(&self) -> Vec<Why> {
         let own = self.examined.as_ref().map(|seen| muster_host::shortcomings(seen, &self.limits));
         let mut warnings =
@@ -209,7 +213,7 @@ impl Host {
     }
 }
 
-/// The plan's findings by what they block.
+/// Builds a pass's result, with the plan's findings sorted by what they block.
 fn judged(plan: &HostPlan, tolerated: Vec<Why>) -> Pass {
     let of = |blocks| {
         let findings = plan.findings.iter().filter(move |finding| finding.blocks == blocks);
@@ -253,7 +257,7 @@ async fn prepare(state_dir: &std::path::Path, wanted: &HostWanted) -> Pass {
             }
             judged(&prepared.plan, tolerated(&prepared.plan, wanted))
         }
-        // A journal that cannot be read stops changes of the host, and nothing else on a member.
+        // If the journal of host changes cannot be read, a member stops changing the host but keeps running.
         Err(error) if wanted.k3s_runs => {
             let plan = muster_host::plan(&muster_host::probe_as(machine.tree(), machine.scope()), wanted);
             let next = "nothing is changed on this host until it can be read; k3s keeps running";

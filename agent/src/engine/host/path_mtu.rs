@@ -1,5 +1,5 @@
-//! Measures the path MTU to the other machines. Packets of the interface's size must get there, because
-//! flannel sizes its own by the interface alone.
+//! Measures the path MTU to the other machines, and warns of "narrow" paths, whose MTU is below the interface's.
+//! flannel sizes its packets by the interface alone, so full-size packets must get through.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,14 +16,13 @@ use crate::engine::tasks::{Output, Sensor};
 
 /// The delay before the first measurement, and between tries without peers.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
-/// A path changes only with cables and tunnels.
+/// The usual interval. It is long, because a path changes only with cables and tunnels.
 const INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// How soon a narrow path is measured again, so that its warning ends with its cause.
 const NARROW_INTERVAL: Duration = Duration::from_secs(300);
 
-/// Peers measured at once: a few datagrams to each. In a larger group the next ones get their turn an hour
-/// later.
+/// How many peers one round measures, with a few datagrams each. The following rounds measure the others.
 const PEERS_PER_ROUND: usize = 8;
 
 /// The paths that are too narrow, by peer.

@@ -11,7 +11,7 @@ use muster_core::gossip::{PeerView, Role};
 use muster_core::types::{Instant, Phase};
 use muster_host::PortAnswer;
 
-/// The pause between two tests of a port that has not been reached.
+/// The interval between two tests of a port that has not been reached.
 pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a port must stay unreachable before it is reported. A k3s that restarts is back sooner.
 const REPORT_DELAY: Duration = Duration::from_secs(20);
@@ -28,7 +28,7 @@ pub(crate) struct ServerPort {
     pub(crate) address: IpAddr,
 }
 
-/// The ports of live servers that serve, or that propose a cluster which already runs.
+/// The ports to test: those of live servers that are serving, or whose proposed new cluster already runs.
 pub(crate) fn server_ports(peers: &PeerView, with_etcd: bool) -> Vec<ServerPort> {
     let listening = peers.live().filter(|claim| {
         let proposes = claim.proposal.as_ref().is_some_and(|proposal| proposal.certificate.is_some());
@@ -45,7 +45,7 @@ pub(crate) fn server_ports(peers: &PeerView, with_etcd: bool) -> Vec<ServerPort>
 
 #[derive(Debug)]
 enum PortState {
-    /// It is not tested again, because k3s logs every connection that ends without a handshake.
+    /// The port was open. It is not tested again, because k3s logs every connection that ends without a handshake.
     Reached,
     Failing {
         since: Instant,
@@ -82,7 +82,8 @@ impl PeerPorts {
         self.0.insert(port, PortState::Failing { since, error });
     }
 
-    /// One server for each port number that has stayed unreachable. `to_open` lists all ports of a machine.
+    /// The ports that have stayed unreachable, with one server as the example for each port number. `to_open`
+    /// lists all ports that a machine must open, for the advice.
     pub(crate) fn closed(&self, now: Instant, to_open: &str) -> Vec<ClosedPort> {
         let mut closed = Vec::new();
         for (ServerPort { port, name, address }, state) in &self.0 {

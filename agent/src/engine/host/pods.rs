@@ -1,9 +1,8 @@
-//! Which interface pod traffic uses, as flannel reports it on the Node.
+//! Chooses the network interface for pod traffic, and warns if flannel reports another one on the Node.
 //!
-//! k3s by itself takes the interface of the default route, and Muster 0.1.0 left it at that. New clusters use
-//! the interface of the node's address. Machines of both kinds in one cluster would not reach each other's
-//! pods: a cluster that began the old way stays that way, its new machines included, until a person changes
-//! all of them.
+//! By default k3s uses the interface of the default route, as clusters from Muster 0.1.0 do. New clusters use the
+//! interface of the node's address. Machines of both kinds in one cluster would not reach each other's pods, so a
+//! cluster that began the old way stays that way, its new machines included, until an operator changes them all.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,8 +12,8 @@ use muster_core::gossip::{Claim, Role};
 use muster_core::types::{Rule, Why};
 use muster_kube::FLANNEL_ADDRESSES;
 
-/// The interface to configure in k3s. `own` is that of the node's address. `before` says whether the existing
-/// configuration names one; without a configuration, the cluster's claims decide.
+/// The interface to configure in k3s, if any. `own` is the interface of the node's address. `before` says whether
+/// the existing configuration names one. Without a configuration, this machine follows what its peers gossip.
 pub(crate) fn interface_for_k3s<'a>(
     own: Option<String>,
     before: Option<bool>,
@@ -33,9 +32,9 @@ pub(crate) fn elsewhere(
     settings: &K3sSettings,
     interface: impl Fn(IpAddr) -> Option<String>,
 ) -> Option<Why> {
-    let own_choice = ["flannel-iface", "flannel-external-ip"];
+    let override_keys = ["flannel-iface", "flannel-external-ip"];
     let tables = [&settings.server_config, &settings.agent_config];
-    if tables.iter().any(|table| own_choice.iter().any(|key| table.contains_key(*key))) {
+    if tables.iter().any(|table| override_keys.iter().any(|key| table.contains_key(*key))) {
         return None;
     }
     let mut annotated =

@@ -1,4 +1,5 @@
-//! Watches a prepared host: its settings, the servers' ports, its clock and its disk.
+//! Background tasks (sensors) that watch a prepared host: its settings, the servers' ports, its clock and its
+//! disk.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -27,8 +28,8 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(20);
 /// drifts over days.
 const CLOCK_INTERVAL: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(600));
 
-/// Finds the faults that a member's host has got since its last pass. It changes nothing, so that it undoes no
-/// person's work.
+/// Finds the faults that a member's host has developed since it was last prepared. It only reports them, so that
+/// it never undoes an operator's change.
 pub(super) struct HazardSensor {
     state_dir: PathBuf,
     wanted: HostWanted,
@@ -172,6 +173,7 @@ impl DiskSensor {
         free_mib.yes().is_some_and(|free| *free < self.limits.min_disk_free_mib)
     }
 
+    /// Whether a check is due: the interval has passed, or a shortage of space has just ended.
     fn is_due(&self, now: Instant) -> bool {
         let is_fixed = self.is_short(&self.examined.disk_free_mib)
             && !self.is_short(&muster_host::disk_free(&self.data_dir));
@@ -179,7 +181,7 @@ impl DiskSensor {
     }
 
     fn check(mut self) -> Examined {
-        // The first measurement may have fallen into a busy boot.
+        // Measure a slow disk again, because the first measurement may have fallen into a busy boot.
         if let Known::Yes(disk) = &self.examined.measured
             && latency(disk.fdatasync_p99_micros, disk.writes, &self.limits).is_err()
             && let measured @ Known::Yes(_) = muster_host::measure(&self.data_dir)

@@ -1,4 +1,5 @@
-//! Fetches the k3s binary in the background.
+//! Fetches the k3s binary in the background. The binary either replaces the installed one, or is "staged": stored
+//! next to it until this machine may restart k3s for an upgrade.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ const MIRROR_SKIPPED: &str = "no mirror is used, because k3s.sha256 is the check
                               k3s.version and k3s.sha256 to this one";
 
 pub(crate) struct Fetch {
-    /// Its result is the release that is in place; `None` if the attempt was withdrawn.
+    /// The result is the release that is in place, or `None` if the attempt was cancelled for another release.
     job: Job<anyhow::Result<Option<String>>>,
     progress: watch::Sender<Progress>,
     peers: Peers,
@@ -47,6 +48,7 @@ pub(crate) struct Fetch {
     failures: u32,
     /// Why the last attempt failed.
     cause: String,
+    /// When the backoff ends.
     again: Instant,
     /// Whether a k3s that could not run has been replaced, until that is recorded as a repair.
     pub(crate) has_replaced_broken: Arc<AtomicBool>,
@@ -80,21 +82,21 @@ impl Fetch {
         if let BinaryGoal::Keep(Some(why)) = &aim {
             tracing::warn!(rule = %why.rule, "{}: {}", why.detail, why.next);
         }
-        let other = match &aim {
+        let needs_other = match &aim {
             BinaryGoal::Have(version) | BinaryGoal::Prepare(version) => *version != self.version,
             BinaryGoal::First(_) => self.binary != Binary::Ready,
             BinaryGoal::Keep(_) => false,
         };
-        if other && !matches!(self.binary, Binary::Fetching { .. }) {
+        if needs_other && !matches!(self.binary, Binary::Fetching { .. }) {
             (self.binary, self.failures) = (Binary::Wanted, 0);
         }
-        if other && !matches!(aim, BinaryGoal::First(_)) {
+        if needs_other && !matches!(aim, BinaryGoal::First(_)) {
             self.withdrawn.notify_one();
         }
         self.aim = Some(aim);
     }
 
-    /// Ends the back-off if the condition holds for the release that was tried.
+    /// Ends the backoff if `condition` is true for the release that was last tried.
     pub(crate) fn retry_if(&mut self, condition: impl Fn(&str) -> bool) {
         if condition(&self.version) {
             self.again = Instant::ZERO;
@@ -111,8 +113,8 @@ impl Fetch {
         self.requested = requested.cloned();
     }
 
-    /// The settings for fetching a release. `k3s.sha256` belongs to `k3s.version`; another release has the
-    /// sum of its request.
+    /// The settings for fetching a release. `k3s.sha256` applies only to `k3s.version`. For another release, the
+    /// checksum comes from the operator's request to upgrade.
     pub(crate) fn settings_for(&self, settings: &K3sSettings, release: &str) -> K3sSettings {
         let requested = self.requested.as_ref().filter(|requested| requested.release == release);
         let sum =
@@ -135,15 +137,17 @@ impl Fetch {
         installed: Option<&'a str>,
         sources: &[BinarySource],
     ) -> Option<&'a str> {
-        let brings = |source: &BinarySource| match source {
+        let is_local_file = |source: &BinarySource| match source {
             BinarySource::Path(path) => !fs::known_there(path).is_absent(),
             BinarySource::Url(_) => false,
         };
         match &self.aim {
             Some(BinaryGoal::Have(version) | BinaryGoal::Prepare(version)) => Some(version),
-            // Not `installed`: it may have been read before the file was in place.
+            // `installed` is not used here, because it may have been read before the file was in place.
             Some(BinaryGoal::First(_)) if self.binary == Binary::Ready => Some(&self.version),
-            Some(BinaryGoal::First(version)) => Some(&**version).filter(|_| !sources.iter().any(brings)),
+            Some(BinaryGoal::First(version)) => {
+                Some(&**version).filter(|_| !sources.iter().any(is_local_file))
+            }
             Some(BinaryGoal::Keep(_)) | None => installed,
         }
     }
@@ -172,7 +176,8 @@ impl Fetch {
         let failed = |is_due| Binary::Failed { cause: self.cause.clone(), is_due };
         match self.binary {
             Binary::Wanted if self.failures > 0 => failed(now >= self.again),
-            // A source that does not answer takes most of the time. The cause stays in view meanwhile.
+            // Keep reporting the last failure until bytes arrive, because waiting for a dead source takes most of
+            // a retry.
             Binary::Fetching { .. } if self.failures > 0 && progress.done == 0 => failed(false),
             Binary::Fetching { .. } => Binary::Fetching { progress: text(&progress) },
             _ => self.binary.clone(),
@@ -202,7 +207,7 @@ impl Fetch {
         self.job.runs()
     }
 
-    /// The release that is staged for this server's turn.
+    /// The release that is staged, and waits for this server's restart.
     pub(crate) fn prepared(&self) -> Option<&str> {
         match &self.aim {
             Some(BinaryGoal::Prepare(version))
@@ -214,8 +219,8 @@ impl Fetch {
         }
     }
 
-    /// Starts an attempt, unless one runs. The binary in place, which runs as `runs`, is kept beside the new
-    /// one.
+    /// Starts an attempt, unless one is running. `runs` is the running release, whose binary is kept beside the
+    /// new one.
     pub(crate) fn begin(&mut self, settings: &K3sSettings, paths: &Paths, runs: Option<String>) {
         if matches!(self.binary, Binary::Fetching { .. } | Binary::Ready) {
             return;
@@ -237,8 +242,8 @@ impl Fetch {
         self.progress.send_replace(Progress::default());
         let progress = self.progress.clone();
         let (wanted, binary, data_dir) = (k3s.version.clone(), target.clone(), paths.data_dir.clone());
-        let before = move || {
-            // It was verified before it got its name.
+        let reuse_local_binary = move || {
+            // A staged binary needs no check, because it was verified before it got its final name.
             if staged {
                 return Ok(fs::known_there(&binary).into_result()?.is_some());
             }
@@ -254,7 +259,7 @@ impl Fetch {
         self.withdrawn = Arc::default();
         let withdrawal = await_withdrawal(Arc::clone(&self.withdrawn), progress.subscribe());
         self.job.begin(&self.wake, async move {
-            if tokio::task::spawn_blocking(before).await?? {
+            if tokio::task::spawn_blocking(reuse_local_binary).await?? {
                 RunBinary.relabel(&target).await;
                 tracing::info!(version = %k3s.version, beside = staged, "this k3s was here already");
                 return Ok(Some(k3s.version));
@@ -289,7 +294,7 @@ impl Fetch {
     }
 }
 
-/// Stages a binary that has passed its rehearsal, so that no machine downloads it again.
+/// Stages a binary that has passed its rehearsal (a test run in a sandbox), so that no machine downloads it again.
 pub(crate) async fn stage_rehearsed(
     settings: &K3sSettings,
     paths: &Paths,
@@ -313,7 +318,8 @@ pub(crate) async fn stage_rehearsed(
     Ok(())
 }
 
-/// A copy from the local disk is never interrupted, because its thread would keep writing.
+/// Completes when the fetch should be cancelled. A copy from the local disk is never interrupted, because its
+/// thread would keep writing.
 async fn await_withdrawal(withdrawn: Arc<Notify>, mut progress: watch::Receiver<Progress>) {
     withdrawn.notified().await;
     let _ = progress.wait_for(Progress::is_remote).await;

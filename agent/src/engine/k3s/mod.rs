@@ -1,4 +1,4 @@
-//! The local k3s: its last observed state, its wanted release, and its services.
+//! The engine's handle on the local k3s: its last observed state, its wanted release, and its services.
 
 pub(crate) mod fetch;
 mod memory_reserve;
@@ -64,7 +64,7 @@ const CERTIFICATE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// The interval while a certificate is about to expire. After a restart, k3s takes a while to write all the
 /// new ones.
 const EXPIRING_CERTIFICATE_INTERVAL: Duration = Duration::from_secs(15);
-/// A wall clock before this moment, in 2024, was never set.
+/// A wall clock that shows a time before this one (2024-01-01) was never set.
 const EARLIEST_VALID_TIME: i64 = 1_704_067_200;
 
 pub(crate) struct K3s {
@@ -80,25 +80,26 @@ pub(crate) struct K3s {
     pub(super) share: Arc<Share>,
     file_sync: tasks::Probe<sync::FileSync>,
     file_check: tasks::Probe<repair::FileCheck>,
-    /// Since when that check has run, and what it reads.
+    /// Since when `file_check` has run, and which files it reads.
     checked: Option<(Instant, Scope)>,
     runtime_repair: repair::RuntimeRepair,
+    /// Whether `healing.mode` is off, so that damage is reported but not repaired.
     only_reports: bool,
     shutdown_grace: Duration,
     /// The result of the last probe, and when it finished.
     facts: Option<(Instant, K3sFacts)>,
-    /// How long the last plan waited.
+    /// How long the control loop last planned to wait between two ticks.
     pub(super) tick: Duration,
     certificates: Option<(Instant, Known<Vec<CertificateSeen>>)>,
     /// Whether pods' packets leave by the interface of the default route.
     pub(super) pods_by_route: bool,
     /// When the start of k3s was last ordered.
     ordered: Option<Instant>,
-    /// When Muster restarted it last.
+    /// When Muster last restarted k3s.
     pub(super) restarted: Option<Instant>,
     /// The running release and the staged one.
     pub(crate) running: ReleaseSeen,
-    /// The settings that were changed since it was started.
+    /// The settings that have changed since k3s was started.
     pub(super) changed: Vec<String>,
     /// The binary and files that k3s would start with, and when they last changed.
     pub(crate) on_disk: (Option<Started>, Instant),
@@ -109,6 +110,7 @@ pub(crate) struct K3s {
     missing_mount: Option<MissingMount>,
     /// Whether k3s was Ready at the last probe, and its mounts were not recorded since.
     mounts_unrecorded: bool,
+    /// Moves an abandoned cluster's data aside.
     aside: Discarder,
     permanent: Option<Permanent>,
     /// Whether `permanent` is newer than its file.
@@ -182,7 +184,7 @@ impl K3s {
         self.facts().and_then(|facts| facts.live.yes()).map(|live| live.node.as_ref()).unwrap_or_default()
     }
 
-    /// Whether it is Ready, Muster runs it, and no repair is under way.
+    /// Whether k3s is Ready, Muster runs it, and no repair is under way.
     pub(crate) fn is_in_service(&self) -> bool {
         self.checked.is_some_and(|(_, scope)| scope.ready)
     }
@@ -192,7 +194,7 @@ impl K3s {
         self.suppliers.subscribe()
     }
 
-    /// Makes the next tick probe again, after a change.
+    /// Drops the cached facts after a change, so that the next tick probes k3s again.
     pub(super) fn forget(&mut self) {
         self.facts = None;
     }
@@ -216,7 +218,8 @@ impl K3s {
             return;
         }
         let before = Started::now(&self.paths);
-        // Before the data is read: a disk that arrives in between must not look mounted and empty.
+        // Check the mounts before the data, so that a disk that arrives in between does not look mounted and
+        // empty.
         let missing_mount = data_mounts::missing(&self.paths);
         let facts = self.probe_now().await;
         self.missing_mount = missing_mount.filter(|_| facts.running().yes().is_none());
@@ -234,7 +237,7 @@ impl K3s {
         // Count the pause from the end of the probe, so that slow probes do not run back to back.
         self.facts = Some((clock::now(), facts));
         let on_disk = Started::now(&self.paths);
-        // Unless the binary was replaced during the probe.
+        // The probed release is dropped if the binary was replaced during the probe.
         self.probed_binary =
             on_disk.clone().filter(|_| before == on_disk).zip(self.installed().map(str::to_owned));
         if on_disk != self.on_disk.0 {
@@ -309,7 +312,8 @@ impl K3s {
         self.fetch.release(self.installed(), &self.settings.sources)
     }
 
-    /// That release, if the cluster has moved to it by a command, or past the one in this machine's configuration.
+    /// The release that k3s starts with next, if an operator's upgrade has chosen it, or if it is newer than the
+    /// one in this machine's configuration.
     pub(crate) fn upgraded_to(&self, record: &Record, peers: &PeerView) -> Option<String> {
         // After an upgrade of Muster, its default release says nothing about this machine's image.
         let is_of_image =
@@ -321,14 +325,14 @@ impl K3s {
         (was_requested || is_newer).then(|| release.to_owned())
     }
 
-    /// Begins to fetch that release.
+    /// Begins to fetch the wanted release.
     pub(super) fn fetch(&mut self) {
         // Keep the running release when another one replaces it.
         let runs = self.running.runs.clone().filter(|_| self.running.next.is_none());
         self.fetch.begin(&self.settings, &self.paths, runs);
     }
 
-    /// The release for the claim: the one that runs or will run. The binary on disk may be newer.
+    /// The release that this machine gossips: the one that runs or will run. The binary on disk may be newer.
     pub(crate) fn version(&self) -> String {
         let runs = self.running.runs.as_deref().or_else(|| self.installed()).or_else(|| self.release());
         runs.unwrap_or(&self.settings.version).to_owned()
@@ -355,12 +359,13 @@ impl K3s {
         (ReleaseSeen { runs, next, replaced }, changed)
     }
 
-    /// Before a cluster is known: a value in k3s's own files that Muster's settings lack.
+    /// Reports a value in k3s's own files that Muster's settings lack, which keeps this machine from creating a
+    /// cluster.
     pub(super) fn blocks_founding(&self, record: &Record, is_ours: &dyn Fn(&str) -> bool) -> Option<Why> {
         conflicts::blocks_founding(Some(record), &self.settings, &self.paths, is_ours)
     }
 
-    /// Warnings that block nothing. Also records, for the claim, whether pod traffic uses the default route.
+    /// Warnings that block nothing. Also updates `pods_by_route`, which this machine gossips.
     pub(super) fn warnings(&mut self, address: IpAddr, damage: impl Iterator<Item = Why>) -> Vec<Why> {
         let mut settings = self.settings.clone();
         let ignored = own::list_ignored(&settings, &self.paths);
@@ -433,7 +438,8 @@ impl K3s {
         self.certificates.as_ref().and_then(|(_, seen)| seen.yes()).map_or(&[], Vec::as_slice)
     }
 
-    /// Seconds until the first certificate expires that a restart renews. Unknown if the clock was never set.
+    /// Seconds until the first leaf certificate expires. A restart of k3s renews those. Unknown if the clock was
+    /// never set.
     pub(super) fn leaf_ends(&self) -> Known<i64> {
         let wall = clock::wall_seconds();
         match &self.certificates {

@@ -1,4 +1,4 @@
-//! Starts, stops and configures k3s's services.
+//! Starts, stops and configures k3s's services. An "order" here is a command to the init system.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl K3s {
         let runs = self.facts().is_some_and(|facts| facts.running() == Known::Yes(spec.role));
         let spec = &match self.last_good.choose(spec) {
             Ok(spec) => spec,
-            // The fault is reported, and must not hold up the other steps of a machine that serves.
+            // Ignore the fault while k3s runs: it is reported elsewhere, and must not hold up the other steps.
             Err(_) if runs => return Ok(Outcome::AlreadySo),
             Err(fault) => return Err(fault.into()),
         };
@@ -37,7 +37,7 @@ impl K3s {
             damage::restore_password(&self.paths, spec.role)?;
         }
         let mut files = render::files(spec, &self.paths);
-        // k3s must start even if they cannot be read.
+        // An error is ignored, because k3s must start even if the addresses cannot be read.
         let addresses = netif::addresses().unwrap_or_default();
         let unit = render::service_file(self.init.kind(), spec, &self.paths, &addresses);
         let unit_path = unit.path.clone();
@@ -74,7 +74,7 @@ impl K3s {
         if self.runtime_repair.is_running() {
             return Outcome::Refused("a repair is still ending this machine's pods".to_owned());
         }
-        // The effect of an order shows only after a moment.
+        // Do not repeat a recent start, because its effect shows only after a moment.
         let now = clock::now();
         if self.ordered.is_some_and(|at| now - at < START_RETRY_DELAY) {
             return Outcome::AlreadySo;
@@ -90,13 +90,14 @@ impl K3s {
         done([self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
-    /// Stops the server even while `muster-leave.service`, which systemd stops first, waits for that.
+    /// Stops the server at once, although systemd would first wait for `muster-leave.service`, which waits for
+    /// this stop.
     pub(crate) async fn stop_out_of_turn(&mut self) -> Outcome {
         self.forget_run();
         done([self.init.stop_out_of_turn(K3sRole::Server.service(), STOP_TIMEOUT).await])
     }
 
-    /// Stops a k3s whose data is given up. Without a quorum, a clean stop would take 10 s.
+    /// Aborts a k3s whose data is being abandoned, because a clean stop takes 10 s without a quorum.
     pub(crate) async fn abort(&mut self, role: K3sRole) -> Outcome {
         self.forget_run();
         done([self.init.abort(role.service(), STOP_TIMEOUT).await])
@@ -114,11 +115,12 @@ impl K3s {
         done([self.init.disable(role.service()).await, self.init.stop(role.service(), STOP_TIMEOUT).await])
     }
 
-    /// Restarts k3s. The gate checks the new start, too.
+    /// Restarts k3s, with the staged release if `next` is true. The gate (`muster gate`) checks this start like
+    /// any other.
     pub(crate) async fn restart(&mut self, role: K3sRole, next: bool) -> anyhow::Result<Outcome> {
         self.restarted = Some(clock::now());
         self.certificates = None;
-        // A crash may have come between the write of the unit and its reload.
+        // Always reload, because Muster may have crashed between writing the unit and reloading it.
         self.init.reload().await?;
         if let Some(next) = self.fetch.prepared().filter(|_| next) {
             // If the binary was replaced earlier, the running release is already kept.
@@ -128,7 +130,7 @@ impl K3s {
                 self.fetch.gone();
                 anyhow::bail!(cause);
             }
-            // SELinux labels k3s by its name, and a staged release has another one.
+            // Relabel, because SELinux labels k3s by its file name, and a staged binary has another name.
             RunBinary.relabel(&self.paths.binary).await;
         }
         self.forget();
@@ -176,7 +178,7 @@ impl K3s {
     }
 }
 
-/// The outcome of these orders: all were given, and the first error counts.
+/// Combines the results of several commands to the init system: the first error, or `Done`.
 fn done<const N: usize>(orders: [Result<(), InitError>; N]) -> Outcome {
     let failed = orders.into_iter().find_map(Result::err);
     failed.map_or(Outcome::Done, |error| Outcome::Failed(chain(&error)))

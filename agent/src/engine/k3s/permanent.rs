@@ -1,5 +1,6 @@
-//! Learns the cluster's permanent settings from the running k3s, and notices changes made with k3s's own
-//! commands and files.
+//! Learns the cluster's permanent settings from the running k3s: its CAs, and the flags that a restart alone
+//! cannot change. Also notices changes made with k3s's own commands and files. "The certificate" is the cluster's
+//! birth certificate, the record of its creation, which names its first CA.
 
 use std::path::Path;
 
@@ -18,7 +19,7 @@ use muster_sys::edge::fs;
 use super::K3s;
 
 impl K3s {
-    /// Learns from the last probe and from the CAs of other servers.
+    /// Updates the permanent settings from the last probe, and from the CAs that other servers have `shown`.
     pub(crate) fn learn<'a>(&mut self, record: &Record, shown: impl Iterator<Item = &'a CaBundle>) {
         let Some(certificate) = &record.certificate else {
             self.permanent = None;
@@ -27,29 +28,29 @@ impl K3s {
         let kept = self.permanent.take().filter(|kept| kept.is_of(&certificate.ca_hash));
         let mut now = kept.unwrap_or_else(|| Permanent::read(&self.paths.state_dir, &certificate.ca_hash));
 
-        let mut new = false;
+        let mut has_changed = false;
         for bundle in shown {
-            new |= now.learn(bundle);
+            has_changed |= now.learn(bundle);
         }
         if let Some(facts) = self.facts() {
             if facts.disk.ca.yes().is_some_and(|ca| !now.has(ca))
                 && let Known::Yes(bundle) = ca_of_servers(&self.paths)
             {
-                new |= now.learn(&bundle);
+                has_changed |= now.learn(&bundle);
             }
             let member = record.is_member_server();
             let serves = record.served && member && facts.node_ready() == Known::Yes(true);
             let node = facts.live.yes().and_then(|live| live.node.yes());
             if let Some(node) = node.filter(|_| serves) {
-                new |= now.keep(&self.paths, &node.pods);
+                has_changed |= now.keep(&self.paths, &node.pods);
             }
             let is_ready =
                 matches!(record.data, Data::Member { .. }) && facts.node_ready() == Known::Yes(true);
             if let Some(role) = facts.running().yes().filter(|_| is_ready) {
-                new |= now.keep_flags(&self.paths, *role);
+                has_changed |= now.keep_flags(&self.paths, *role);
             }
         }
-        self.unsaved |= new;
+        self.unsaved |= has_changed;
         self.permanent = Some(now);
     }
 
@@ -67,7 +68,7 @@ impl K3s {
         }
     }
 
-    /// Holds back the changes that need more than a restart, and reports them.
+    /// Resets in `settings` the changes that need more than a restart, and returns a warning for each.
     pub(crate) fn hold(&self, settings: &mut K3sSettings, role: K3sRole) -> Vec<Why> {
         self.permanent
             .as_ref()
@@ -85,7 +86,8 @@ impl K3s {
         kept.map_or(certificate, Permanent::newest).clone()
     }
 
-    /// Whether the local k3s met an unknown CA. A server can then show whether the old CA signed it.
+    /// Whether the local k3s has met an unknown CA. The caller then asks a server whether the old CA has signed
+    /// it.
     pub(crate) fn met_other_ca(&self) -> bool {
         let Some((facts, kept)) = self.facts().zip(self.permanent.as_ref()) else { return false };
         let served = facts.live.yes().and_then(|live| live.ca.yes());
@@ -120,7 +122,8 @@ impl K3s {
         let token = fs::known_text(&theirs);
         if let Known::Yes(token) = token.map(|text| TokenFile::parse(&text))
             && self.history.by_id(&token.password_hash12).is_none()
-            // Else Muster was given another token, and k3s takes it at its next start.
+            // If Muster's file is the newer one, Muster was given another token, which k3s takes at its next
+            // start.
             && written(&theirs) > written(&ours)
         {
             found.push(StartHazard::TokenRotated { data_dir });

@@ -1,4 +1,4 @@
-//! Checks k3s's files in the background, repairs them, and remembers the repairs.
+//! Checks k3s's files for damage in the background, repairs them, and keeps a history of the repairs.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use tokio::sync::Notify;
 use super::K3s;
 use crate::engine::tasks::{Job, Output, Sensor};
 
-/// k3s writes most files in place, so a finding counts only if the next check has it, too.
+/// The delay before a second check. k3s writes most files in place, so damage counts only if both checks find it.
 const CONFIRM_DELAY: Duration = Duration::from_secs(1);
 const LONGEST_INTERVAL: Duration = Duration::from_secs(120);
 const READY_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
-/// How long a k3s that has not crashed may start before the large files are read.
+/// How long k3s may take to start before its large files are checked, too. A crash ends that wait.
 const START_TIME: Duration = Duration::from_secs(60);
 const HOUR: i64 = 3_600;
 const WEEK: i64 = 7 * 24 * HOUR;
@@ -35,7 +35,7 @@ const WEEK: i64 = 7 * 24 * HOUR;
 pub(crate) struct Repair {
     unix: i64,
     boot: String,
-    /// False for a restart or a replacement, which say nothing about the disk.
+    /// False for a mere restart or a replacement, which is no evidence of a bad disk.
     of_damage: bool,
 }
 
@@ -46,15 +46,15 @@ fn boot() -> String {
     clock::boot_id().assume_absent("all repairs then count as those of one boot").unwrap_or_default()
 }
 
-/// The repairs of the last week. A clock that jumps forgets them. Only a repair writes the record, so one that
-/// cannot be read counts as one damage.
+/// The repairs of the last week. A clock that jumps forgets them. An unreadable file counts as one repair of
+/// damage, because only a repair creates the file.
 fn past(state_dir: &Path, now_unix: i64) -> Vec<Repair> {
     let one = |_| Some(vec![Repair { unix: now_unix, boot: String::new(), of_damage: true }]);
     let all = REPAIRS.read(state_dir).into_result().unwrap_or_else(one).unwrap_or_default();
     all.into_iter().filter(|one| (now_unix - one.unix).abs() < WEEK).collect()
 }
 
-/// The repairs of one hour in one boot have the same cause.
+/// Counts incidents. Repairs within one hour and one boot are presumed to have one cause, and count once.
 fn occasions<'a>(repairs: impl IntoIterator<Item = &'a Repair>) -> usize {
     let mut repairs = Vec::from_iter(repairs);
     repairs.dedup_by(|later, first| later.boot == first.boot && (later.unix - first.unix).abs() < HOUR);
@@ -88,16 +88,17 @@ impl Sensor for FileCheck {
 }
 
 impl FileCheck {
-    /// Returns whether a reading counts, and sets the pause before the next one.
+    /// Returns whether a reading is confirmed, and sets the interval before the next one.
     fn confirm_reading(&mut self, found: &DamageSeen, published: &DamageSeen, took: Duration) -> bool {
-        // The files of a k3s that starts keep changing. A return to the published result needs no second reading.
+        // The files of a starting k3s keep changing, so a new result must be seen twice. A return to the published
+        // result needs no second reading.
         let is_confirmed = *found == self.last || found == published;
 
         self.last.clone_from(found);
         self.interval = match is_confirmed {
             false => CONFIRM_DELAY,
             true if self.scope.ready && found.files.is_empty() => READY_INTERVAL,
-            // A k3s that starts needs the disk more.
+            // Back off, and use at most a tenth of the time, because a starting k3s needs the disk.
             true => LONGEST_INTERVAL.min(self.interval * 2).max(took * 10),
         };
         is_confirmed
@@ -113,7 +114,8 @@ async fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     })
 }
 
-/// A repair that ends the pods first. It runs in the background, because their grace may outlast the watchdog.
+/// A repair that stops the pods first. It runs in the background, because their grace periods may outlast the
+/// watchdog.
 pub(super) struct RuntimeRepair {
     job: Job<anyhow::Result<()>>,
     failure: Option<String>,
@@ -155,7 +157,8 @@ impl K3s {
         let same_state = self.checked.filter(|(_, scope)| scope.ready == is_ready);
         let (since, before) = same_state.unwrap_or((now, Scope::default()));
         let crashed = before.crashed || has_crashed && !is_ready;
-        // Otherwise the program's checksum is compared only when Muster starts.
+        // Fetch a binary that cannot run again, because its checksum is otherwise compared only when Muster
+        // starts.
         if checks && cannot_run && crashed && !before.crashed {
             self.fetch.gone();
         }
@@ -190,10 +193,12 @@ impl K3s {
         let now_unix = clock::wall_seconds();
         let repairs = past(&self.paths.state_dir, now_unix);
         let is_recent = |one: &&Repair| (now_unix - one.unix).abs() < HOUR && one.boot == boot();
-        // Muster's own unit may see a directory as read-only that is not.
+        // Look through PID 1's root, because the sandbox of Muster's unit makes writable directories look
+        // read-only.
         let data = self.paths.data_dir.strip_prefix("/").map(|data| Path::new("/proc/1/root").join(data));
         let mut found = self.file_check.get(now);
-        // The fetch may be quicker than the check, and it sees more: it compares the checksum.
+        // Include a binary that the fetch has replaced, because the fetch may be quicker than the check, and
+        // compares the checksum.
         if self.fetch.has_replaced_broken.load(Ordering::Relaxed) {
             let fault = "could not run, and was fetched again";
             found.files.push(DamagedFile { path: self.paths.binary.clone(), fault, is_etcd: false });
@@ -221,7 +226,7 @@ impl K3s {
         let mut repairs = past(&self.paths.state_dir, unix);
         let of_damage = cause != RepairCause::NotWorking;
         repairs.push(Repair { unix, boot: boot(), of_damage });
-        // First, so that a repair that fails is not repeated without end.
+        // Record the repair first, so that one that fails is not repeated without end.
         REPAIRS.replace(&self.paths.state_dir, &repairs)?;
         self.fetch.has_replaced_broken.store(false, Ordering::Relaxed);
         let scope = self.checked.take().map(|(_, scope)| scope).unwrap_or_default();

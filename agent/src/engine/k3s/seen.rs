@@ -1,4 +1,5 @@
-//! Converts the facts about k3s into the input of a decision.
+//! Converts the probed facts about the local k3s into `K3sSeen`, the input of the decisions. The gate is Muster's
+//! check before every start of k3s.
 
 use muster_core::decide::gate::{last_refusal, may_start};
 use muster_core::decide::{Binary, HostSeen, K3sSeen, UnitSeen};
@@ -33,7 +34,7 @@ impl K3s {
             seen.disk_ca = seen.disk_ca.map(|ca| kept.certified(ca));
             seen.served_ca = seen.served_ca.map(|ca| kept.certified(ca));
         }
-        // No server has run here yet, but an operator may have placed a CA.
+        // No server has run here yet, so a CA alone is not server data: an operator may have placed it.
         if matches!(record.data, Data::None | Data::Joining { .. }) {
             seen.server_data = facts.left_by_a_server();
         }
@@ -59,7 +60,7 @@ impl K3s {
     }
 }
 
-/// Without a pod network no Node becomes Ready.
+/// The fault of a Node that is not Ready because flannel is off and no other CNI plugin is installed.
 fn plugin_missing(backend: &str, node: &NodeInfo) -> Option<K3sFault> {
     let lacks_plugin =
         node.not_ready.as_ref().is_some_and(|reason| reason.contains("cni plugin not initialized"));
@@ -95,8 +96,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     let disk = &facts.disk;
     let healthy = facts.live.as_ref().and_then(|live| live.etcd_healthy.clone());
     let members = facts.live.as_ref().and_then(|live| live.members.as_ref());
-    // A learner's etcd calls itself healthy, and a voter without a quorum is still listed as one: both must
-    // say yes.
+    // A voter must be both listed as one and healthy, because a learner's etcd also calls itself healthy, and a
+    // voter without a quorum is still listed.
     let voter = match (facts.voter(), healthy) {
         // A cluster on a database has no voters: a server that reaches the database serves.
         (_, healthy) if facts.datastore() == Datastore::Database => healthy,
@@ -134,7 +135,8 @@ fn seen(facts: &K3sFacts, binary: Binary) -> K3sSeen {
     }
 }
 
-/// Why the gate refused the last start, asked again here, so that a refusal is never a silent wait.
+/// Why the gate refused the last start. The gate's rule is evaluated again here, so that the status shows the
+/// reason.
 fn gated(facts: &K3sFacts, record: &Record, paths: &Paths) -> Option<Why> {
     let ledger = GateLedger::of(record);
     let role = ledger.role?;
@@ -149,7 +151,7 @@ pub(super) fn unrecorded_start(unit: &Known<UnitState>, paths: &Paths) -> Option
     Started::lost(paths)
 }
 
-/// Variables for k3s that Muster decides, in files that its service reads.
+/// Warns of variables in k3s's environment files that have no effect, because Muster decides them.
 pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_ {
     let files = facts.foreign.yes().into_iter().flatten();
     files.filter(|file| file.kind == ForeignKind::Environment).map(|file| {
@@ -163,15 +165,14 @@ pub(super) fn without_effect(facts: &K3sFacts) -> impl Iterator<Item = Why> + '_
 
 /// The faults of k3s: foreign files that it would read, then findings from its log, the newest first.
 fn list_faults(facts: &K3sFacts) -> Vec<K3sFault> {
-    // A server on a database logs that it has no etcd whenever somebody asks for members. Nothing is wrong
-    // then.
-    let meant = |finding: &&JournalFinding| match facts.datastore() {
+    // With an external database, k3s logs that it has no etcd whenever it is asked for members. That is no fault.
+    let is_fault = |finding: &&JournalFinding| match facts.datastore() {
         Datastore::Etcd => true,
         Datastore::Database => finding.pattern.rule != Rule::K3sNotEtcd,
     };
     // The configuration is moved aside with the data, so without one the log is about a k3s that is gone.
     let findings = facts.findings.yes().filter(|_| !facts.config.is_absent());
-    let logged = findings.into_iter().flatten().filter(meant).rev();
+    let logged = findings.into_iter().flatten().filter(is_fault).rev();
     let logged = logged.map(|finding| K3sFault::Logged(finding.pattern.rule, finding.line.clone()));
     let foreign = facts.foreign.yes().into_iter().flatten();
     let foreign = foreign.filter(|file| file.keys != [UNREADABLE] && file.kind != ForeignKind::Environment);

@@ -1,5 +1,6 @@
-//! Caches the answers of k3s's supervisors on other machines: their CA and their etcd members. An answer
-//! expires within seconds.
+//! Caches the answers of k3s's supervisors on other machines: their CA and their etcd members. An answer expires
+//! within seconds. "The certificate" is the cluster's birth certificate, the record of its creation, which names
+//! its CA.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,13 +22,13 @@ use muster_sys::edge::net::netif;
 
 use super::member;
 
-/// How long an answer counts, and how often a configured API address is asked while a founding is possible.
+/// How long an answer is valid, and how often a configured API address is probed while no cluster is known.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(5);
 
 /// The longest pause between two requests for the members. It ends before the last answer expires.
 const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 
-/// A pause after a request with a password. k3s checks each with scrypt, so a machine that asks on every tick
+/// A rate limit for requests with a password. k3s checks each with scrypt, so a machine that asks on every tick
 /// keeps a small server too busy to let anybody join.
 #[derive(Clone, Copy)]
 struct Pause {
@@ -36,7 +37,7 @@ struct Pause {
 }
 
 impl Pause {
-    /// Leaves the server nine tenths of its time.
+    /// Pauses for nine times the request's duration, so that this machine takes only a tenth of the server's time.
     fn after_request(server: IpAddr, began: Instant, now: Instant) -> Self {
         Self { server, until: now + ((now - began) * 9).min(LONGEST_PAUSE) }
     }
@@ -138,7 +139,8 @@ impl Supervisors {
         }
     }
 
-    /// The CAs that checked machines serve, as the certificate knows them.
+    /// The hashes of the CAs that checked machines serve. A rotated CA of this cluster is mapped to the
+    /// certificate's.
     pub(crate) fn checks(
         &mut self,
         now: Instant,

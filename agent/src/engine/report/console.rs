@@ -1,4 +1,4 @@
-//! Writes a machine's lasting reasons to its consoles, which a person can read without a login.
+//! Writes persistent status messages to the machine's consoles, which an operator can read without a login.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -10,7 +10,7 @@ use muster_core::status::console::ConsoleHistory;
 use muster_core::types::Instant;
 use muster_sys::edge::fs;
 
-/// A console that takes nothing must not fill the memory.
+/// Limits the buffer, so that a blocked console does not fill the memory.
 const MAX_UNWRITTEN_BYTES: usize = 16 << 10;
 
 pub(crate) fn is_systemd_service() -> bool {
@@ -22,7 +22,8 @@ fn has_variable(name: &str, value: &str) -> bool {
     std::env::var(name).is_ok_and(|found| found == value)
 }
 
-/// The consoles of the kernel's command line. `/dev/console` is only the last one, and a cloud may show another.
+/// The consoles of the Linux command line, given sysfs's `active` list. `/dev/console` is only the last of them,
+/// and a cloud may show another.
 fn list_devices(active: &str) -> Vec<PathBuf> {
     let others = active.split_whitespace().rev().skip(1);
     std::iter::once("console").chain(others).map(|name| Path::new("/dev").join(name)).collect()
@@ -90,7 +91,7 @@ impl Console {
     }
 
     pub(crate) fn show(&mut self, now: Instant, status: &Status) {
-        // A login prompt may have switched off the translation of line ends.
+        // Lines end in CRLF, because a login prompt may have switched off the translation of line ends.
         let text: String =
             self.history.update(now, status).iter().flat_map(|line| ["muster: ", line, "\r\n"]).collect();
         self.devices.iter_mut().for_each(|device| device.show(&text));

@@ -1,5 +1,5 @@
-//! Keeps the decision log of a running agent. A disk that is full or read-only does not stop the agent: the
-//! fault is logged once and shown in the status, and once the log can be written again, a line in it names
+//! Writes the decision log, the record of what Muster has decided and why. A full or read-only disk does not stop
+//! Muster: the fault is logged once and shown in the status. When the log is writable again, a line in it reports
 //! the gap.
 
 use std::collections::BTreeMap;
@@ -30,9 +30,10 @@ pub(crate) struct Decisions {
     retry_at: Instant,
     /// Decisions that were not written since the last one that was.
     missed: u64,
+    /// All decisions of this process that were not written.
     lost: u64,
     by_kind: BTreeMap<String, u64>,
-    /// The last verdict on each server.
+    /// The last verdict on each server, such as healthy or dead.
     verdicts: BTreeMap<String, Verdict>,
     history: History,
     /// The last events of the cluster, the newest last. `None` until they are read from the log.
@@ -45,7 +46,7 @@ impl Decisions {
         Self { directory: state_dir.to_owned(), ..Self::default() }
     }
 
-    /// Takes over from the previous run, if that has left a readable status.
+    /// Continues the history of events from the previous process, if it has left a readable status.
     pub(crate) fn resume_history(&mut self, run_dir: &Path) {
         if let Ok(Some(text)) = fs::read_text(&status_path(run_dir))
             && let Ok(last) = serde_json::from_str(&text)
@@ -54,7 +55,7 @@ impl Decisions {
         }
     }
 
-    /// Writes a decision, and syncs it where its kind requires that. False when it may not be on the disk.
+    /// Writes a decision, and syncs it where its kind requires that. Returns false if it may not be on the disk.
     pub(crate) fn note(&mut self, decision: &Decision) -> bool {
         *self.by_kind.entry(decision.kind.word().to_owned()).or_default() += 1;
         match self.try_note(decision) {
@@ -139,7 +140,7 @@ impl Decisions {
         }
     }
 
-    /// Logs what has happened to the cluster since the last status, and puts the last events into this one.
+    /// Logs what has happened to the cluster since the last status, and puts the latest events into `status`.
     pub(crate) fn note_events(&mut self, now: Instant, status: &mut Status) {
         let mut events = self.events.take().unwrap_or_else(|| {
             let logged = self.log.as_ref().and_then(|log| log.last_events(SHOWN).ok());

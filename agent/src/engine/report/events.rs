@@ -18,7 +18,7 @@ use crate::engine::heal::survey::Surveyor;
 use crate::engine::tasks::Job;
 
 pub(crate) const CONDITION: &str = "MusterNeedsPerson";
-/// The pause after a request that failed, and between two writes of the condition.
+/// The delay after a failed request, and between two writes of the condition.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 enum Write {
@@ -32,14 +32,15 @@ pub(crate) struct EventWriter {
     queue: EventQueue,
     /// The rule that the condition was last written with; empty for "no person is needed".
     condition: Option<String>,
-    /// The write, and whether it is finished.
+    /// The write, and whether it is finished (false means that it must be retried).
     job: Job<(Write, bool)>,
     retry_at: Instant,
+    /// The earliest time for the next write of the condition.
     condition_at: Instant,
 }
 
 impl EventWriter {
-    /// Queues the Events of a tick, and starts the next write. `kube_client` is none while this machine is no
+    /// Queues the Events of a tick, and starts the next write. `kube_client` is `None` while this machine is not a
     /// member.
     pub(crate) fn update(
         &mut self,
@@ -58,7 +59,7 @@ impl EventWriter {
             None => {}
         }
         let Some(kube_client) = kube_client else {
-            // The next membership has a new Node.
+            // Forget the written condition, because the machine gets a new Node when it joins again.
             self.condition = None;
             return;
         };
@@ -85,7 +86,7 @@ fn rule_of(why: Option<&Why>) -> String {
     why.map(|why| why.rule.to_string()).unwrap_or_default()
 }
 
-/// False if it should be tried again.
+/// Sends one write. Returns false if it should be tried again.
 async fn send(kube_client: &Surveyor, write: &Write, own: &str) -> bool {
     let Known::Yes(api) = kube_client.kube() else { return false };
     let (mode, path, body) = match write {
@@ -100,7 +101,7 @@ async fn send(kube_client: &Surveyor, write: &Write, own: &str) -> bool {
     };
     let Err(error) = api.put(mode, &path, &body, "a report of Muster").await else { return true };
     tracing::debug!(error = %chain(&error), "an Event or the Node condition was not written");
-    // The API will never accept this request.
+    // These errors count as finished, because the API will never accept the request.
     matches!(error, KubeError::Status { status: 400 | 409 | 422, .. })
 }
 
@@ -108,8 +109,8 @@ fn timestamp(unix: i64) -> String {
     format!("{}Z", clock::utc(unix))
 }
 
-/// `kubectl describe node` finds the Events whose object has the Node's name as its uid, as the kubelet
-/// writes them.
+/// Builds an Event. As in the kubelet's Events, the uid is the Node's name, so that `kubectl describe node` finds
+/// it.
 fn event_object(event: &Event, own: &str) -> Value {
     let Event { node, reason, message, unix } = event;
     json!({
@@ -123,7 +124,7 @@ fn event_object(event: &Event, own: &str) -> Value {
     })
 }
 
-/// A strategic merge keeps the Node's other conditions.
+/// The patch that sets Muster's condition. It is a strategic merge, which keeps the Node's other conditions.
 fn condition_patch(why: Option<&Why>, unix: i64) -> Value {
     let (status, reason, message) = match why {
         Some(why) => ("True", &*why.rule, format!("{}. Next: {}", why.detail, why.next)),

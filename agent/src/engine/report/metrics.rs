@@ -1,4 +1,4 @@
-//! The metrics and the status page of a running agent: its latest status, served at the configured address.
+//! Serves Prometheus metrics and the status page at the configured address. Both show Muster's latest status.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl ShownStatus {
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     served: Option<(watch::Sender<Option<ShownStatus>>, HttpServer)>,
-    /// A separate server for the page, if the metrics listen on more than loopback.
+    /// A second listener on loopback, if the configured address excludes it. The page answers only local clients.
     _page: Option<HttpServer>,
 }
 
@@ -59,7 +59,7 @@ impl Metrics {
         }
     }
 
-    /// Shows a status. The last decisions are read when there are new ones.
+    /// Replaces the served status. `recent` reads the latest decisions, and is called only if there are new ones.
     pub(crate) fn show(&self, status: Status, recent: impl FnOnce() -> Vec<Entry>) {
         let Some((sender, _)) = &self.served else { return };
         let before = sender.borrow().as_ref().and_then(|shown| {

@@ -1,4 +1,5 @@
-//! Reports to the URL in `monitor-url-file` every minute. The URL is a secret, so no error has it.
+//! Reports the cluster's health to an external monitor, such as Healthchecks.io or Uptime Kuma, every minute. The
+//! URL in `monitor-url-file` is a secret, so no error contains it.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 const LOOK_INTERVAL: Duration = Duration::from_secs(5);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ANSWER_BYTES: usize = 64 << 10;
-/// Fewer failures in a row are no finding, once a report has arrived.
+/// After a successful report, only this many failures in a row cause a warning.
 const MAX_FAILURES: u32 = 3;
 
 #[derive(Default)]
@@ -56,7 +57,7 @@ impl Monitor {
         if !is_sender(status) {
             self.fault = None;
         } else if let Some(report) = report.filter(|_| now >= self.report_at) {
-            // The next look may come that much later.
+            // Subtract `LOOK_INTERVAL`, because a due report may wait that long for the next check.
             self.report_at = now + REPORT_INTERVAL - LOOK_INTERVAL;
             self.job.begin(wake, async move { send(read_url(&url_file)?, &report).await });
         }

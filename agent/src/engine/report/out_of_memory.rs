@@ -1,4 +1,4 @@
-//! Notices afterwards that the machine, or the share of its pods, ran out of memory.
+//! Detects that the machine, or the cgroup of all its pods, has run out of memory, and whether k3s died of that.
 
 use std::path::Path;
 use std::time::Duration;
@@ -17,23 +17,23 @@ use crate::engine::tasks::{Output, Sensor};
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LOG_TIMEOUT: Duration = Duration::from_secs(20);
 const REPORT_PERIOD: Duration = Duration::from_secs(86_400);
-/// A death of k3s this close to a shortage counts as its result.
+/// A crash of k3s within this time of a memory shortage is attributed to the shortage.
 const CAUSE_WINDOW: Duration = Duration::from_secs(120);
-/// All work has waited for memory for this share of the last ten seconds, in percent.
+/// The memory pressure (PSI, `full avg10`) from which the machine counts as stalled, in percent.
 const STALL_PERCENT: f64 = 25.0;
 
-/// What the kernel has shown. Times count from the boot.
+/// The signs of a memory shortage that Linux has shown. Times count from the boot.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Shortage {
-    /// When it last ended a process for lack of memory, and that process's name.
+    /// The time of the last OOM kill, and the name of the killed process.
     kill: Option<(Instant, String)>,
-    /// The last weaker sign: the machine stalled, or a process was ended and the kernel's log does not say why.
+    /// The last weaker sign: the machine stalled, or an OOM kill was counted that the kernel's log does not show.
     hint: Option<Instant>,
 }
 
 pub(crate) struct ShortageCheck {
     init: InitKind,
-    /// The kernel's count at the last check.
+    /// The kernel's count of OOM kills at the last check.
     kills: Option<u64>,
 }
 
@@ -42,7 +42,8 @@ impl ShortageCheck {
         Self { init, kills: None }
     }
 
-    /// The unit's sandbox forbids `dmesg`. Most containers have no log of the kernel.
+    /// Uses the journal under systemd, because the unit's sandbox forbids `dmesg`. In most containers the log is
+    /// empty.
     async fn read_kernel_log(&self) -> String {
         let boot = clock::boot_id().yes().map_or_else(|| "0".to_owned(), |id| id.replace('-', ""));
         let (program, args): (_, &[_]) = match self.init {
@@ -71,7 +72,7 @@ impl Sensor for ShortageCheck {
             // The journal gets the kernel's report a moment later.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let log = self.read_kernel_log().await;
-            // A container's kernel is older than the container.
+            // Ignore kills from before PID 1 started, because a container's kernel is older than the container.
             let uptime = clock::process_seconds(1).map(|seconds| Duration::from_secs(seconds.unsigned_abs()));
             let booted = clock::now() - uptime.unwrap_or(Duration::MAX);
             let kill = log.lines().rev().find_map(parse_kill).filter(|(at, _)| *at >= booted);
@@ -107,7 +108,7 @@ fn parse_kill(line: &str) -> Option<(Instant, String)> {
     ))
 }
 
-/// Relates the deaths of k3s to shortages.
+/// Tracks crashes of k3s, and which of them coincide with a memory shortage.
 #[derive(Debug, Default)]
 pub(crate) struct K3sDeaths {
     restarts: Option<u32>,

@@ -1,4 +1,4 @@
-//! Restricts the status page to local programs that use a local host name.
+//! Serves the status page, but only to clients on loopback that also ask for a local host name.
 
 use std::net::IpAddr;
 

@@ -21,7 +21,7 @@ use crate::engine::tasks::Job;
 /// An unchanged status is published this often, so that its age tells whether it is stale.
 const HEARTBEAT: Duration = Duration::from_secs(10);
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
-/// The settings and an unchanged log are published this often. Somebody may have deleted or restored them.
+/// The settings and an unchanged log are published this often, because somebody may have deleted or restored them.
 const LOG_REFRESH: Duration = Duration::from_secs(300);
 const LOG_BYTES: u64 = 128 * 1024;
 
@@ -48,7 +48,8 @@ impl Published {
 }
 
 impl Publisher {
-    /// Starts a write if one is due. `shape` is a hash of what should be shown at once.
+    /// Starts a write if one is due. `shape` is a hash of the parts of the status whose change is published at
+    /// once.
     pub(super) fn update(
         &mut self,
         now: Instant,
@@ -103,7 +104,8 @@ impl Publisher {
     }
 }
 
-/// Whether this is the first of the live servers that can publish. Two publishers do no harm.
+/// Whether this server publishes: the live one with the lowest ID does, preferring those that serve. Two
+/// publishers do no harm.
 fn is_publisher(status: &Status) -> bool {
     if status.awaits_servers() {
         return false;

@@ -1,4 +1,5 @@
-//! Reports each tick in the status file, in systemd's status line and in the log.
+//! Reports each tick of the control loop in the status file, in systemd's status line and in the log, and passes
+//! the status on to the metrics, Events, consoles and the monitor.
 
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -39,9 +40,12 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct Reporter {
     path: PathBuf,
+    /// When the status was last written, with its phase, its reasons and its `shape` hash.
     last: Option<(Instant, Phase, Vec<Why>, u64)>,
+    /// Whether systemd has been told that Muster is ready.
     ready: bool,
-    /// It lasts as long as this process, which runs in the sandbox of that unit.
+    /// The warning about a unit of another version. It lasts as long as this process, which runs in that unit's
+    /// sandbox.
     unit: Option<Why>,
     settings: Option<ConfigWatcher>,
     aside: DiscardedSize,
@@ -54,11 +58,11 @@ pub(crate) struct Reporter {
     console: Option<Console>,
     monitor: Monitor,
     pub(crate) decisions: Decisions,
-    /// The warnings that the edge found in this tick.
+    /// The warnings about this machine that were found while reading in this tick.
     pub(crate) warnings: Vec<Why>,
     /// The ages of the notes and warnings.
     waits: Waits,
-    /// The receipts of the last tick.
+    /// The receipts (answers to operators' commands) of the last tick.
     pub(crate) receipts: Vec<Receipt>,
 }
 
@@ -86,11 +90,12 @@ impl Reporter {
         }
     }
 
-    /// Whether the agent must reload its settings. Its own files count only while it is in no cluster.
+    /// Whether Muster must restart for changed configuration files. That applies only while the machine is in no
+    /// cluster.
     pub(crate) fn is_outdated(&self, record: &Record) -> bool {
         let parked = self.last.as_ref().is_some_and(|(_, phase, ..)| *phase == Phase::Parked);
-        let free = record.is_new();
-        free && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
+        let is_new = record.is_new();
+        is_new && self.settings.as_ref().is_some_and(|watch| watch.is_outdated(parked))
     }
 
     /// Writes the status if it has changed or is old. `entered` is true on the first tick of a phase.
@@ -232,7 +237,7 @@ impl RealWorld {
         self.reporter.show(now, status, report, entered);
     }
 
-    /// Keeps up what the commands with `--token-file` or `--kubeconfig` read.
+    /// Updates the data that the commands with `--token-file` or `--kubeconfig` read from a workstation.
     fn serve_workstations(&mut self, now: Instant, status: &Status, record: &Record) {
         let is_server =
             matches!(record.data, Data::Member { role: Role::Server, .. }) && !status.only_watches();
@@ -352,7 +357,8 @@ fn without_durations(detail: &str) -> String {
     left.map(|(_, word)| *word).collect::<Vec<_>>().join(" ")
 }
 
-/// A departing server serves while it waits. Its log may be all that is left of it afterwards.
+/// The reason to log: the first one, unless that is only "serving" and the server is trying to leave. Its log may
+/// be all that is left of it afterwards.
 fn pick_logged_reason(reasons: &[Why]) -> Option<&Why> {
     let first = reasons.first()?;
     if first.rule != Rule::Serving {

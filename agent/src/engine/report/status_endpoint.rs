@@ -1,4 +1,5 @@
-//! Answers `GET /status` from the status file, so that a loop that hangs shows as an old status.
+//! Answers `GET /status` with this machine's status, encrypted with a key from the token. The answer comes from
+//! the status file, so that a loop that hangs shows as an old status.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
@@ -32,7 +33,7 @@ impl StatusEndpoint {
         })
     }
 
-    /// Follows a rotation.
+    /// Switches to the new token after a rotation.
     pub(crate) fn use_token(&self, cluster_token: Secret) {
         *lock(&self.token) = GroupToken::Cluster(cluster_token);
     }
@@ -76,8 +77,8 @@ impl StatusEndpoint {
     }
 }
 
-/// Serves the status and the checks of the web ports, for an agent that cannot start its loop. It may have no
-/// address yet.
+/// Serves the status and the health checks of the web ports while Muster is parked, that is, cannot start its
+/// loop. It listens on all addresses, because the node may have none yet.
 pub(crate) fn serve_while_parked(settings: &Settings) -> Option<HttpServer> {
     let is_ipv6 = settings.k3s.cluster_cidr.split(',').next().is_some_and(|pods| pods.contains(':'));
     let any: IpAddr = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };

@@ -17,7 +17,7 @@ use crate::engine::tasks::{Output, Sensor};
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of checks over which the disk is judged.
 const DISK_SAMPLES: usize = 10;
-/// The holders of these Leases renew them every two seconds.
+/// The components whose Leases are watched. A working one renews its Lease every two seconds.
 const COMPONENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 
 /// The results of the recent checks.
@@ -25,6 +25,7 @@ const COMPONENTS: [&str; 2] = ["kube-scheduler", "kube-controller-manager"];
 pub(crate) struct VitalsSeen {
     state: Option<EtcdState>,
     metrics: VecDeque<EtcdMetrics>,
+    /// The essential workloads that lack pods, and since when.
     lacking: BTreeMap<Lacking, Instant>,
     not_ready: Vec<String>,
     api_certificate_bytes: Option<u64>,
@@ -48,7 +49,8 @@ impl VitalsSeen {
         }
     }
 
-    /// A workload that still lacks pods keeps its start time, even if the number changes.
+    /// Records the essential workloads that lack pods. Each keeps its start time, even if the number of pods
+    /// changes.
     fn record_system(&mut self, now: Instant, found: Known<Vec<Lacking>>) {
         let before = std::mem::take(&mut self.lacking);
         let Known::Yes(found) = found else { return };
@@ -101,7 +103,8 @@ impl VitalsSeen {
             cause: one.cause.clone(),
             seconds: for_seconds(since),
         });
-        // Nothing is known about the time since the last check.
+        // A component counts as idle only after two intervals, because nothing is known about the time since the
+        // last check.
         let idle = self.beats.iter().map(|(part, (_, since))| ((*part).to_owned(), for_seconds(since)));
         let idle = idle.filter(|(_, seconds)| *seconds >= 2 * CHECK_INTERVAL.as_secs());
         StatusVitals {

@@ -1,5 +1,6 @@
-//! Proxies clients to all API servers that accept requests. It listens at the floating address while this
-//! machine holds it, and always at a balancer's own address.
+//! Proxies clients to all API servers that accept requests. It listens at the floating address (virtual IP) while
+//! this machine holds it. On a balancer, a machine that only balances traffic, it also listens at the machine's
+//! own address.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -24,10 +25,11 @@ pub(super) const API_PORT: u16 = 6443;
 
 #[derive(Clone)]
 pub(crate) struct HealthChecker {
+    /// This machine's address and clients.
     pub(crate) who: Reader,
-    /// How a balancer learns of the servers. A server has none.
+    /// How a balancer learns of the servers. `None` on a server.
     pub(crate) server_list: Option<ServerListClient>,
-    /// The port of the readiness page.
+    /// The port at which Muster answers `/ready` on each server.
     pub(crate) page: u16,
     /// The servers known from gossip.
     pub(crate) heard: watch::Receiver<BTreeSet<IpAddr>>,
@@ -41,8 +43,8 @@ pub(crate) struct ApiProxy {
 }
 
 impl ApiProxy {
-    /// Listens before this machine has the address. Otherwise k3s would accept clients directly, and nothing
-    /// would disconnect them when the address moves.
+    /// Starts the proxy. Call it before this machine has the address: otherwise k3s would accept clients directly,
+    /// and nothing would disconnect them when the address moves.
     pub(crate) fn begin(checker: HealthChecker, address: IpAddr) -> Self {
         let pool = Arc::new(Pool::default());
         checker.set(&pool);
@@ -69,7 +71,7 @@ impl ApiProxy {
     /// Closes all connections, so that clients reconnect at once. Connections that wait for an answer get the
     /// given time to finish.
     pub(crate) async fn end(mut self, drain_timeout: Duration) {
-        // A task that has ended has no connections.
+        // A failed send is harmless, because a task that has ended has no connections.
         let _ = self.end.send(drain_timeout);
         let _ = (&mut self.task.0).await;
     }
@@ -129,14 +131,14 @@ impl HealthChecker {
             server_list.refresh(&self.servers()).await;
         }
         self.set(pool);
-        let mut looks = JoinSet::new();
+        let mut checks = JoinSet::new();
         for at in pool.members() {
             let one = self.clone();
-            looks.spawn(async move { (at, one.check(at).await) });
+            checks.spawn(async move { (at, one.check(at).await) });
         }
-        while let Some(looked) = looks.join_next().await {
-            if let Ok((at, look)) = looked {
-                pool.record_check(at, look);
+        while let Some(joined) = checks.join_next().await {
+            if let Ok((at, result)) = joined {
+                pool.record_check(at, result);
             }
         }
     }
@@ -154,7 +156,7 @@ impl HealthChecker {
     pub(crate) async fn takes_requests(&self, at: SocketAddr) -> bool {
         let Reader { http, paths, .. } = &self.who;
         if self.server_list.is_some() {
-            // Without a certificate, the only answer to expect from an API is a refusal.
+            // A balancer has no client certificate, so a 401 or 403 also shows that the API works.
             let url = format!("https://{at}/readyz");
             let ask = HttpRequest::anonymous(&url, CHECK_INTERVAL, 1_024);
             return http.get(&ask).await.is_ok_and(|answer| matches!(answer.status, 200 | 401 | 403));

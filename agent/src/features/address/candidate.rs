@@ -1,4 +1,6 @@
-//! The background task that takes part in the election, and puts its result on the network interface.
+//! The background task that takes part in the election for the floating address (virtual IP), and adds or removes
+//! the address on the network interface. It runs on servers and on balancers (machines that only balance traffic).
+//! When the address is "delegated", Keepalived assigns it instead.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +25,7 @@ use super::leftover::{self, LONG_LIFETIME};
 use super::link::{Contacts, Link};
 use super::programs;
 
-/// The kernel may remove the address this much early.
+/// Linux may remove the address this long before its lifetime ends.
 const EXPIRY_MARGIN: Duration = Duration::from_millis(700);
 /// How long a voluntary release of the address waits for clients to become idle.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(700);
@@ -38,7 +40,8 @@ const MAX_API_FAILURES: u32 = 3;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct CandidateInputs {
     pub(super) conditions: Conditions,
-    /// Without a cluster, port 6443 must refuse connections. Otherwise no machine could tell that none answers.
+    /// Whether a cluster is known. Without one, no proxy runs: port 6443 must refuse connections, so that other
+    /// machines can tell that no cluster exists.
     pub(super) knows_cluster: bool,
     pub(super) is_alone: bool,
     pub(super) ending: Option<Ending>,
@@ -112,7 +115,7 @@ impl Candidate {
         }
     }
 
-    /// Begins again after every failure of the interface, until the loop withdraws its inputs.
+    /// Runs the election, and restarts it after every failure of the interface, until the loop ends this task.
     async fn take_part(&self, inputs: &mut watch::Receiver<CandidateInputs>) {
         let (address, mut assigned) = (self.address, None);
         loop {
@@ -140,7 +143,7 @@ impl Candidate {
     async fn elect(
         &self,
         interface: Interface,
-        mandates: &mut watch::Receiver<CandidateInputs>,
+        updates: &mut watch::Receiver<CandidateInputs>,
         assigned: &mut Option<Assigned>,
     ) -> io::Result<()> {
         let at = SocketAddr::new(self.address, self.checker.page);
@@ -161,21 +164,21 @@ impl Candidate {
 
         loop {
             let now = clock::now();
-            let inputs = *mandates.borrow_and_update();
+            let inputs = *updates.borrow_and_update();
             assigned.take_if(|assigned| now >= assigned.ends);
             let is_held = self.is_held(assigned);
 
-            // A machine that ends must not be chosen as a successor.
+            // A task that is ending withdraws from the election, so that it is not chosen as a successor.
             let withdraws = inputs.ending.is_some() && !is_held && !election.is_handing_over();
             let fitness = if withdraws || now < paused_until { None } else { self.complete_fitness(inputs) };
             let conditions =
                 Conditions { fitness, lacks_carrier: interface.lacks_carrier(), ..inputs.conditions };
             let heard = link.read()?;
-            let wants = election.decide(now, conditions, is_held, heard);
+            let wants_address = election.decide(now, conditions, is_held, heard);
 
             if self.is_delegated() {
-                programs::yields(&self.run_dir, !wants);
-            } else if !wants {
+                programs::yields(&self.run_dir, !wants_address);
+            } else if !wants_address {
                 if is_held && election.is_reached() == Some(false) {
                     tracing::warn!(address = %self.address, "other machines cannot connect to the floating address here");
                 }
@@ -206,7 +209,7 @@ impl Candidate {
             }
             tokio::select! {
                 waited = link.wait() => waited?,
-                changed = mandates.changed() => if changed.is_err() { return Ok(()) },
+                changed = updates.changed() => if changed.is_err() { return Ok(()) },
                 () = tokio::time::sleep(election.next_round() - clock::now()) => {}
             }
         }
@@ -220,6 +223,8 @@ impl Candidate {
         if self.is_delegated() { leftover::is_assigned(self.address) } else { assigned.is_some() }
     }
 
+    /// How suitable this machine is as the holder; `None` if it is no candidate. A balancer adds whether it
+    /// reaches an API.
     fn complete_fitness(&self, inputs: CandidateInputs) -> Option<Fitness> {
         if inputs.ending == Some(Ending::Release) {
             return None;
@@ -284,7 +289,7 @@ impl Candidate {
         Ok(())
     }
 
-    /// Disconnects clients, then removes the address. Afterwards no packet could reach them from it.
+    /// Disconnects clients, then removes the address. In the other order, no packet could tell them to reconnect.
     async fn remove(&self, interface: &Interface, assigned: &mut Option<Assigned>, drain_timeout: Duration) {
         let Some(Assigned { proxy, .. }) = assigned.take() else { return };
         if let Some(proxy) = proxy {

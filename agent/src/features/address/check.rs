@@ -1,4 +1,4 @@
-//! Connects to the floating address, as a client would.
+//! Checks that the floating address (virtual IP) can be reached, by connecting to it as a client would.
 
 use std::future::pending;
 use std::io::ErrorKind;
@@ -10,8 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-/// Every version answers this at once, with a refusal.
+/// The probe. Every version of Muster answers it at once, with a refusal, which is enough.
 const REQUEST: &[u8] = b"GET /address HTTP/1.0\r\n\r\n";
+/// The head start that Muster's port gets over the API's.
 const API_DELAY: Duration = Duration::from_millis(150);
 
 /// Tries Muster's port, and then the API's, because a firewall may admit only that one at this address.
@@ -36,7 +37,7 @@ pub(super) async fn check(muster: SocketAddr, api_port: u16) -> Answer {
     if timeout_at(deadline, exchange).await.is_ok() { Answer::Given } else { Answer::Stalled }
 }
 
-/// Completes only if a machine answers. `None` if it refuses.
+/// Completes only if a machine answers, and returns `None` if that machine refuses the connection.
 async fn connect(to: SocketAddr) -> Option<TcpStream> {
     match TcpStream::connect(to).await {
         Ok(stream) => Some(stream),

@@ -1,4 +1,5 @@
-//! Lets the init system keep a site reachable when Muster has ended, whether it was stopped or killed.
+//! Lets the init system keep a site reachable after Muster was stopped or killed. There are two such "duties":
+//! keeping the floating address, and answering a load balancer's health checks.
 //!
 //! Each duty is a file that a machine gets when it first needs it: a drop-in for Muster's unit, or an address that
 //! OpenRC's script reads. The files for a balancer outlast a reboot, because Muster may end before the next check.
@@ -63,7 +64,8 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output =
 
     async move {
         let written = place::put(file.as_slice()).context(RISK)?;
-        // An earlier attempt may have ended between the two.
+        // Also reload if the file was there, because an earlier attempt may have ended between the write and the
+        // reload.
         if !written.is_empty() || !init.has_read_files("muster").await {
             init.reload().await.context(RISK)?;
         }
@@ -71,6 +73,7 @@ pub(super) fn arrange(duty: Duty, context: &Context<'_>) -> impl Future<Output =
     }
 }
 
+/// Whether the init system has this duty, judged by its file.
 pub(super) fn is_given(duty: Duty, context: &Context<'_>) -> bool {
     build_file(duty, context).is_some_and(|file| !fs::known_there(&file.path).is_absent())
 }
@@ -90,7 +93,8 @@ pub(super) fn withdraw(
     }
 }
 
-/// Answers the checks of the web ports by the ports alone. `own` is the node's address with the gossip port.
+/// Answers a load balancer's health checks without a running Muster, only by whether the web ports are open. `own`
+/// is the node's address with the gossip port.
 pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
     serve_checks(SocketAddr::new(any_address(own.ip()), own.port()), own.ip())
 }
@@ -98,7 +102,8 @@ pub(crate) fn answer_checks(own: SocketAddr) -> HttpServer {
 fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
     let ready = Ready::default();
     let handler: Handler = Arc::new(move |request| {
-        // At `/ready`, 503 would mean that the API is about to stop. Elsewhere, 404 would mean that a thing is absent.
+        // Avoid the status that has a meaning: at `/ready`, 503 says that the API is about to stop. Elsewhere, 404
+        // says that the requested item does not exist.
         let is_api_check = request.uri().path() == "/ready";
         let status = if is_api_check { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
 
@@ -109,7 +114,7 @@ fn serve_checks(listen: SocketAddr, own: IpAddr) -> HttpServer {
     HttpServer::start(listen, handler, CONNECTION_TIMEOUT)
 }
 
-/// Frees the gossip port.
+/// Stops the stand-in that answers health checks, to free the gossip port.
 pub(crate) async fn stop_checks() {
     // These fail if nothing runs. A port that stays taken is reported.
     if !fs::known_there(Path::new(CHECKS_DROP_IN)).is_absent() {
@@ -120,7 +125,7 @@ pub(crate) async fn stop_checks() {
     }
 }
 
-/// Removes all that Muster has left for its absence. Muster must be stopped.
+/// Removes the files, the stand-in and the address that Muster has left for its absence. Muster must be stopped.
 pub(crate) async fn remove(run_dir: &Path) -> anyhow::Result<()> {
     stop_checks().await;
     fs::remove(Path::new(OPENRC_CHECKS_FILE))?;

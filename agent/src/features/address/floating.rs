@@ -1,4 +1,5 @@
-//! Starts, steers and ends the work for the floating address, and a balancer's proxy at its own address.
+//! Starts, updates and stops the election task for the floating address (virtual IP). On a balancer, a machine
+//! that only balances traffic, it also runs the proxy at the machine's own address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -35,7 +36,7 @@ pub(crate) struct Floating {
     address: Option<IpAddr>,
     mailbox: Mailbox,
     contacts: watch::Sender<Contacts>,
-    /// The port of the readiness page.
+    /// The gossip port, at which Muster answers `/ready`.
     page: u16,
     /// The cluster's servers. Clients are proxied to them.
     servers: watch::Sender<BTreeSet<IpAddr>>,
@@ -58,6 +59,7 @@ pub(crate) struct Floating {
 /// The proxy at a balancer's own address.
 enum LocalProxy {
     Muster(ApiProxy),
+    /// HAProxy, and optionally Keepalived.
     Others(Programs),
 }
 
@@ -137,7 +139,8 @@ impl Floating {
         });
     }
 
-    /// Takes part in the election, or releases the address.
+    /// Takes part in the election if `may` is true, and otherwise releases the address. `balances` is true on a
+    /// balancer.
     pub(crate) fn keep(&mut self, may: bool, who: &Reader, balances: bool) {
         let checker = || HealthChecker {
             who: who.clone(),
@@ -195,7 +198,8 @@ impl Floating {
         self.task = Some(spawn(candidate.run(self.inputs.subscribe())));
     }
 
-    /// Offers the address to the other machines before k3s or Muster stops. It stays if none of them is as good.
+    /// Offers the address to the other machines before k3s or Muster stops. It stays here if none of them is as
+    /// suitable.
     pub(crate) async fn prepare_for_k3s_stop(&self) {
         self.inputs.send_modify(|inputs| {
             inputs.conditions.fitness.iter_mut().for_each(|fitness| fitness.stays = false)

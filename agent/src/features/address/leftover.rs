@@ -1,4 +1,5 @@
-//! Remembers the floating address on this machine's interface, so that it can be kept or removed after Muster has ended.
+//! Records in a file that the floating address (virtual IP) is on this machine's interface, so that it can be kept
+//! or removed after Muster has exited.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -39,7 +40,7 @@ pub(super) fn record(run_dir: &Path, address: IpAddr) {
 }
 
 pub(super) fn forget(run_dir: &Path) {
-    // A record of an address that is on no interface does no harm.
+    // A failure is ignored, because a record of an address that is on no interface does no harm.
     let _ = fs::remove(&path(run_dir));
 }
 
@@ -54,7 +55,7 @@ pub(crate) fn remove_unwanted(run_dir: &Path, wanted: Option<IpAddr>) -> anyhow:
     Ok(())
 }
 
-/// Keeps the address of a Muster that has ended, if the kernel has not removed it yet.
+/// Extends the lifetime of the address after Muster has exited, if Linux has not removed it yet.
 pub(crate) fn keep(run_dir: &Path) -> anyhow::Result<()> {
     let Some(address) = read(run_dir) else { return Ok(()) };
 

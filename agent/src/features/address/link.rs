@@ -1,4 +1,5 @@
-//! The election's access to the network: it sends an [`Output`], and collects what is [`Heard`].
+//! The network access of the election for the floating address (virtual IP): it sends an [`Output`], and collects
+//! what is [`Heard`]. Candidates exchange adverts over gossip, and probe the LAN for the address.
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -27,6 +28,7 @@ pub(super) struct Link {
     mailbox: Mailbox,
     inbox: broadcast::Receiver<Vec<u8>>,
     contacts: watch::Receiver<Contacts>,
+    /// The running connection test to the floating address. It never completes while there is none.
     check: Pin<Box<dyn Future<Output = Answer> + Send>>,
     heard: Vec<Heard>,
 }
@@ -103,7 +105,8 @@ impl Link {
             self.lan.interface.forget_neighbour(self.at.ip());
         }
         if output.check.is_some() {
-            // A router may drop every connection, and must keep its address all the same.
+            // If the address is the gateway's, count it as answering: a router may drop every connection, and must
+            // keep its address all the same.
             self.check = if self.lan.is_gateway() {
                 Box::pin(async { Answer::Given })
             } else {

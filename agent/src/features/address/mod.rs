@@ -1,4 +1,5 @@
-//! Connects the floating address to the loop.
+//! The driver for the floating address (virtual IP): connects its background tasks to the control loop. A balancer
+//! is a machine that only balances traffic. A duty is a task that the init system takes over while Muster is down.
 
 mod api_proxy;
 mod candidate;
@@ -46,14 +47,16 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::listen::{Route, route};
 use crate::engine::tasks::Probe;
 
-/// How long a holder may be unknown before it counts as a stranger. Gossip needs this time after a start.
+/// How long a holder may be unknown before it is reported as foreign. Gossip needs this time after a start.
 const STRANGER_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct AddressDriver {
     floating: Floating,
     web_ports: Probe<WebPortCheck>,
     network: NetworkCheck,
+    /// The duties that this process has not arranged yet.
     open_duties: BTreeSet<Duty>,
+    /// The duties whose files may exist.
     given_duties: BTreeSet<Duty>,
     /// When a load balancer last checked this machine, or else when Muster started.
     last_checked: Instant,
@@ -120,7 +123,7 @@ impl Driver for AddressDriver {
                 self.hold_address(may, controls);
                 Ok(Outcome::Done)
             }
-            // It is no job, because the next steps need the program's port.
+            // This does not run in the background, because the next steps need the program's port.
             AddressStep::GiveBack(program) => {
                 programs::give_back(program, &*controls.k3s().init).await?;
                 Ok(Outcome::Done)
@@ -143,7 +146,7 @@ impl Driver for AddressDriver {
 
     fn show(&mut self, seen: View<'_, Address>, context: &Context<'_>, status: &mut Status) {
         let (now, settings, role) = (clock::now(), context.settings, status.node.role);
-        // A cluster that has left the election does not know the holder, and will not take a free address.
+        // If another cluster takes precedence, this one has left the election, so it knows no holder to show.
         if (role == Role::Server || settings.balances) && !is_outranked(seen.record, seen.peers) {
             status.floating_address = self.address_status(now, seen, settings);
         }

@@ -1,4 +1,5 @@
-//! Notices a floating address in none of this machine's networks. A server can hold it, but no client finds it.
+//! Warns if the floating address (virtual IP) is in none of this machine's networks. A server can hold such an
+//! address, but no client finds it.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use muster_core::config::discovery::Cidr;
 use muster_core::types::{Instant, Rule, Why, server_url};
 use muster_sys::edge::net::netif::{self, Address};
 
-/// Interfaces may come up after Muster has started.
+/// The check repeats, because interfaces may come up after Muster has started.
 const CHECK_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
@@ -20,7 +21,8 @@ pub(crate) struct NetworkCheck {
 impl NetworkCheck {
     pub(crate) fn find_fault(&mut self, now: Instant, settings: &Settings, node: IpAddr) -> Option<&Why> {
         let floating = settings.floating_address?;
-        // The first entry is the floating address itself.
+        // An operator who lists the address in `api.addresses` confirms that it is routed here. The first entry is
+        // skipped, because it is always the floating address.
         if settings.api_addresses.iter().skip(1).any(|url| *url == server_url(floating)) {
             return None;
         }
@@ -61,7 +63,7 @@ fn find_better_network(floating: IpAddr, node: IpAddr, all: &[Address]) -> Optio
 
     let interface = &all.iter().find(|one| one.ip == node)?.interface;
     let own: Vec<&Address> = comparable().filter(|one| one.interface == *interface).collect();
-    // DHCPv6 gives an address without its network.
+    // An address with a full-length prefix, as DHCPv6 gives, leaves the network unknown, so nothing is reported.
     let full_length = if floating.is_ipv4() { 32 } else { 128 };
     let first = own.first().filter(|_| own.iter().all(|one| one.prefix < full_length))?;
     Some(Cidr::around(first.ip, first.prefix))

@@ -1,5 +1,5 @@
-//! Runs HAProxy, and optionally Keepalived, on a balancer, and keeps their files in step with the cluster's
-//! servers.
+//! Runs HAProxy, and optionally Keepalived, on a balancer (a machine that only balances traffic), and keeps their
+//! configuration files up to date with the cluster's servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -45,7 +45,7 @@ fn describe(program: Program) -> Service {
     }
 }
 
-/// The programs whose files are Muster's.
+/// The programs whose configuration files Muster has written.
 pub(super) fn list_taken() -> BTreeSet<Program> {
     let is_taken = |program: &Program| {
         let text = fs::known_text(&fs::on_host(describe(*program).file));
@@ -55,12 +55,13 @@ pub(super) fn list_taken() -> BTreeSet<Program> {
     [Program::Keepalived, Program::Haproxy].into_iter().filter(is_taken).collect()
 }
 
-/// The file goes last, so that it marks a program that has not stopped.
+/// Stops a program, and restores the configuration file that it had before Muster. The file is changed last, so
+/// that it still marks a program whose stop has failed.
 pub(super) async fn give_back(program: Program, init: &dyn Init) -> anyhow::Result<()> {
     let Service { name, file, .. } = describe(program);
     let path = fs::on_host(file);
 
-    // One whose state is unknown may still hold the address.
+    // A program whose state is unknown is stopped, too, because it may still hold the address.
     let state = init.state(name).await;
     if !state.is_absent() && state.yes().is_none_or(|state| state.enabled || state.is_up()) {
         let disabled = init.disable(name).await;
@@ -119,7 +120,7 @@ impl Programs {
         let fault = Arc::default();
         // Read it once, because the path changes when the program is replaced.
         let muster = std::env::current_exe().unwrap_or_default();
-        // Another machine may have the address.
+        // Until the election has decided, assume that another machine has the address.
         yields(run_dir, true);
         let keeper = ProgramWorker {
             init: Arc::clone(init),
@@ -146,7 +147,7 @@ struct ProgramWorker {
 
 impl ProgramWorker {
     async fn run(mut self, checker: HealthChecker, server_list: ServerListClient, floating: Option<IpAddr>) {
-        for look in 0_u32.. {
+        for round in 0_u32.. {
             server_list.refresh(&checker.servers()).await;
             let servers: Vec<IpAddr> = checker.servers().into_iter().collect();
             if !servers.is_empty() {
@@ -155,11 +156,11 @@ impl ProgramWorker {
                 texts.extend(floating.and_then(|at| {
                     Some((Program::Keepalived, keepalived(at, own, &server_list, &self.muster)?))
                 }));
-                let looks = look % CHECK_INTERVAL.1 == 0;
-                let mut fault = lock(&self.fault).clone().filter(|_| !looks);
+                let is_full_check = round % CHECK_INTERVAL.1 == 0;
+                let mut fault = lock(&self.fault).clone().filter(|_| !is_full_check);
                 if fault.is_none() {
                     for (program, text) in texts {
-                        fault = fault.or(self.keep(program, &text, looks).await.err());
+                        fault = fault.or(self.keep(program, &text, is_full_check).await.err());
                     }
                 }
                 if *lock(&self.fault) != fault {
@@ -174,11 +175,11 @@ impl ProgramWorker {
         }
     }
 
-    /// Makes a program run with this file.
-    async fn keep(&mut self, program: Program, text: &str, looks: bool) -> Result<(), Why> {
+    /// Makes a program run with this configuration. An unchanged one is checked only if `is_full_check` is true.
+    async fn keep(&mut self, program: Program, text: &str, is_full_check: bool) -> Result<(), Why> {
         let Service { name, file, .. } = describe(program);
-        let same = self.runs.get(name).is_some_and(|runs| runs == text);
-        if same && !looks {
+        let is_unchanged = self.runs.get(name).is_some_and(|runs| runs == text);
+        if is_unchanged && !is_full_check {
             return Ok(());
         }
         let failed = |cause: String| {
@@ -194,14 +195,15 @@ impl ProgramWorker {
         if state.is_none_or(|state| !state.enabled) {
             self.init.enable(name).await.map_err(|error| failed(chain(&error)))?;
         }
-        if same && state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart") {
+        if is_unchanged && state.is_some_and(|state| state.active == "failed" || state.sub == "auto-restart")
+        {
             let _ = self.init.start(name).await;
             return Err(failed(format!("{name} exits as soon as it starts")));
         }
         if state.is_none_or(|state| !state.is_up()) {
             self.init.start(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, "started");
-        } else if !same {
+        } else if !is_unchanged {
             // The running program may have read the file before the change.
             self.init.reread(name).await.map_err(|error| failed(chain(&error)))?;
             tracing::info!(program = name, file, "reads its file again");

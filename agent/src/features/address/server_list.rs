@@ -1,5 +1,6 @@
-//! Tells a balancer who the servers and the other balancers are. A balancer may not read Kubernetes, and with a
-//! worker token it hears gossip only once a minute.
+//! Tells a balancer (a machine that only balances traffic) who the servers and the other balancers are. A balancer
+//! may not read Kubernetes, and with a worker token it hears gossip only once a minute. The directory key is
+//! derived from the cluster token, so a worker cannot sign a reply.
 //!
 //! ```text
 //! client --GET /address?of=ID&word=look&n=RANDOM, a proof of the token, signed by ID--> endpoint
@@ -33,6 +34,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a balancer trusts a list of servers.
 const LIST_LIFETIME: Duration = Duration::from_secs(10);
 
+/// The path and query of a request from the machine `of`. `chance` is a random nonce.
 fn question(of: &NodeId, chance: &str) -> String {
     format!("{PATH}?of={}&word=look&n={chance}", of.as_str())
 }
@@ -186,7 +188,7 @@ impl ServerListClient {
         let mut machines: ApiMachines = serde_json::from_str(reply)?;
 
         let mut known = lock(&self.last_list);
-        // A server that was just started does not know every balancer yet.
+        // Keep the earlier balancers, because a server that has just started does not know them all yet.
         machines.balancers.extend(known.take().into_iter().flat_map(|(_, earlier)| earlier.balancers));
         *known = Some((sent, machines));
         Ok(())

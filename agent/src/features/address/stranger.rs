@@ -1,4 +1,4 @@
-//! Looks for a machine that uses an address before the cluster takes it.
+//! Checks whether another machine already uses the floating address (virtual IP), before the cluster takes it.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,14 +21,15 @@ pub(crate) struct Occupant {
     pub(crate) ca_hash: Option<CaHash>,
 }
 
-/// Blocks for half a second if the address is free. `None` also without the privilege to probe.
+/// Probes the address, which blocks for half a second if it is free. Also returns `None` without the privilege to
+/// probe.
 pub(crate) fn find_occupant(settings: &Settings, node: IpAddr) -> Option<Occupant> {
     let at = SocketAddr::new(settings.floating_address?, settings.gossip_port);
     let search = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         runtime.block_on(ask(at, node))
     };
-    // The caller may be inside a runtime.
+    // Use a new thread, because the caller may be inside a runtime, where `block_on` panics.
     std::thread::Builder::new().spawn(search).ok()?.join().ok()?
 }
 
@@ -39,7 +40,8 @@ async fn ask(at: SocketAddr, node: IpAddr) -> Option<Occupant> {
     let found = probed.ok()?;
 
     let answers = answer != Answer::Missing && !leftover::is_assigned(address);
-    // A firewall may drop every connection, and a router with proxy ARP answers for free addresses.
+    // Without a connection, only an ARP reply shows an occupant behind a firewall. A reply that may be proxy ARP
+    // does not count, because such a router answers for free addresses, too.
     if !answers && found.as_ref().is_none_or(|found| found.may_be_proxy) {
         return None;
     }

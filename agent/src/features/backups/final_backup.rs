@@ -1,4 +1,5 @@
-//! Makes the backups of a server that ends. They have a job of their own, so that no drill or copy delays them.
+//! Makes the last backups of a server that is about to be terminated. They have a job of their own, so that no
+//! test or copy of another backup delays them.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::engine::context::Controls;
 pub(super) struct FinalBackup {
     /// The stage to which the work so far belongs.
     stage: Option<Stage>,
-    /// A backup whose upload has failed. It is not made again.
+    /// The ID of a backup whose upload has failed. The next attempt uploads it instead of making a new one.
     unstored: Option<String>,
     pub(super) seen: FinalBackupSeen,
 }
@@ -48,7 +49,7 @@ impl FinalBackup {
         }
     }
 
-    /// A backup from an earlier stage may lack writes.
+    /// Whether the work so far belongs to an earlier stage, so that its backup may lack writes.
     pub(super) fn is_outdated(&self, seen: View<'_, Backups>) -> bool {
         !Stage::of(seen).zip(self.stage).is_some_and(|(stage, earlier)| stage.continues(earlier))
     }

@@ -1,5 +1,6 @@
-//! Records in the store that the cluster serves. It has its own task, because an upload or a drill can outlast the
-//! silence that triggers an automatic restore.
+//! Writes a heartbeat to the store (the backup bucket), which tells new machines that the cluster is alive. It has
+//! its own task, because an upload or a test restore can outlast the silence that triggers an automatic restore.
+//! Only the cluster that owns the bucket's folder writes there.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +15,21 @@ use tokio::sync::watch;
 
 use crate::engine::tasks::{Output, Sensor};
 
-/// New machines may act when the heartbeat stops.
+/// The interval between heartbeats. New machines may restore the cluster when they stop.
 const INTERVAL: Duration = Duration::from_secs(60);
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A store that the cluster has left must not delay the heartbeat for long.
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What to write: the cluster's servers and its birth certificate (the record of its creation).
 pub(super) type Serving = Option<(Roster, Arc<Certificate>)>;
 
 /// A store in which new machines may still look for the cluster.
 #[derive(Clone)]
 pub(super) struct FormerStore {
     pub(super) store: Arc<Store>,
-    /// Whether this machine's files name it.
+    /// Whether this machine's configuration files name this store.
     pub(super) is_in_files: bool,
 }
 
@@ -39,13 +41,14 @@ pub(super) struct HeartbeatWriter {
     pub(super) serving: watch::Receiver<Serving>,
     pub(super) started: Instant,
     pub(super) cache: DescriptionCache,
-    /// The machine that has restored a copy, from which this server has taken the folder back.
+    /// The machine that has restored a copy of this cluster, if this server has since taken the folder back.
     pub(super) copied_by: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct HeartbeatSeen {
     pub(super) warnings: Vec<Why>,
+    /// Whether this cluster is a restored copy of the one that owns the folder.
     pub(super) is_copy: bool,
 }
 
@@ -53,7 +56,7 @@ enum Attempt {
     Ended(Option<Why>),
     /// This cluster is a copy of the one that owns the folder.
     Copy(Why),
-    /// Another cluster has just written the heartbeat, and may have ended since.
+    /// Another cluster wrote a heartbeat shortly before this task started, and may have ended since.
     Undecided,
 }
 
@@ -148,7 +151,8 @@ impl Sensor for HeartbeatWriter {
 
     async fn read(&mut self, output: &Output<HeartbeatSeen>) -> Duration {
         let Some((roster, own)) = self.serving.borrow_and_update().clone() else { return RETRY_DELAY };
-        // This comes first, because two endpoints may lead to the same folder.
+        // Write to the former stores first, so that the real heartbeat wins if two endpoints lead to the same
+        // folder.
         let moved = self.record_move(&own, roster.recovery).await;
 
         let attempt = self.write(&roster, &own).await;
@@ -178,7 +182,7 @@ impl Sensor for HeartbeatWriter {
         if is_retried {
             return RETRY_DELAY;
         }
-        // A new server must be in the store before it votes.
+        // Wake early if the servers change, because a new server must be in the store before it votes.
         let _ = tokio::time::timeout(INTERVAL, self.serving.changed()).await;
         MIN_PAUSE
     }

@@ -1,4 +1,5 @@
-//! Reads this machine's backups, and starts the steps on them.
+//! The driver for backups: reads this machine's backups, performs the steps that the feature plans, and runs the
+//! heartbeat and the checks of the store (the backup bucket). A drill is a test restore in a sandbox.
 
 mod final_backup;
 mod heartbeat;
@@ -44,14 +45,16 @@ pub(super) struct BackupDriver {
     /// Why there is no store although one is configured.
     unfit: Option<String>,
     final_backup: final_backup::FinalBackup,
+    /// Checks that k3s's release could be downloaded for an automatic restore.
     sources: Probe<sources::SourceCheck>,
     heartbeat: Probe<HeartbeatWriter>,
     serving: watch::Sender<Serving>,
     former_stores: Vec<FormerStore>,
     store_check: Probe<StoreChecker>,
     seen: BackupsSeen,
-    /// The directory's file names when it was last read for this cluster, and when it was last pruned.
+    /// The cluster and the file names for which the backup directory was last read.
     listed: Option<(ClusterId, Vec<String>)>,
+    /// The file names in the backup directory after it was last pruned.
     pruned: Vec<String>,
 }
 
@@ -63,7 +66,9 @@ impl Driver for BackupDriver {
         let (settings, k3s) = (context.settings, context.k3s());
         let mut driver = Self::new(settings, &context.node.name, context.store, &k3s.init, context.wake);
 
-        // New machines look in the store of their files, which may also be that of the revision before.
+        // New machines may still look for the cluster in a former store: the one that the configuration files
+        // name, or the one from the previous revision of the settings. Find both, so that the heartbeat can record
+        // the move there.
         let stored = revision::FILE.read(&settings.state_dir);
         let stored = stored.assume_absent("the configuration does not load with a damaged file");
         let before = stored.map(|copy| (launch.env.clone().with_revision(copy.before), false));
@@ -186,7 +191,7 @@ impl BackupDriver {
         });
     }
 
-    /// Notes the store of settings that are no longer in force, if it is another one.
+    /// Remembers the store of settings that are no longer in force, unless it is already known.
     fn add_former_store(&mut self, settings: &Settings, is_in_files: bool) {
         let Some(worker) = &self.worker else { return };
         let Ok(Some(store)) = Store::new(settings) else { return };
@@ -207,7 +212,7 @@ impl BackupDriver {
 
     /// Starts a step in the background.
     fn begin(&mut self, step: RoutineStep, controls: &mut Controls<'_>) -> Outcome {
-        // This tick's commit may have ended the cluster.
+        // This tick's write of the ledger may have ended the cluster.
         let Some(certificate) = controls.record().certificate else { return Outcome::AlreadySo };
         let Some(worker) = self.worker.clone() else { return Outcome::AlreadySo };
         let recovery = recovery::number(controls.record().recovery.as_ref());
@@ -243,10 +248,11 @@ impl BackupDriver {
     fn read_directory(&mut self, record: &Record) -> Option<BackupsSeen> {
         let worker = self.worker.as_ref().filter(|worker| worker.settings.backups.on)?;
         let (seen, backup_dir) = (&mut self.seen, &worker.finder.backup_dir);
-        // `muster backup now` writes there, too.
+        // List the directory on every tick, because `muster backup now` writes there, too.
         let names = backup_dir.names();
         seen.changed = names != self.pruned;
-        // Without a certificate the last backup stays in the claim, so that others can restore it.
+        // Without a cluster the reading is not updated, so the last backup stays in gossip and others can restore
+        // it.
         let listed = record.certificate.as_ref().map(|certificate| (certificate.cluster_id.clone(), names));
         // While the directory cannot be listed, the last reading stands.
         if let Some(certificate) = record.certificate.as_ref().filter(|_| listed != self.listed)
@@ -269,7 +275,7 @@ impl BackupDriver {
             self.listed = listed;
         }
         seen.own.stored = !seen.own.newest.is_empty() && backup_dir.is_stored(&seen.own.newest);
-        // A person may have tested one, too.
+        // Read the results from disk, because an operator may have tested a backup, too.
         let last =
             drill::LAST.read(&worker.settings.state_dir).assume_absent("a backup is then tested again");
         seen.own.verified =
@@ -282,7 +288,7 @@ impl BackupDriver {
         Some(seen.clone())
     }
 
-    /// The newest backup of the cluster that is known, and who has it. `own` is this machine's claim.
+    /// The cluster's newest known backup, and who has it. `own` is the state that this machine gossips.
     fn status(&self, seen: View<'_, Backups>, own: Option<&Claim>) -> Option<StatusBackup> {
         self.worker.as_ref()?;
         let cluster = &seen.record.certificate.as_ref()?.cluster_id;
@@ -325,7 +331,7 @@ impl BackupDriver {
                 .as_ref()
                 .map(|cause| not_stored(cause, "correct that, then: systemctl restart muster")),
             unshared.map(|cause| {
-                // Nobody may stop k3s for this.
+                // If k3s has the port, do not advise freeing it, because that would mean stopping k3s.
                 let next = if is_port_of_k3s {
                     "everything else works. To copy backups, set another gossip-port on all machines \
                      within a few minutes"
