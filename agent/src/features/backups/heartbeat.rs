@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// A store that the cluster has left must not delay the heartbeat for long.
 const FORMER_STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What to write: the cluster's servers and its birth certificate (the record of its creation).
+/// The machines that may hold the cluster's data, and its birth certificate (the record of its creation).
 pub(super) type Serving = Option<(Roster, Arc<Certificate>)>;
 
 /// A store in which new machines may still look for the cluster.
