@@ -1,5 +1,6 @@
-//! Everything that Muster decides beyond membership. Each folder is one [`muster_core::feature::Feature`], and
-//! imports no other. Its driver has the same name in the program's `features/`.
+//! Muster's features: everything that it decides beyond cluster membership. Each folder is one
+//! [`muster_core::feature::Feature`], and imports no other. A feature only decides. Its driver, which reads the
+//! facts and performs the steps, has the same name in `agent/src/features/`.
 //!
 //! Like the core, this crate touches no file, socket, process or clock.
 
@@ -36,7 +37,7 @@ pub mod token;
 
 use muster_core::feature::Features;
 
-/// All features, with nothing read yet. Of two restarts that are due, the earlier one in this list decides.
+/// All features, with no facts read yet. If two of them need a restart, the earlier one in this list goes first.
 pub fn list() -> Features {
     Features::default()
         .with::<revisions::ClusterSettings>()

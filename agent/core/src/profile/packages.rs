@@ -1,4 +1,5 @@
-//! Optional packages, installed by the distribution's own package manager. Pure.
+//! Optional host packages, and the command lines with which each distribution's package manager installs and
+//! removes them. Nothing is run here.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +9,7 @@ pub enum Package {
     /// The iSCSI initiator.
     Iscsi,
     Nfs,
-    /// HAProxy, on a balancer that has it as its engine.
+    /// HAProxy, for a load balancer machine whose `balancer.engine` uses it.
     Haproxy,
     Keepalived,
 }
@@ -27,7 +28,7 @@ pub enum Manager {
 impl Package {
     pub const ALL: [Package; 4] = [Package::Iscsi, Package::Nfs, Package::Haproxy, Package::Keepalived];
 
-    /// Its word in `host.packages`.
+    /// The package's name in the setting `host.packages`.
     pub fn word(self) -> &'static str {
         match self {
             Package::Iscsi => "iscsi",
@@ -60,8 +61,8 @@ impl Package {
 }
 
 impl Manager {
-    /// Every manager, with the programs that identify it. Debian's `apk` would be another program, so apt
-    /// comes first.
+    /// Every package manager, with the programs that identify it. apt comes first, because on Debian a program
+    /// called `apk` would not be Alpine's package manager.
     pub const ALL: [(Manager, &[&str]); 4] = [
         (Manager::Apt, &["/usr/bin/apt-get"]),
         (Manager::Dnf, &["/usr/bin/dnf"]),
@@ -69,8 +70,8 @@ impl Manager {
         (Manager::Apk, &["/sbin/apk", "/usr/sbin/apk", "/usr/bin/apk"]),
     ];
 
-    /// The command lines that install a package, all but the last allowed to fail: lists may be old or absent
-    /// on a fresh machine.
+    /// The command lines that install a package. Only the last must succeed: an earlier one refreshes the package
+    /// lists, which may be old or absent on a fresh machine.
     pub fn install(self, name: &str) -> Vec<Vec<String>> {
         let words = |text: &str| text.split(' ').chain([name]).map(ToOwned::to_owned).collect();
         match self {

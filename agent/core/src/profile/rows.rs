@@ -1,4 +1,5 @@
-//! The rows of the wanted host.
+//! The table of what k3s and Muster require of a host. Each row is one check or setting, such as a kernel module,
+//! a sysctl or a free port. Its `Need` says who asks for it, and its `Blocks` what must wait while it is unmet.
 
 use super::{
     Applies, Blocks, Check, Effect, FORWARDING, IPV6_FORWARDING, Level, METADATA_ROW, Need, Package,
@@ -33,13 +34,14 @@ const fn check(check: Check) -> RowKind {
 }
 
 impl Row {
+    /// Restricts the row to k3s servers.
     const fn server(mut self) -> Self {
         self.applies = Applies::Server;
         self
     }
 }
 
-/// The table, in the order in which its rows are judged and changed.
+/// All rows, in the order in which they are checked and applied.
 pub const ROWS: &[Row] = &[
     needed(
         "other-k3s",

@@ -1,4 +1,5 @@
-//! Decides what a machine writes to its console: each lasting reason once, and one line when it serves.
+//! Decides what Muster writes to the machine's console: one line when the machine starts serving, and each lasting
+//! problem once. A problem is a "reason" (`Why`): a rule's name, a detail that gives the cause, and advice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,20 +10,21 @@ use super::Status;
 use super::findings::own_work_for_person;
 use crate::types::{Instant, Phase, Why, brief};
 
-/// A reason that ends sooner is an ordinary step.
+/// How long a reason must last before it is shown. Shorter waits are part of normal operation.
 const LASTING: Duration = Duration::from_secs(10);
-/// A reason that returns within this time is still the same one.
+/// A reason is forgotten after it has been absent for this long, and can then be shown again.
 const FORGET_AFTER: Duration = Duration::from_secs(300);
-/// Another cause under a rule that was shown must last this long.
+/// How long a new cause of an already shown reason must last before it is shown, too.
 const LASTING_CHANGE: Duration = Duration::from_secs(60);
-/// A reason may quote a log, whose lines never stop changing.
+/// The most causes to show for one reason, because a detail may quote a log whose lines keep changing.
 const MAX_CAUSES: usize = 5;
 
 /// What the console has shown in this boot. Times count from the boot.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct ConsoleHistory {
-    /// By rule and machine.
+    /// The recent reasons, keyed by rule and machine.
     reasons: BTreeMap<String, Reason>,
+    /// Whether the "serves" line was shown, and no reason has been shown in another phase since.
     shows_serving: bool,
 }
 
@@ -86,7 +88,7 @@ impl ConsoleHistory {
     }
 }
 
-/// What this machine waits for, and what a person must fix on it.
+/// What this machine waits for, and what an operator must fix on it.
 pub fn open_reasons(status: &Status) -> Vec<Why> {
     let mut reasons = if status.phase == Phase::Serving { Vec::new() } else { status.why.clone() };
     for why in own_work_for_person(status) {
@@ -97,7 +99,7 @@ pub fn open_reasons(status: &Status) -> Vec<Why> {
     reasons
 }
 
-/// A reason and its next step, as lines without control characters.
+/// Formats a reason and its advice as lines without control characters.
 pub fn describe_reason(status: &Status, why: &Why) -> Vec<String> {
     let mut lines = vec![format!("{}: {}: {}", name_machine(status), brief(&why.rule), brief(&why.detail))];
     if !why.next.is_empty() {
@@ -106,7 +108,7 @@ pub fn describe_reason(status: &Status, why: &Why) -> Vec<String> {
     lines
 }
 
-/// Two machines may have one name, and `muster why --server` needs the address.
+/// The machine's name and address, because names may be duplicated and `muster why --server` needs the address.
 fn name_machine(status: &Status) -> String {
     let name = brief(&status.node.name);
     match status.node.address {

@@ -1,4 +1,5 @@
-//! The problems of the cluster as seen from one machine, each with its duration and its advice.
+//! Turns one machine's status into findings: the cluster's problems, each with its duration, its advice and who
+//! must fix it. A machine is "silent" if gossip cannot reach it. A "spare" is an agent that can replace a server.
 
 mod vitals;
 
@@ -14,26 +15,26 @@ use crate::order::leave::find_lasting_blocker;
 use crate::profile::{Blocks, row};
 use crate::types::{Phase, ResolvedBy, Rule, Severity, Why, brief, listed, span};
 
-/// After how many intervals a missing backup is a finding. After the first one, another server makes it.
+/// A backup is reported as late after this many intervals. After one missed interval, another server makes it.
 const LATE_BACKUP_INTERVALS: u32 = 3;
-/// The database that keeps the cluster does not answer: k3s stops on all servers because of that alone.
+/// The rule for an unreachable external database, which is enough to stop k3s on all servers.
 const DATABASE_AWAY: Rule = Rule::DatastoreSilent;
-/// The age at which a cluster without a backup is a finding.
+/// How long a machine may be in its phase before a missing backup of the external database is reported.
 const FIRST_BACKUP_DEADLINE: Duration = Duration::from_secs(3_600);
 /// After this time a silent agent counts as removed.
 const SILENT_AGENT_LIFETIME: Duration = Duration::from_secs(86_400);
-/// After this time a reason that might have passed by itself is a person's work.
+/// After this time, a problem that might have resolved itself is handed to an operator.
 const ADVICE_DEADLINE: Duration = Duration::from_secs(600);
 /// How long a machine may be silent while its Muster restarts with new settings.
 const RELOAD_DEADLINE: Duration = Duration::from_secs(60);
-/// A drill is due every week.
+/// The longest time without a drill (a test restore of a backup) before that is reported. One is due weekly.
 const DRILL_DEADLINE: Duration = Duration::from_secs(15 * 86_400);
 
 /// The party that fixes a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FixedBy {
-    /// A person.
+    /// The operator.
     You,
     /// Muster, by itself.
     Muster,
@@ -71,20 +72,20 @@ pub struct FindingContext {
     pub takes_requests: BTreeMap<String, bool>,
 }
 
-/// Everything that is wrong. Work for a person comes first.
+/// Lists everything that is wrong. Findings that need an operator come first.
 pub fn findings(status: &Status, context: &FindingContext) -> Vec<Finding> {
     let mut found = Vec::new();
-    own(status, &mut found);
+    add_own_findings(status, &mut found);
     // A machine has no facts about a cluster that it does not belong to.
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
         vitals::findings(status, context.now_unix, &mut found);
         let away = is_database_away(status);
-        // If the status already reports this, everything else follows from it.
+        // If the status already reports the database outage, the other machines' problems are only its symptoms.
         if !(away && status.why.iter().any(|why| why.rule == DATABASE_AWAY)) {
             machines(status, context, &mut found);
         }
         if !away {
-            shape(status, &mut found);
+            add_topology_findings(status, &mut found);
         }
         database(status, context, &mut found);
         backups(status, context, &mut found);
@@ -97,7 +98,7 @@ fn finding(fixed_by: FixedBy, since_seconds: Option<u64>, why: Why) -> Finding {
     Finding { why, since_seconds, fixed_by }
 }
 
-/// Whether a machine with this reason waits for a person.
+/// Whether this rule reports a state that lasts until an operator acts.
 fn needs_person(rule: &str) -> bool {
     ResolvedBy::of(rule) == ResolvedBy::Person
 }
@@ -110,18 +111,21 @@ fn who_fixes(why: &Why) -> FixedBy {
     }
 }
 
-/// Findings about this machine.
-fn own(status: &Status, found: &mut Vec<Finding>) {
-    let lost = |why: &Why| why.is_any(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
+/// Adds the findings about this machine. The first reason in `status.why` is the one that blocks the machine.
+fn add_own_findings(status: &Status, found: &mut Vec<Finding>) {
+    let has_no_server = |why: &Why| why.is_any(&[Rule::NoServerLive]) && status.phase == Phase::Degraded;
     let is_stuck = matches!(status.phase, Phase::Joining | Phase::Degraded)
         && status.since_seconds >= ADVICE_DEADLINE.as_secs_f64();
-    let stays = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
-    let person = |why: &Why| {
-        lost(why) || stays(why) || needs_person(&why.rule) || why.rule == Rule::NetworkPluginMissing
+    let is_overdue = |why: &Why| is_stuck && ResolvedBy::of(&why.rule) == ResolvedBy::Either;
+    let needs_operator = |why: &Why| {
+        has_no_server(why)
+            || is_overdue(why)
+            || needs_person(&why.rule)
+            || why.rule == Rule::NetworkPluginMissing
     };
     if let Some(why) = status.why.first().filter(|_| status.phase != Phase::Serving) {
         let fixed_by =
-            if status.phase == Phase::Parked || person(why) { FixedBy::You } else { FixedBy::Muster };
+            if status.phase == Phase::Parked || needs_operator(why) { FixedBy::You } else { FixedBy::Muster };
         found.push(finding(fixed_by, Some(status.since_seconds.max(0.0) as u64), why.clone()));
     }
     let others = status.why.iter().skip(usize::from(status.phase == Phase::Parked));
@@ -132,21 +136,22 @@ fn own(status: &Status, found: &mut Vec<Finding>) {
     });
     found.extend(lasting.map(|why| finding(FixedBy::You, None, why.clone())));
     found.extend(status.notes.iter().map(|why| finding(who_fixes(why), None, why.clone())));
-    // While k3s does not serve here, a row that stops k3s is the likely cause.
-    let stops = |why: &Why| {
+    // While k3s does not serve here, a failed host check (a row of the host table) that blocks k3s is the likely
+    // cause, so an operator must fix it.
+    let blocks_k3s = |why: &Why| {
         let row = why.rule.strip_prefix("host.").and_then(row);
         status.phase != Phase::Serving && row.is_some_and(|row| row.blocks == Blocks::Everything)
     };
-    let by = |why: &Why| if stops(why) { FixedBy::You } else { who_fixes(why) };
+    let by = |why: &Why| if blocks_k3s(why) { FixedBy::You } else { who_fixes(why) };
     found.extend(status.host.iter().map(|why| finding(by(why), None, why.clone())));
 }
 
-/// The other machines, one by one.
+/// Adds the findings about other machines: silent, not Ready or blocked ones, and an unheld floating address.
 fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let cluster = Cluster::of(status);
     let wanted = &status.wanted;
     // If all servers are silent, the status already reports that, and no server is left to replace them.
-    let none = status.phase == Phase::Degraded
+    let all_servers_silent = status.phase == Phase::Degraded
         && status.why.first().is_some_and(|why| why.is_any(&[Rule::NoServerLive]));
     let all = cluster.servers_away.iter().chain(&cluster.agents_away);
     for (name, seconds) in all.filter(|one| cluster.reboots(**one)) {
@@ -167,7 +172,9 @@ fn machines(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         found.push(finding(FixedBy::You, None, why));
     }
     let no_quorum = status.why.iter().any(|why| why.rule == Rule::QuorumLost);
-    for (name, seconds) in cluster.servers_away.iter().filter(|one| !none && !cluster.reboots(**one)) {
+    for (name, seconds) in
+        cluster.servers_away.iter().filter(|one| !all_servers_silent && !cluster.reboots(**one))
+    {
         if !no_quorum && may_be_reloading(status, *seconds) {
             found.push(reloading(Rule::ServerSilent, (*name, *seconds)));
             continue;
@@ -267,7 +274,7 @@ fn is_rolling_out(status: &Status) -> bool {
     status.notes.iter().any(|why| why.rule == Rule::SettingsChanging)
 }
 
-/// Whether a machine that has been silent for so many seconds may only be restarting its Muster.
+/// Whether a machine that has been silent for `seconds` may only be restarting Muster to load new settings.
 fn may_be_reloading(status: &Status, seconds: Option<u64>) -> bool {
     is_rolling_out(status)
         && seconds.map_or(status.has_just_begun(), |seconds| seconds < RELOAD_DEADLINE.as_secs())
@@ -286,18 +293,18 @@ fn restarts_for_settings(status: &Status, name: &str) -> bool {
     is_starting && is_rolling_out(status) && status.paused().is_none()
 }
 
-/// The first reason for which this machine itself needs a person.
+/// The first reason for which this machine itself needs an operator.
 pub fn person_needed(status: &Status) -> Option<Why> {
     own_work_for_person(status).next()
 }
 
 pub(super) fn own_work_for_person(status: &Status) -> impl Iterator<Item = Why> {
     let mut found = Vec::new();
-    own(status, &mut found);
+    add_own_findings(status, &mut found);
     found.into_iter().filter(|finding| finding.fixed_by == FixedBy::You).map(|finding| finding.why)
 }
 
-/// Silent machines that need a person.
+/// The findings about silent machines that need an operator.
 pub fn silent(status: &Status) -> Vec<Why> {
     let mut found = Vec::new();
     if matches!(status.phase, Phase::Serving | Phase::Degraded) {
@@ -308,7 +315,7 @@ pub fn silent(status: &Status) -> Vec<Why> {
     found.into_iter().filter(waits).map(|one| one.why).collect()
 }
 
-/// The advice for a silent machine.
+/// The advice on how to declare a silent machine destroyed.
 fn destroyed(name: &str) -> String {
     format!(
         "If it is down, its pods with a volume hang. Only if it is destroyed, on a server: \
@@ -316,8 +323,8 @@ fn destroyed(name: &str) -> String {
     )
 }
 
-/// This machine cannot know whether the Node was deleted meanwhile. So after a long silence the machine
-/// counts as removed.
+/// The finding for a silent agent. After a long silence the agent is assumed to be removed and needs no fix,
+/// because this machine cannot know whether its Node was deleted meanwhile.
 fn away((name, seconds): Silent<'_>) -> Finding {
     let next = format!("start it, or Muster on it. {}", destroyed(name));
     let lately = seconds.is_some_and(|seconds| seconds < SILENT_AGENT_LIFETIME.as_secs());
@@ -328,14 +335,14 @@ fn away((name, seconds): Silent<'_>) -> Finding {
     )
 }
 
-/// Gossip from the servers names an agent before that agent is heard itself.
+/// The finding for an agent that is so far known only from the servers' gossip, as Muster has just started.
 fn unheard(name: &str) -> Finding {
     let detail = format!("Muster has just started here, and has not heard from {name} yet");
     finding(FixedBy::Muster, None, Why::new(Rule::AgentSilent, detail, "check again in half a minute"))
 }
 
-/// The number of servers, and their zones.
-fn shape(status: &Status, found: &mut Vec<Finding>) {
+/// Adds the findings about the number of servers and their spread over zones.
+fn add_topology_findings(status: &Status, found: &mut Vec<Finding>) {
     let wanted = status.wanted.servers;
     // A server that does not vote at the moment is not missing: it is joining, or its etcd does not answer.
     // Its own status reports that.
@@ -359,9 +366,9 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
     let silent =
         found.iter().filter(|finding| finding.why.is_any(&[Rule::ServerSilent, Rule::Rebooting])).count();
     // Without a quorum, or with a full database, no machine can join.
-    let closed = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
+    let blocks_joins = |why: &Why| why.rule == Rule::QuorumLost || why.rule == Rule::K3sEtcdAlarm;
     let alarm = status.vitals.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
-    let closed = alarm || status.why.iter().any(closed);
+    let joins_are_blocked = alarm || status.why.iter().any(blocks_joins);
     if status.only_watches() {
         let is_unseen =
             |name: &&str| !servers.contains_key(name) && status.peers.iter().all(|peer| peer.name != *name);
@@ -371,7 +378,7 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
             let next = "for each: muster invite | ssh root@ADDRESS sh";
             found.push(finding(FixedBy::You, None, Why::new(Rule::AdoptionWatching, detail, next)));
         }
-    } else if !closed && !status.has_just_begun() && servers.len() + silent < wanted {
+    } else if !joins_are_blocked && !status.has_just_begun() && servers.len() + silent < wanted {
         let (fixed_by, next) = match status.wanted.spares {
             0 => (FixedBy::You, "add a machine. On a server: muster invite | ssh root@ADDRESS sh"),
             _ if status.paused().is_some() => (FixedBy::Muster, "an agent is promoted after the pause"),
@@ -385,8 +392,8 @@ fn shape(status: &Status, found: &mut Vec<Finding>) {
         peers.map(|peer| peer.zone.as_str()).chain(own_zone).filter(|zone| !zone.is_empty()).collect();
     let of_servers: BTreeSet<&str> = servers.values().copied().collect();
     // A server without a zone may be anywhere.
-    let only = of_servers.first().filter(|zone| of_servers.len() == 1 && !zone.is_empty());
-    if let Some(zone) = only.filter(|_| servers.len() > 1 && zones.len() > 1) {
+    let sole_zone = of_servers.first().filter(|zone| of_servers.len() == 1 && !zone.is_empty());
+    if let Some(zone) = sole_zone.filter(|_| servers.len() > 1 && zones.len() > 1) {
         let detail = format!("all servers are in zone {zone}: if it fails, so does the cluster");
         let next = "on one server alone: muster leave --yes. When a machine of another zone has taken its place, on the same one: \
                     muster leave --cancel";
@@ -403,16 +410,17 @@ fn is_database_away(status: &Status) -> bool {
     (reported_here || live().any(|peer| peer.why == DATABASE_AWAY)) && !serves
 }
 
-/// Whether the external database is backed up. Only its own tools can do that.
+/// Adds a finding if no recent backup of the external database was reported. Muster cannot back it up itself.
 fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let Some(datastore) = status.vitals.datastore.as_ref().filter(|seen| seen.answers == Some(true)) else {
         return;
     };
     let within = datastore.backup_within_seconds;
-    let old = datastore.backed_up_unix.map(|at| context.now_unix.saturating_sub(at).max(0).unsigned_abs());
+    let backup_age =
+        datastore.backed_up_unix.map(|at| context.now_unix.saturating_sub(at).max(0).unsigned_abs());
     // A new cluster has nothing to lose.
     let settled = status.since_seconds >= FIRST_BACKUP_DEADLINE.as_secs_f64();
-    if within == 0 || !old.map_or(settled, |old| old > within) {
+    if within == 0 || !backup_age.map_or(settled, |backup_age| backup_age > within) {
         return;
     }
     let detail = old.map_or_else(
@@ -420,10 +428,10 @@ fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
         |old| format!("the last backup of the database was reported {} ago", span(old)),
     );
     let next = "back it up with its own tools, and run muster backup note after that";
-    found.push(finding(FixedBy::You, old, Why::new(Rule::DatastoreBackupOld, detail, next)));
+    found.push(finding(FixedBy::You, backup_age, Why::new(Rule::DatastoreBackupOld, detail, next)));
 }
 
-/// Whether the cluster could be restored.
+/// Adds the findings about backups that are missing, late, on one machine only, or untested.
 fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) {
     let every = Duration::from_secs(status.wanted.backup_seconds);
     if every.is_zero() {
@@ -446,7 +454,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         let detail = format!("the newest backup is {} old", span(taken.as_secs()));
         found.push(finding(FixedBy::You, Some(taken.as_secs()), Why::new(Rule::BackupLate, detail, next)));
     }
-    // The others copy a new backup within seconds.
+    // Other machines copy a new backup within seconds, so a single copy after half an interval is a fault.
     let others = status.peers.iter().any(|peer| peer.live);
     if others && !backup.stored && backup.on.len() < 2 && taken > every / 2 {
         let detail =
@@ -456,7 +464,7 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         found.push(finding(FixedBy::You, Some(taken.as_secs()), why));
     }
     if status.vitals.datastore.is_some() {
-        // Files alone need no drill.
+        // With an external database a backup holds only files, so it needs no test restore.
         return;
     }
     if status.wanted.servers == 1 && status.peers.is_empty() && !backup.stored {
@@ -464,17 +472,21 @@ fn backups(status: &Status, context: &FindingContext, found: &mut Vec<Finding>) 
         let next = "regularly save one on another computer: muster backup save --to FILE";
         found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupOnOneMachine, detail, next)));
     }
-    let tried = backup.drilled_unix.map_or(served, age);
+    let since_drill = backup.drilled_unix.map_or(served, age);
     let is_verified = backup.verified_unix.is_some_and(|at| age(at) <= DRILL_DEADLINE);
-    if tried > DRILL_DEADLINE && is_verified {
+    if since_drill > DRILL_DEADLINE && is_verified {
         let detail =
             "no machine can start k3s on a backup, so Muster only verifies its checksums and its database";
         let next = "to see what the full test needs: muster backup drill latest";
         found.push(finding(FixedBy::Nobody, None, Why::new(Rule::BackupUntried, detail, next)));
-    } else if tried > DRILL_DEADLINE {
-        let detail = format!("no backup has been tested for {}", span(tried.as_secs()));
+    } else if since_drill > DRILL_DEADLINE {
+        let detail = format!("no backup has been tested for {}", span(since_drill.as_secs()));
         let next = "run muster backup drill latest";
-        found.push(finding(FixedBy::You, Some(tried.as_secs()), Why::new(Rule::BackupUntried, detail, next)));
+        found.push(finding(
+            FixedBy::You,
+            Some(since_drill.as_secs()),
+            Why::new(Rule::BackupUntried, detail, next),
+        ));
     }
 }
 

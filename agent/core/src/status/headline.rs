@@ -1,4 +1,5 @@
-//! The first line of `muster status`: the state of the cluster.
+//! Builds the first line of `muster status`, which sums up the cluster. A machine is "live" if gossip reaches it,
+//! and "silent" if not. A server "votes" if it is a voting etcd member.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ pub fn headline(status: &Status) -> String {
     line
 }
 
-/// Why the store refuses this machine's writes, unless it has the cluster's newest backup.
+/// Why this machine's backups do not reach the bucket. `None` if the newest backup is there all the same.
 pub fn find_store_failure(status: &Status) -> Option<&Why> {
     if status.backup.as_ref().is_some_and(|backup| backup.stored) {
         return None;
@@ -65,11 +66,10 @@ fn state(status: &Status) -> String {
     }
 }
 
-/// For how many seconds listed machines may be missing before that looks like a fault: a person starts them
-/// one after the other.
+/// How long listed founders may be missing before that looks like a fault. An operator starts them one by one.
 const START_GRACE_SECONDS: f64 = 300.0;
 
-/// Names the listed founders that have probably just not been started yet.
+/// Names the missing founders (the machines listed to create the cluster), if they are probably just not started.
 pub fn awaited_founders(status: &Status) -> Option<String> {
     let waits = status.why.first()?.is_any(&[Rule::NoPeerAnswers, Rule::WaitingForFounders]);
     // Messages that cannot be decrypted come from a machine with another token.
@@ -88,7 +88,7 @@ pub fn awaited_founders(status: &Status) -> Option<String> {
 /// A node and for how many seconds it has been silent, where that is known.
 pub type Silent<'a> = (&'a str, Option<u64>);
 
-/// The names of this machine and of all that answer. A silent machine with such a name was replaced.
+/// The names of this machine and of all live peers. A silent machine with one of these names was replaced.
 pub fn live_names(status: &Status) -> BTreeSet<&str> {
     let live = status.peers.iter().filter(|peer| peer.live).map(|peer| &*peer.name);
     live.chain([&*status.node.name]).collect()
@@ -100,15 +100,15 @@ pub fn is_superseded(status: &Status, silent: &StatusPeer) -> bool {
         || status.peers.iter().any(|other| other.name == silent.name && other.age() < silent.age())
 }
 
-/// The nodes, counted.
+/// The cluster's machines, counted and grouped by state.
 pub struct Cluster<'a> {
     status: &'a Status,
-    /// Servers that vote and are live.
+    /// The number of live servers that are voting etcd members.
     pub vote: usize,
     /// Live servers without a known vote, because their etcd does not answer at the moment.
     voteless: Vec<&'a str>,
     agents: usize,
-    /// Live machines that only balance.
+    /// The number of live machines that are only load balancers.
     balancers: usize,
     pub not_ready: Vec<&'a str>,
     joining: Vec<&'a str>,
@@ -151,7 +151,7 @@ impl<'a> Cluster<'a> {
                         cluster.not_ready.push(peer.name.as_str());
                     }
                 }
-                // A machine of this name is back, or it left cleanly.
+                // Not missed: the machine was not serving, it left cleanly, or a newer machine has its name.
                 (false, _) if !served || peer.why == Rule::Leaving || is_superseded(status, peer) => {}
                 (false, Role::Server) => cluster.servers_away.push((peer.name.as_str(), peer.silent_seconds)),
                 (false, _) => cluster.agents_away.push((peer.name.as_str(), peer.silent_seconds)),
@@ -203,6 +203,7 @@ impl<'a> Cluster<'a> {
         })
     }
 
+    /// The normal headline: the numbers of servers and agents, followed by the machines that are not healthy.
     fn counts(&self) -> String {
         let (seen, voters) = (self.vote + self.voteless.len(), self.status.k3s.voters.len());
         if self.status.only_watches() && seen < voters {
@@ -269,8 +270,7 @@ pub fn serves_how(status: &Status, servers: usize) -> &'static str {
     }
 }
 
-/// `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, it names the one that has been silent
-/// for longest.
+/// Such as `node1 has not answered for 55 s, node2 for 40 s`. Of many nodes, only the longest silent is named.
 fn have_not_answered(silent: &[Silent<'_>]) -> Option<String> {
     let [(first, seconds), rest @ ..] = silent else { return None };
     let since = |seconds: &Option<u64>| match seconds {

@@ -6,7 +6,8 @@ use crate::gossip::{Role, Service};
 use crate::types::{Phase, Rule};
 
 impl Status {
-    /// This machine, the live ones, and the silent ones that are missed: servers first, then by name.
+    /// Lists this machine, the live peers, and the unreachable ("silent") peers that are still expected back.
+    /// Servers come first, then the order is by name.
     pub fn machines(&self) -> Vec<StatusPeer> {
         let cluster = Cluster::of(self);
         let is_missed = |peer: &StatusPeer| match peer.phase {
@@ -26,8 +27,8 @@ impl Status {
 
     /// This machine, as another one would list it.
     pub fn own(&self) -> StatusPeer {
-        let blocks = self.why.first().filter(|_| self.phase != Phase::Serving);
-        let known = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        let blocking_reason = self.why.first().filter(|_| self.phase != Phase::Serving);
+        let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         StatusPeer {
             id: self.node.id.clone(),
             name: self.node.name.clone(),
@@ -43,15 +44,15 @@ impl Status {
             live: true,
             quiet: false,
             silent_seconds: None,
-            why: blocks.map(|why| why.rule.to_string()).unwrap_or_default(),
+            why: blocking_reason.map(|why| why.rule.to_string()).unwrap_or_default(),
             zone: self.node.zone.clone(),
             pool: self.node.pool.clone(),
-            k3s_version: known(&self.k3s.version),
+            k3s_version: non_empty(&self.k3s.version),
             k3s_next: self.k3s.next.clone(),
             unhealthy: self.k3s.unhealthy,
             reboots: false,
             muster: self.wanted.muster.clone().map(Box::new),
-            version: known(&self.version),
+            version: non_empty(&self.version),
             adoption: self.node.adoption.clone(),
             receipts: self.receipts.clone(),
         }
@@ -59,17 +60,18 @@ impl Status {
 }
 
 impl StatusPeer {
-    /// Whether it has left the cluster, by its last report.
+    /// Whether the machine has left the cluster, according to its last report.
     pub fn has_left(&self) -> bool {
         self.why == Rule::LeftCluster
     }
 
-    /// Of several identities under one name, the one with the lowest age was heard last.
+    /// A sort key for machines that share a name, as after a reset: the most recently heard one sorts first.
     pub fn age(&self) -> (bool, u64, bool, &str) {
         (!self.live, self.silent_seconds.unwrap_or(u64::MAX), !self.has_left(), &self.id)
     }
 
-    /// The status has no field for a peer's API. A server's phase is `serving` only while that is ready.
+    /// The facts that decide whether the machine is ready. The status has no field for a peer's API, so the phase
+    /// stands in: a server is `serving` only while its API is ready.
     fn service(&self) -> Service {
         Service {
             role: self.role,
@@ -79,7 +81,8 @@ impl StatusPeer {
         }
     }
 
-    /// Whether it answers, and is ready in the phase `serving`. A balancer has no k3s that could be ready.
+    /// Whether the machine is reachable, in the phase `serving`, and ready. A load balancer runs no k3s, so it
+    /// need not be ready.
     pub fn serves(&self) -> bool {
         self.live && self.phase == Phase::Serving && (self.balances || self.service().is_ready())
     }
@@ -88,7 +91,7 @@ impl StatusPeer {
         matches!(self.role, Role::Server | Role::Agent)
     }
 
-    /// Its role in one word.
+    /// The machine's role, for display.
     pub fn role_word(&self) -> &'static str {
         match self.role {
             _ if self.balances => "balancer",
@@ -98,7 +101,7 @@ impl StatusPeer {
         }
     }
 
-    /// Its state in a word or two.
+    /// The machine's state, for display.
     pub fn state(&self) -> &'static str {
         match (self.phase, self.ready) {
             _ if !self.live => "silent",

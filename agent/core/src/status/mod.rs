@@ -1,7 +1,8 @@
-//! The status, as `muster status` prints it and the status file has it. No secrets.
+//! The status that Muster's service writes to its status file, and `muster status` prints. It has no secrets. A
+//! "live" peer is one that gossip reaches, and a "silent" one is unreachable.
 //!
-//! During an upgrade, a command and an agent may have different versions. So new fields have a default, and a
-//! wrong value in a field that is only for people does not hide the rest.
+//! During an upgrade, the command and the service may have different versions. So new fields have a default, and
+//! an invalid value in a display-only field falls back to the default instead of failing the whole status.
 
 pub mod console;
 pub mod findings;
@@ -59,7 +60,7 @@ pub struct Status {
     pub phase: Phase,
     /// How long the node had been in its phase when the file was written, in seconds.
     pub since_seconds: f64,
-    /// The reasons, the blocking one first.
+    /// Why the machine is in this phase. The reason that blocks it comes first.
     pub why: Vec<Why>,
     /// Problems of this machine that block nothing, such as a missed limit, or an address that another
     /// machine has, too.
@@ -70,8 +71,9 @@ pub struct Status {
     pub notes: Vec<Why>,
     #[serde(default, deserialize_with = "or_default")]
     pub decisions: StatusDecisions,
+    /// The cluster's birth certificate: the record that names its founder and CA. Not a TLS certificate.
     pub certificate: Option<Arc<Certificate>>,
-    /// Every other machine that it knows, including those that have left.
+    /// Every other known machine, including those that have left.
     pub peers: Vec<StatusPeer>,
     /// The wanted size of the cluster, and the number of spares.
     #[serde(default, deserialize_with = "or_default")]
@@ -101,7 +103,7 @@ pub struct Status {
     /// The last `muster recover` that this machine has accepted.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Box<Recovery>>,
-    /// Why commands must wait with what needs Muster 0.8.0 on every server.
+    /// Why commands that need Muster 0.8.0 on every server must wait.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub awaited_upgrade: Option<String>,
     /// Identities that this server and all other live ones refuse, after `muster remove`.
@@ -110,16 +112,16 @@ pub struct Status {
     /// The newest `muster pause` or `muster resume`.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub pause: Option<StatusPause>,
-    /// The planned operations, as a server sees them. The one that holds the lock comes first.
+    /// The operations that run one at a time, such as upgrades, as a server sees them. The running one is first.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub queue: Vec<QueueEntry>,
-    /// This machine's answers to the orders that it has.
+    /// This machine's progress on the orders that operators have given.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
     /// Data that was moved aside and is still on this machine.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Discarded::is_empty")]
     pub discarded: Discarded,
-    /// The sources of peers, with their last answers.
+    /// The sources that peers are discovered from, with their last answers.
     #[serde(default, deserialize_with = "or_default")]
     pub discovery: Vec<SourceSeen>,
     /// The phases passed since Muster started.
@@ -130,7 +132,7 @@ pub struct Status {
 }
 
 impl Status {
-    /// The few fields that every version reads, for a file system without room for the rest.
+    /// The few fields that every version reads. They are written instead if the disk has no room for the rest.
     pub fn short(&self) -> Value {
         json!({
             "version": self.version,
@@ -182,6 +184,7 @@ impl Status {
     }
 }
 
+/// A revision: one version of the cluster's settings and files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusRevision {
     pub number: u64,
@@ -208,10 +211,10 @@ impl StatusRevision {
     }
 }
 
-/// How the agent would answer a changing command now.
+/// How Muster would answer a command that changes the cluster, if it were given now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusObjections {
-    /// The machines that object to an annulment.
+    /// The machines that object to an annulment (abandoning the cluster to start over).
     pub annulment: Objectors,
     /// The effect of a recovery by this machine. `None` if it is not a server of the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -244,7 +247,7 @@ pub struct StatusSummary {
     pub phase_name: String,
     /// The first reason: its rule and its text.
     pub why: Option<(String, String)>,
-    /// Whether there was no room for more.
+    /// Whether this is the short form, which is written when the disk is full.
     pub short: bool,
 }
 
@@ -268,7 +271,8 @@ impl StatusSummary {
     }
 }
 
-/// Whether an agent can replace a server. One that is meant to, and is unfit or not Ready at the moment, has no kind.
+/// Whether an agent can replace a server: a spare can, and a worker never does. An agent that is meant to be a
+/// spare, but is unfit or not Ready at the moment, has no kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AgentKind {
@@ -289,8 +293,9 @@ pub struct StatusNode {
     pub balances: bool,
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub agent: Option<AgentKind>,
+    /// A number that increases whenever the machines start over with a new cluster.
     pub era: u64,
-    /// The last era of which a peer knows a cluster.
+    /// The latest era in which a peer knows of a cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heard_era: Option<u64>,
     pub generation: u64,
@@ -300,7 +305,7 @@ pub struct StatusNode {
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// The node pool that it names; empty if none.
+    /// The node pool that it belongs to; empty if none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pool: String,
 }
@@ -308,10 +313,10 @@ pub struct StatusNode {
 impl Status {
     /// After this time the agent has received gossip from every live machine.
     const ALL_HEARD: Duration = Duration::from_secs(30);
-    /// After this time it has usually heard the servers.
+    /// After this time Muster has usually received gossip from the servers.
     const SERVERS_HEARD: Duration = Duration::from_secs(10);
 
-    /// Whether Muster only watches k3s here. Other members may not run Muster at all then.
+    /// Whether another tool's k3s is not taken over yet, and only watched. Other nodes may then lack Muster.
     pub fn only_watches(&self) -> bool {
         self.node.adoption.as_ref().is_some_and(|adoption| adoption.watched)
     }
@@ -371,7 +376,7 @@ pub struct StatusPeer {
     /// Its zone; empty where none is known.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub zone: String,
-    /// The node pool that it names; empty if none.
+    /// The node pool that it belongs to; empty if none.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pool: String,
     /// Its release of k3s; none when unknown.
@@ -394,7 +399,7 @@ pub struct StatusPeer {
     /// Set if another tool installed its k3s.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub adoption: Option<Box<AdoptionClaim>>,
-    /// Its answers to the orders that it has.
+    /// Its progress on the orders that operators have given.
     #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<Receipt>,
 }
@@ -452,11 +457,12 @@ pub struct StatusK3s {
     /// Former servers whose Nodes keep volumes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hold_volumes: Vec<String>,
-    /// The claims whose only copy is on a node's own disk, by that node. None until a server has listed them.
+    /// The PersistentVolumeClaims whose only copy is on a node's disk, by node. None until a server lists them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub local_claims: Option<BTreeMap<String, Vec<String>>>,
 }
 
+/// The state of the decision log, in which Muster records what it decides.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StatusDecisions {
     /// Number of its last line.

@@ -1,4 +1,5 @@
-//! Decides what the monitor at `monitor-url-file` is told, and by which server.
+//! Decides what is reported to the external monitor (such as Uptime Kuma) at `monitor-url-file`, and which server
+//! sends the report. A finding (a problem in the status) raises an alert if it needs an operator and lasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,11 +10,11 @@ use super::headline::headline;
 use crate::gossip::Role;
 use crate::types::{Instant, Rule, Why, brief};
 
-/// How long a finding must last before it wakes somebody. A restart of k3s or a machine takes less.
+/// How long a finding must last to raise an alert. A restart of k3s or of a machine takes less time.
 const ALERT_DELAY: Duration = Duration::from_secs(180);
 /// A finding that returns within this time has not ended.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
-/// Uptime Kuma gets the message in a URL.
+/// The most findings in one message. It must be short, because Uptime Kuma receives it in a URL.
 const MAX_FINDINGS: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +33,8 @@ struct Sighting {
     last: Instant,
 }
 
-/// How long each finding for a person has lasted. Every server keeps one, because any may report next.
+/// Tracks how long each finding that needs an operator has lasted. Every server does so, because any of them may
+/// become the sender.
 #[derive(Debug, Default)]
 pub struct FindingAges {
     first_look: Option<Instant>,
@@ -40,8 +42,8 @@ pub struct FindingAges {
 }
 
 impl FindingAges {
-    /// Notes a status, and returns what to report. `None` while a finding may be older than this process: a
-    /// restart of Muster must not end an alert.
+    /// Records the findings of a status, and returns what to report. Returns `None` while a finding may date from
+    /// before this process started, because a restart of Muster must not clear an alert.
     pub fn update(&mut self, now: Instant, status: &Status) -> Option<MonitorReport> {
         let first_look = *self.first_look.get_or_insert(now);
         self.note_findings(now, status);
@@ -63,7 +65,7 @@ impl FindingAges {
         let context = FindingContext { now_unix: status.written_unix, ..FindingContext::default() };
 
         for Finding { why, fixed_by, .. } in findings(status, &context) {
-            // If a report arrives, the monitor is reached.
+            // An unreachable monitor is not worth reporting: if the report arrives, the problem is over.
             if fixed_by == FixedBy::You && why.rule != Rule::MonitorNotReached {
                 let subject = (why.rule.to_string(), why.machine.clone());
                 let first = self.sightings.get(&subject).map_or(now, |seen| seen.first);
@@ -87,7 +89,8 @@ fn describe(status: &Status, reasons: &[&Why]) -> String {
     message
 }
 
-/// Whether this is the first of the live servers. Those that serve come before the others.
+/// Whether this machine sends the reports. The sender is the live server with the lowest ID, preferring servers
+/// that are serving.
 pub fn is_sender(status: &Status) -> bool {
     let own = status.own();
     let mut servers = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);

@@ -1,4 +1,5 @@
-//! The newest `muster pause` or `muster resume`, as the status shows it.
+//! The newest `muster pause` or `muster resume`, as the status shows it. A pause keeps replacements, planned
+//! restarts and reboots from beginning. Each server times the pause by its own clock.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,16 +16,16 @@ pub struct StatusPause {
     pub reason: String,
     /// The time that is left by this machine's clock.
     pub left_seconds: u64,
-    /// The other live servers on which its time is not over.
+    /// The other live servers on which the pause has not expired.
     pub kept_by: Vec<String>,
-    /// The live servers on which it is over.
+    /// The live servers on which the pause has expired.
     pub over_on: Vec<String>,
-    /// The live servers that have not received it yet.
+    /// The live servers that have not received the order yet.
     pub unaware: Vec<String>,
 }
 
 impl StatusPause {
-    /// How long it lasts, to follow the word "paused".
+    /// The remaining duration, as text that follows the word "paused". From two minutes on, it is rounded up.
     pub fn length(&self) -> String {
         match self.left_seconds {
             0 => format!("until its time is over on {}, too", names(&self.kept_by)),
@@ -33,12 +34,13 @@ impl StatusPause {
         }
     }
 
-    /// Where it was given, and why.
+    /// Says on which server the pause was ordered, and why.
     pub fn origin(&self) -> String {
         let colon = if self.reason.is_empty() { "" } else { ": " };
         format!("muster pause ran on {}{colon}{}", self.by, self.reason)
     }
 
+    /// The warning to show while the pause is in force.
     pub fn reasons(&self) -> impl Iterator<Item = Why> {
         let next = format!(
             "no replacement, planned restart or reboot begins {}. To end the pause, on a server: muster resume",

@@ -1,4 +1,5 @@
-//! Derives the status from one tick.
+//! Builds the status from one tick of the control loop: what was observed (`Observed`), what was decided (`Plan`),
+//! and the ledger (`Record`, the machine's durable state). A peer's claim is the state that it gossips.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,10 +22,12 @@ use crate::ledger::{Data, Record};
 use crate::types::version::Version;
 use crate::types::{Known, Pause, Phase, Why, brief};
 
-/// How old the answer to a direct probe may be. In a shorter silence, it may be from before a power cut.
+/// The maximum age of a probe's answer. A peer must be silent for this long before an answer counts, because the
+/// answer may otherwise date from before a power cut.
 const MAX_PROBE_AGE: Duration = Duration::from_secs(12);
 
-/// An agent that has not yet heard of a recovery is in no other cluster.
+/// Whether a peer runs in a rival cluster that a restore or a recovery has left. A peer of the same era that is no
+/// etcd voter does not count: it may be an agent that has not heard of the recovery yet.
 fn is_in_other_cluster(record: &Record, peer: &Claim) -> bool {
     (peer.votes() || peer.era != record.era) && precedence::compare(record, peer).is_rival()
 }
@@ -38,15 +41,15 @@ pub fn status(
     settings: &Settings,
     k3s_version: String,
 ) -> Status {
-    let fact = |known: &Known<bool>| known.yes().copied();
+    let if_known = |known: &Known<bool>| known.yes().copied();
     let unit = if plan.role == Role::Agent { &seen.k3s.agent_unit } else { &seen.k3s.server_unit };
     let server = plan.role == Role::Server;
     let pause = describe_pause(seen);
     let paused = pause.iter().flat_map(StatusPause::reasons);
-    let own = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
+    let own_claim = crate::engine::build_claim(seen, settings, plan, &seen.record, Default::default());
     let mut status = Status {
         node: StatusNode {
-            agent: classify_agent(&own),
+            agent: classify_agent(&own_claim),
             id: seen.node.id.to_string(),
             name: seen.node.name.clone(),
             address: Some(seen.node.address),
@@ -108,7 +111,7 @@ pub fn status(
             })
             .collect(),
         wanted: StatusWanted {
-            spares: seen.peers.live().chain([&own]).filter(|claim| claim.is_spare()).count(),
+            spares: seen.peers.live().chain([&own_claim]).filter(|claim| claim.is_spare()).count(),
             k3s: record.wanted().cloned(),
             muster: None,
             api: settings.api_addresses.clone(),
@@ -126,9 +129,9 @@ pub fn status(
             version: k3s_version,
             next: seen.heal.restart.release.next.clone(),
             unhealthy: seen.heal.restart.health.find_obstacle().is_some(),
-            voter: fact(&seen.k3s.voter).filter(|_| server),
-            ready: fact(&seen.k3s.ready),
-            api: fact(&seen.k3s.api).filter(|_| server),
+            voter: if_known(&seen.k3s.voter).filter(|_| server),
+            ready: if_known(&seen.k3s.ready),
+            api: if_known(&seen.k3s.api).filter(|_| server),
             without_muster: without_muster(seen),
             local_claims: seen.condition.local_claims.clone(),
             hold_volumes: crate::decide::heal::hold_volumes(seen),
@@ -150,7 +153,7 @@ pub fn status(
     status
 }
 
-/// Calls for a person when a note or a warning that should pass by itself has outlasted the limit of its rule.
+/// Adds a note for the operator for each warning that should have resolved itself, but has exceeded its limit.
 pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, settings: &Settings) {
     let warnings = status.host.iter().chain(&status.notes);
     waits.record(seen, warnings.clone());
@@ -159,6 +162,7 @@ pub fn limit_warnings(status: &mut Status, waits: &mut Waits, seen: &Observed, s
     status.notes.extend(overdue);
 }
 
+/// The peers whose Muster is silent in gossip, but whose k3s still answers a direct probe.
 fn without_muster(seen: &Observed) -> Vec<String> {
     let answers = |claim: &Claim| {
         let silent_since = seen.heal.since.silent.get(&claim.owner);
@@ -229,9 +233,14 @@ pub fn stuck(cluster: &str, name: &str, why: Vec<Why>, wall_seconds: i64) -> Sta
 fn describe_pause(seen: &Observed) -> Option<StatusPause> {
     let pause = seen.heal.pause.as_ref()?;
     let Pause { number, by, reason, cluster, .. } = &pause.order;
-    let names = |is_it: &dyn Fn(&Claim) -> bool| -> Vec<String> {
-        seen.peers.live_in(cluster).filter(|claim| is_it(claim)).map(|claim| claim.name.clone()).collect()
+    let names = |is_selected: &dyn Fn(&Claim) -> bool| -> Vec<String> {
+        seen.peers
+            .live_in(cluster)
+            .filter(|claim| is_selected(claim))
+            .map(|claim| claim.name.clone())
+            .collect()
     };
+    // `None` if the peer has not received this order.
     let is_over = |claim: &Claim| {
         claim.restart.pause.as_ref().filter(|its| its.rank() == pause.order.rank()).map(|its| its.over)
     };

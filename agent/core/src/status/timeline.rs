@@ -22,7 +22,7 @@ pub struct Timeline {
     entered: Vec<(Phase, Instant)>,
 }
 
-/// Phases kept: a node that flaps for weeks must not grow its status.
+/// The most phases that are kept, so that the status of a node that flaps for weeks stays small.
 const MAX_PHASES: usize = 64;
 
 impl Timeline {
@@ -37,6 +37,7 @@ impl Timeline {
             return false;
         }
         if self.entered.len() == MAX_PHASES {
+            // Drops the oldest entry but one, so that the phase in which Muster started stays visible.
             self.entered.remove(1);
         }
         self.entered.push((phase, now));
@@ -48,6 +49,7 @@ impl Timeline {
         self.entered.last().map_or(Duration::ZERO, |(_, at)| now - *at)
     }
 
+    /// The recorded phases with their start times and durations, the oldest first.
     pub fn passed(&self, now: Instant) -> Vec<PhaseTime> {
         let ends = self.entered.iter().skip(1).map(|(_, at)| *at).chain([now]);
         let entries = self.entered.iter().zip(ends);

@@ -1,4 +1,5 @@
-//! The health of k3s on a machine.
+//! The part of the status that describes k3s's health: etcd or the external database, system pods, certificates
+//! and memory.
 
 use std::collections::BTreeMap;
 
@@ -49,6 +50,7 @@ pub enum UpgradePlans {
 }
 
 impl UpgradePlans {
+    /// The warning that these plans conflict with Muster's rolling restarts.
     pub(crate) fn why(self, rule: Rule) -> Why {
         let detail = "system-upgrade-controller has plans in this cluster, and could restart a server in another one's turn";
         let next = match self {
@@ -62,13 +64,13 @@ impl UpgradePlans {
     }
 }
 
-/// What a lack of memory has ended on this machine in the last day.
+/// What was OOM-killed on this machine in the last day.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StatusOutOfMemory {
     /// How long ago it last happened.
     pub seconds: u64,
-    /// The process that the kernel ended last.
+    /// The process that the OOM killer killed last.
     pub victim: Option<String>,
     pub has_k3s_died: bool,
 }
@@ -92,7 +94,7 @@ pub struct StatusDatastore {
     pub release: Option<String>,
     /// When its last backup was reported, seconds since 1970.
     pub backed_up_unix: Option<i64>,
-    /// How old that backup may be; 0 if backups are not reported.
+    /// The maximum age of that backup before it causes a warning; 0 if backups are not reported.
     pub backup_within_seconds: u64,
 }
 
@@ -114,7 +116,7 @@ pub struct StatusEtcd {
     /// Whether Muster expects to free enough space by itself.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub frees_space: bool,
-    /// Why its last attempt to free space failed.
+    /// Why Muster's last attempt to free space failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub not_freed: Option<String>,
     /// The largest kinds of object, while the data itself is near the quota.
@@ -162,7 +164,7 @@ impl Discarded {
         self.count == 0
     }
 
-    /// Whether they are large: more than a gibibyte, and more than the database in use.
+    /// Whether the directories take more than a gibibyte, and more than the database in use.
     pub fn is_large(&self) -> bool {
         self.bytes > 1 << 30 && self.bytes > self.in_use
     }

@@ -1,4 +1,5 @@
-//! The state of a machine whose k3s another tool has installed.
+//! The state of an adoption, in which Muster takes over a k3s that another tool has installed. Muster first only
+//! watches. On an operator's order it makes a change (a "switch"), and rolls it back if k3s is then unhealthy.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,13 +22,13 @@ pub enum Switch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AdoptionStep {
-    /// Muster changes nothing of k3s, except that its unit asks the gate.
+    /// Muster changes nothing of k3s, except that its unit runs the gate (Muster's check before each start).
     Watching,
     /// The files are changed, and k3s is stopped.
     Switching(Switch),
     /// k3s starts with the changed files.
     Trying(Switch),
-    /// k3s has failed its trial.
+    /// k3s did not become healthy with the changed files, and is being stopped.
     Stopping(Switch),
     /// The files are put back.
     Reverting(Switch),
@@ -44,7 +45,7 @@ impl AdoptionStep {
     }
 }
 
-/// The ledger's part.
+/// The adoption as it is stored in the ledger, the machine's durable state file.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Adoption {
     pub step: AdoptionStep,
@@ -54,23 +55,23 @@ pub struct Adoption {
     /// The number of an operator's latest order to take k3s over; 0 before the first.
     #[serde(default)]
     pub order: u64,
-    /// Why the last switch was taken back. Only a new order repeats it.
+    /// Why the last switch was rolled back. It is tried again only after a new order.
     #[serde(default)]
     pub failed: Option<String>,
 }
 
-/// The claim's part.
+/// The adoption as other machines see it in this machine's claim (the state that it gossips).
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AdoptionClaim {
     pub order: u64,
     /// Whether Muster has not taken its k3s over yet.
     pub watched: bool,
-    /// Whether it is in the middle of a switch.
+    /// Whether the machine is in the middle of a switch.
     pub switching: bool,
-    /// Why its k3s cannot be taken over. It names flags, never their values.
+    /// Why its k3s cannot be taken over. The text may name flags, but never their values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<String>,
-    /// Whether that showed only in a trial.
+    /// Whether the obstacle appeared only when a switch was tried.
     pub failed: bool,
 }

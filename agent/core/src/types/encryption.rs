@@ -1,4 +1,4 @@
-//! The keys with which k3s encrypts Secrets, as k3s names them in public.
+//! The stages of a rotation of the key with which k3s encrypts Secrets. The keys themselves do not appear here.
 
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +11,7 @@ pub struct KeyState(pub String);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyStep {
-    /// Adds a key that servers can read with.
+    /// Adds a new key, which servers use only for decrypting so far.
     Prepare,
     /// Servers write with the new key.
     Rotate,
@@ -30,7 +30,7 @@ impl KeyState {
         self.is_at("start")
     }
 
-    /// Whether a change of the keys has begun or ended. k3s has saved such keys in the datastore.
+    /// Whether a rotation has begun or finished. k3s has then saved the keys in the datastore.
     pub fn is_rotated(&self) -> bool {
         !self.is_start() && (self.next_step().is_some() || self.is_rewriting())
     }
@@ -40,7 +40,7 @@ impl KeyState {
         self.is_at("reencrypt_active")
     }
 
-    /// Whether a change has ended since the other state.
+    /// Whether a rotation has finished since the state was `from`.
     pub fn is_finished_since(&self, from: &Self) -> bool {
         self != from && self.is_at("reencrypt_finished")
     }

@@ -1,4 +1,5 @@
-//! The columns of the admission table. Receipts name them.
+//! Hazards: the states of the cluster in which some operations must wait or are refused. The admission table
+//! (`decide/admission`) says which hazard blocks which operation, and the answer to an order names the hazard.
 
 use serde::{Deserialize, Serialize};
 

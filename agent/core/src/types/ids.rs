@@ -1,4 +1,5 @@
-//! Fixed-length lowercase hexadecimal names, so that two kinds of identity cannot be swapped.
+//! Identifiers and hashes in fixed-length lowercase hexadecimal. Each kind has its own type, so that the compiler
+//! keeps them from being mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -104,7 +105,7 @@ hex_id!(
     NodeId, "node id", 32
 );
 hex_id!(
-    /// A cluster: 128 random bits drawn by the node that proposed its birth certificate.
+    /// A cluster: 128 random bits, chosen by the node that proposed to create the cluster.
     ClusterId, "cluster id", 32
 );
 hex_id!(

@@ -1,4 +1,4 @@
-//! A machine as its cloud knows it.
+//! Identifies a machine by its cloud instance ID, and tracks whether the cloud has terminated that instance.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -8,12 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::Instant;
 
-/// For how long AWS may not find a new instance that exists.
+/// How long an instance must stay unlisted to count as terminated, because AWS may not list a new one at first.
 const UNLISTED_PERIOD: Duration = Duration::from_secs(300);
-/// A series of such answers that has this length outlasts a pause in the question.
+/// A series of "unlisted" answers that spans at least this time is kept while the lookups are interrupted.
 const KEPT_SERIES: Duration = Duration::from_secs(15);
+/// How long after its last answer such a series is kept.
 const LONGEST_PAUSE: Duration = Duration::from_secs(180);
-/// The scope of no cloud.
+/// Placeholder scopes, for a machine whose instance is unknown and for a machine outside any cloud.
 const UNIDENTIFIED: &str = "unidentified";
 const WITHOUT_CLOUD: &str = "machine";
 
@@ -27,12 +28,12 @@ impl Instance {
         Self(format!("{scope} {id}").into())
     }
 
-    /// Stands for a machine whose instance is unknown.
+    /// A placeholder for a machine whose instance is unknown.
     pub fn unidentified(name: &str) -> Self {
         Self::new(UNIDENTIFIED, name)
     }
 
-    /// Stands for a machine outside a cloud, by Muster's identity on its disk and the uid of its Node.
+    /// Identifies a machine outside a cloud, by Muster's identity on its disk and the UID of its Node.
     pub fn without_cloud(identity: &str, node_uid: &str) -> Self {
         Self::new(WITHOUT_CLOUD, &format!("{identity}/{node_uid}"))
     }
@@ -41,8 +42,8 @@ impl Instance {
         self.scope() == WITHOUT_CLOUD
     }
 
-    /// Whether these are known to be two machines. Outside a cloud both parts must differ: a machine keeps its
-    /// disk when its Node is deleted, and when Muster is installed again.
+    /// Whether these are certainly different machines. Outside a cloud, both the identity and the UID must differ,
+    /// because a machine keeps its disk when only its Node is deleted, or only Muster is installed again.
     pub fn is_other_than(&self, other: &Self) -> bool {
         match (self.is_without_cloud(), other.is_without_cloud()) {
             (false, false) => self != other,
@@ -87,7 +88,7 @@ pub enum InstanceStatus {
 pub struct InstancesSeen {
     /// This machine's instance, by the cloud's metadata service.
     pub own: Option<Instance>,
-    /// An instance without an entry is unknown.
+    /// The latest answer for each instance. An instance without an entry is unknown.
     pub fates: BTreeMap<Instance, InstanceStatus>,
     /// Why the last lookup failed.
     pub failure: Option<String>,
@@ -105,14 +106,15 @@ impl InstancesSeen {
         self.fates.insert(instance, fate);
     }
 
-    /// Forgets the instances that are not wanted. A healer wants none while its own API fails for a moment, and would
-    /// never complete a series of answers if that happened every few minutes.
+    /// Forgets the instances that are not wanted, except those in a recent series of "unlisted" answers. The
+    /// healer (the server that replaces dead machines) wants none while its own API is briefly down. If that
+    /// happened every few minutes and reset the series, no series would ever reach `UNLISTED_PERIOD`.
     pub fn retain(&mut self, is_wanted: impl Fn(&Instance) -> bool, now: Instant) {
-        let is_paused = |times: &Range<Instant>| {
+        let is_recent_series = |times: &Range<Instant>| {
             times.end >= times.start + KEPT_SERIES && now < times.end + LONGEST_PAUSE
         };
 
-        self.unlisted.retain(|instance, times| is_wanted(instance) || is_paused(times));
+        self.unlisted.retain(|instance, times| is_wanted(instance) || is_recent_series(times));
         self.fates.retain(|instance, _| is_wanted(instance) || self.unlisted.contains_key(instance));
     }
 

@@ -50,7 +50,7 @@ impl fmt::Debug for Instant {
 impl Sub for Instant {
     type Output = Duration;
 
-    /// Returns zero if `earlier` is in fact later: a background task can read the clock after its caller.
+    /// Returns zero if `earlier` is in fact later, because a background task may read the clock after its caller.
     fn sub(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }

@@ -47,7 +47,7 @@ pub fn brief(text: &str) -> String {
     shorten(text, MAX_CHARS).replace(char::is_control, " ")
 }
 
-/// Shortens a text to `most` characters. It leaves out the middle, because an error of Go ends with its cause.
+/// Shortens a text to `most` characters. It cuts out the middle, because a Go error message ends with its cause.
 pub fn shorten(text: &str, most: usize) -> String {
     let length = text.chars().count();
     if length <= most {
@@ -104,17 +104,17 @@ impl<T> Known<T> {
         }
     }
 
-    /// The value, or the reason why there is none: `absent`, or the failed read.
+    /// Returns the value, or an error: the message `absent` if there is no value, or else the failed read.
     pub fn required(self, absent: &str) -> Result<T, Missing> {
         self.into_result()?.ok_or_else(|| Missing::Absent(absent.to_owned()))
     }
 
-    /// The value, where a failed read may count as absent. The caller says why that does no harm.
+    /// Returns the value, and treats a failed read as absent. `_because` documents why that is harmless.
     pub fn assume_absent(self, _because: &'static str) -> Option<T> {
         self.into_result().unwrap_or_default()
     }
 
-    /// This answer, or the one from another place if it is absent.
+    /// Falls back to `other` if the value is absent. An unknown value stays unknown.
     pub fn or_else(self, other: impl FnOnce() -> Self) -> Self {
         if self.is_absent() { other() } else { self }
     }

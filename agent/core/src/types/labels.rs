@@ -11,22 +11,22 @@ pub const INSTANCE: &str = "muster.internal/instance";
 pub const APPLIED: &str = "muster.internal/applied";
 /// Node annotation that keeps the cluster autoscaler from removing a machine.
 pub const SCALE_DOWN_DISABLED: &str = "cluster-autoscaler.kubernetes.io/scale-down-disabled";
-/// Node label with the role that the healer wants a machine to take.
+/// Node label with the role that the healer (the server that replaces dead machines) wants a machine to take.
 pub const ORDER: &str = "muster.internal/order";
 /// Node label of a machine that Muster cordoned, and that Muster makes schedulable again.
 pub const CORDONED: &str = "muster.internal/cordoned";
 /// Node label of a machine that an operator or its cloud has declared permanently gone.
 pub const DESTROYED: &str = "muster.internal/destroyed";
-/// Node annotation with the claims that would be lost with its machine. A label of this name marks such a Node.
+/// Node annotation with the PVCs that would be lost with its machine. A label of this name marks such a Node.
 pub const LOCAL_CLAIMS: &str = "muster.internal/local-claims";
-/// Annotation on a claim or its storage class: the data of a local volume may be lost.
+/// Annotation on a PVC or its storage class, which says that the data of a local volume may be lost.
 pub const EXPENDABLE: &str = "muster.internal/expendable";
-/// On the test pod, the label with its request. On an agent's Node, the annotation with the answer.
+/// A label on the test pod, naming the test request. Also the annotation on an agent's Node with the result.
 pub const POD_TEST: &str = "muster.internal/pod-test";
 /// An annotation on `kube-system` in a cluster that was created with fast failover, and on each add-on whose
 /// pings Muster has shortened.
 pub const FAST_FAILOVER: &str = "muster.internal/fast-failover";
-/// Kubernetes' own taint for such a machine: its pods and volumes are freed at once.
+/// Kubernetes's taint for a machine that is gone for good: its pods and volumes are freed at once.
 pub const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// Labels of Kubernetes's own domains that a kubelet may set on its own Node.
@@ -72,32 +72,33 @@ pub fn parse(text: &str) -> Result<(String, String), LabelError> {
     if prefix.is_some_and(|prefix| prefix == "muster.internal") {
         return Err(LabelError("labels of muster.internal are Muster's own"));
     }
-    let word = |text: &str| {
-        let edge = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
-        let inside = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let is_name = |text: &str| {
+        let is_valid_end = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_alphanumeric);
+        let is_valid_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         text.len() <= 63
-            && text.bytes().all(inside)
-            && edge(text.as_bytes().first())
-            && edge(text.as_bytes().last())
+            && text.bytes().all(is_valid_byte)
+            && is_valid_end(text.as_bytes().first())
+            && is_valid_end(text.as_bytes().last())
     };
-    let domain = |text: &str| {
+    let is_dns_subdomain = |text: &str| {
         text.len() <= 253
             && text.split('.').all(|part| {
-                word(part) && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+                is_name(part)
+                    && part.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
             })
     };
-    if !word(name) || !prefix.is_none_or(domain) {
+    if !is_name(name) || !prefix.is_none_or(is_dns_subdomain) {
         return Err(LabelError(
             "a label's key is a name of at most 63 letters, digits, -, _ and ., optionally after a domain and a /",
         ));
     }
-    if !value.is_empty() && !word(value) {
+    if !value.is_empty() && !is_name(value) {
         return Err(LabelError("a label's value has at most 63 letters, digits, -, _ and ."));
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
-/// Reads a failure domain: it becomes the value of a label.
+/// Validates the name of a zone, which must be usable as the value of a label.
 pub fn zone(text: &str) -> Result<String, LabelError> {
     match parse(&format!("{LABEL}={text}")) {
         Ok((_, value)) if !value.is_empty() => Ok(value),

@@ -1,31 +1,32 @@
-//! An operator's order to pause the whole cluster, or to resume.
+//! An operator's order to pause Muster's replacements, planned restarts and reboots in the whole cluster, or to
+//! resume them. Machines pass copies of the order on by gossip.
 
 use serde::{Deserialize, Serialize};
 
 use super::ClusterId;
 
-/// The order with the highest [`Pause::rank`] counts, everywhere.
+/// One `muster pause` or `muster resume`. Every machine obeys the order with the highest [`Pause::rank`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Pause {
-    /// Higher than that of every order that its server knew.
+    /// A sequence number, higher than that of every order that the issuing server knew.
     pub number: u64,
     pub cluster: ClusterId,
-    /// The server on which it was given.
+    /// The server on which the command ran.
     pub by: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// Its length; 0 for `muster resume`.
+    /// The duration of the pause; 0 for `muster resume`.
     pub seconds: u64,
-    /// Its end by that server's clock, in seconds since 1970.
+    /// When the pause ends by the issuing server's clock, in seconds since 1970.
     pub until_unix: i64,
-    /// Whether its time is over on the machine that stores or publishes this copy.
+    /// Whether the pause has expired on the machine that stores or publishes this copy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub over: bool,
 }
 
 impl Pause {
-    /// The number follows the clock where it can, so that the later of two orders wins even if its server had
-    /// not received the other one.
+    /// Creates an order that supersedes the one numbered `known`. The new number is at least the current Unix
+    /// time, so that the later of two orders wins even if its server had not received the earlier one.
     pub fn after(
         known: u64,
         now_unix: i64,
@@ -45,7 +46,7 @@ impl Pause {
         }
     }
 
-    /// The same for all copies of an order. Of two orders with one number, the longer pause wins.
+    /// The order's priority, equal for all its copies. Of two orders with the same number, the longer pause wins.
     pub fn rank(&self) -> (u64, u64, &str) {
         (self.number, self.seconds, &self.by)
     }

@@ -1,4 +1,4 @@
-//! The phase of a node. It is computed from the observation on every tick, and never stored.
+//! Where a machine is in its life cycle. The phase is computed anew on every tick of the control loop.
 
 use std::fmt;
 
@@ -12,9 +12,9 @@ pub enum Phase {
     Preparing,
     /// It knows no cluster, and has found too few peers to create one.
     Seeking,
-    /// The machines are electing the founder.
+    /// The machines are electing the founder, which will create the cluster.
     Electing,
-    /// This node runs a provisional cluster, or is about to.
+    /// This node runs, or is about to run, a new cluster that the other founders have not approved yet.
     Founding,
     /// It knows the cluster, and its k3s is joining.
     Joining,

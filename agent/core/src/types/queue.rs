@@ -1,4 +1,5 @@
-//! A planned operation in the queue, as features report it and the status shows it.
+//! The queue of planned operations, such as upgrades and reboots. Only one runs at a time, and is said to hold the
+//! lock. Each operation reports its own entry, and the status shows the sorted list.
 
 use std::fmt;
 
@@ -8,8 +9,9 @@ use super::{Rule, Why, counted};
 
 /// The operations that run one at a time.
 ///
-/// If several have begun, as after a race, the first of these continues. Passwords come first because they may
-/// answer a leak. The key comes last because it counts as begun from its request.
+/// If several have begun, as after a race, the one listed first continues. Passwords come first because their
+/// rotation may be the response to a leak. The key for Secrets comes last because its rotation counts as begun as
+/// soon as it is requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Planned {
@@ -24,7 +26,7 @@ pub enum Planned {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum QueueState {
-    /// In a step that no other operation may overlap. Such a step must be able to end without the lock.
+    /// Running a step that no other operation may overlap. Such a step must be able to finish without the lock.
     Critical,
     Running,
     Waiting,
@@ -34,7 +36,7 @@ pub enum QueueState {
 
 /// A planned operation that is running or waiting.
 ///
-/// The order of the fields is the order of the queue.
+/// The queue is sorted by the derived `Ord`, so the order of the fields matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct QueueEntry {
     pub state: QueueState,

@@ -1,4 +1,5 @@
-//! The answer to an operator's order. Receipts are derived on every tick, and never stored.
+//! Receipts. An order is an operator's request, such as a reboot or an upgrade, and its receipt says whether it is
+//! waiting, running, done or refused. Receipts are derived on every tick of the control loop, and never stored.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -24,10 +25,13 @@ pub enum OrderKind {
     RotatePasswords,
     TakeOver,
     Recover,
+    /// `muster fold`, which merges a split cluster into the part that stays.
     Fold,
+    /// Abandons the cluster, so that the machines start over.
     Annul,
     /// `muster founding open`.
     Open,
+    /// A test restore of a backup.
     Drill,
     Retry,
     /// A value from a newer version.
@@ -37,7 +41,7 @@ pub enum OrderKind {
 
 /// Identifies an operation.
 ///
-/// The key comes from the order's content, because older versions read the same files and annotations.
+/// The key is derived from the order's content, because older versions read the same files and annotations.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct OrderId {
     pub kind: OrderKind,
@@ -95,8 +99,8 @@ impl Receipt {
         Self { id, state, steps }
     }
 
-    /// The part that other machines get. Texts that may count seconds are left out, because every change of a
-    /// claim is sent to all machines.
+    /// The reduced receipt for this machine's claim (the state that it gossips). Texts that may contain a running
+    /// count of seconds are left out, because every change of a claim is sent to all machines.
     pub fn for_claim(&self) -> Self {
         let mut state = self.state.clone();
         if let State::Waiting(blocker) | State::Refused(blocker) = &mut state {
@@ -118,7 +122,7 @@ pub enum Cause {
     Undelivered,
     /// A machine is unreachable.
     Silent,
-    /// A machine waits for its turn, or cannot ask for it yet.
+    /// A machine waits for its turn (machines restart one at a time), or cannot ask for it yet.
     Turn,
     /// A machine must do something else first. `rule` says what.
     Machine,
@@ -141,7 +145,7 @@ pub struct Blocker {
     /// The machine on which to look for the cause.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<String>,
-    /// Whether it is unlikely to pass by itself.
+    /// Whether the obstacle is unlikely to go away without an operator.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_person: bool,
     /// The rule under which `muster why` reports it.
@@ -149,6 +153,7 @@ pub struct Blocker {
     pub rule: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
+    /// Advice on what to do next.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub next: String,
 }

@@ -1,20 +1,21 @@
-//! An operator's decision to give up a lost quorum, with its number and the surviving server.
+//! The record of a recovery: an operator's decision to give up a lost etcd quorum, and to continue with the data
+//! of one server, the survivor.
 
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterId, NodeId};
 
-/// Maximum length of a stored reason, in characters. It is sent in every claim.
+/// Maximum length of the reason, in characters. It is short because every machine gossips the record.
 pub const REASON: usize = 120;
 
-/// A recovery decision. The survivor saves it before it acts, and publishes it in its claims. Every node that
-/// accepts it keeps it, and servers from before it discard their data.
+/// A recovery decision. The survivor saves it before it acts, and then gossips it. Every node that accepts the
+/// decision stores it, and servers whose data predates the decision discard that data.
 ///
 /// [`Recovery::is`] defines when two values are the same decision. Fields that an older agent drops when it
 /// passes a decision on, or that a newer one adds, do not make it a second decision.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Recovery {
-    /// Grows by one with every decision about the cluster; the highest counts.
+    /// Grows by one with every decision about the cluster. The decision with the highest number wins.
     pub number: u64,
     pub cluster: ClusterId,
     /// The server whose data the cluster keeps.
@@ -31,8 +32,8 @@ pub struct Recovery {
     /// quorum.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restores: Option<String>,
-    /// The survivor's signature over all of it, with its public key. Empty in decisions of agents that did
-    /// not sign any.
+    /// The survivor's signature over [`Recovery::statement`], with its public key. Empty if the decision comes
+    /// from a version of Muster that did not sign.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub signature: String,
 }

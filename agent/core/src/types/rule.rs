@@ -1,5 +1,6 @@
-//! The rules that give a [`Why`](super::Why) its name. The log, the status, `muster why` and the tests quote
-//! the same names.
+//! Rules: the stable names, such as `waiting-for-founders`, under which Muster reports a [`Why`](super::Why) (a
+//! problem or a wait). The macro `rules!` generates the enum and each rule's properties from the table in
+//! `table.rs`.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,7 +9,7 @@ use std::fmt;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Section {
     pub title: &'static str,
-    /// The subject of each text of its rules.
+    /// The column headings. Each rule of the section has one text per column.
     pub columns: &'static [&'static str],
     /// Its rules, in order.
     pub rules: &'static [Rule],
@@ -17,7 +18,7 @@ pub struct Section {
 /// How the state that a rule reports gets resolved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ResolvedBy {
-    /// Muster, k3s or time.
+    /// Muster, k3s or time resolves it.
     Muster,
     /// It may pass by itself. The rule's advice helps if it does not.
     Either,
@@ -25,22 +26,22 @@ pub enum ResolvedBy {
     Person,
 }
 
-/// For how long a rule may report a wait before Muster calls for a person. Every rule that promises to pass by
-/// itself has one: [`Limit::Step`], unless the table names another.
+/// How long a rule may be reported before Muster escalates to an operator. Every rule that should resolve itself
+/// has a limit: [`Limit::Step`], unless the table names another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
     /// Ten minutes.
     Step,
-    /// Ten minutes beyond the times that the settings give to healing.
+    /// Ten minutes more than the waiting times in the healing settings.
     Healing,
-    /// Six hours, for work that takes turns or moves gigabytes.
+    /// Six hours, for work that goes one machine at a time or moves gigabytes.
     Rollout,
-    /// The rule reports a state, and waits for nothing.
+    /// No limit, because the rule reports a state and waits for nothing.
     Steady,
 }
 
-/// How much a rule weighs in `muster health`, wherever a status has it. Unless the table names one, a rule that
-/// lasts until a person acts is an alert, and any other is a remark.
+/// How serious a rule is in `muster health`. Unless the table says otherwise, a rule that lasts until an operator
+/// acts is an alert, and any other is a remark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
     Remark,
@@ -48,12 +49,13 @@ pub enum Severity {
     Progress,
     /// A person must act. Among the reasons of a machine that does not serve, only the blocking one is reported.
     Alert,
-    /// An alert that is reported next to that reason, too.
+    /// An alert that is reported even while another reason blocks the machine.
     Urgent,
 }
 
 impl Severity {
-    /// Looks up the rule by name. One from another version may need a person.
+    /// Looks up a rule's severity by name. An unknown name is an alert, because it may come from another version
+    /// and need an operator. An unlisted host check is only a remark.
     pub fn of(name: &str) -> Self {
         let Some(rule) = Rule::named(name) else {
             return if name.starts_with("host.") { Self::Remark } else { Self::Alert };
@@ -91,7 +93,8 @@ macro_rules! rules {
                 match self { $($(Self::$rule => ResolvedBy::$by,)+)+ }
             }
 
-            /// The limit that the table names.
+            /// The limit that the table names, if any. `[.., None][0]` picks the optional macro argument, or else
+            /// `None`.
             pub(super) const fn named_limit(self) -> Option<Limit> {
                 match self { $($(Self::$rule => [$(Some(Limit::$limit),)? None][0],)+)+ }
             }
@@ -121,7 +124,7 @@ impl Rule {
         SECTIONS.iter().find(|section| section.rules.contains(&self))
     }
 
-    /// `None` if it waits for nothing, or if its advice already names a person's work.
+    /// The rule's time limit. `None` if it waits for nothing, or if its advice already calls for an operator.
     pub fn limit(self) -> Option<Limit> {
         let usual = (self.resolved_by() == ResolvedBy::Muster).then_some(Limit::Step);
 

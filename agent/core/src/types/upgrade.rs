@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::ClusterId;
 use super::version::Version;
 
-/// An operator's request for the whole cluster. The highest number counts, everywhere.
+/// An operator's request to upgrade k3s on all machines. The request with the highest number wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Upgrade {
     /// Grows by one with every request; 0 where only the configuration names the release.
@@ -23,7 +23,7 @@ pub struct Upgrade {
     /// The SHA-256 of the binary by architecture, where the operator gave it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<String, String>,
-    /// Why the release did not work, on a machine that has given it up.
+    /// Why the release did not work. Set only on a machine that has given the release up.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub cause: String,
 }
@@ -35,19 +35,19 @@ impl Upgrade {
     }
 }
 
-/// The release that `muster upgrade muster` requested. The highest number counts, and each machine installs
-/// it only once.
+/// A release that `muster upgrade muster` has requested. The request with the highest number wins, and each
+/// machine installs it only once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct MusterRelease {
     pub number: u64,
     pub version: String,
     pub cluster: ClusterId,
-    /// The SHA-256 of the program, by architecture.
+    /// The SHA-256 of the binary, by architecture.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub sums: BTreeMap<String, String>,
 }
 
-/// Older than every program, so each machine counts it as installed.
+/// The version that stands for a cancellation. It is older than every release, so all machines count it as done.
 const CANCELLATION: &str = "0.0.0";
 
 impl MusterRelease {
@@ -61,11 +61,12 @@ impl MusterRelease {
         self.version == CANCELLATION
     }
 
+    /// One machine's progress with this release. `cause` explains a failure, and may be empty.
     pub fn at(self, stage: MusterStage, cause: &str) -> MusterProgress {
         MusterProgress { release: self, stage, cause: cause.to_owned() }
     }
 
-    /// Compares its version with this program's. A pre-release counts as its release.
+    /// Compares the requested version with that of the running binary. A pre-release counts as its release.
     pub fn compared_to_own(&self) -> Ordering {
         Version::parse(&self.version).cmp(&Version::parse(env!("CARGO_PKG_VERSION")))
     }
@@ -76,6 +77,7 @@ impl MusterRelease {
 pub enum MusterStage {
     Fetching,
     Ready,
+    /// The new binary runs, and is rolled back unless it proves healthy.
     Trial,
     Done,
     Failed,

@@ -9,7 +9,7 @@ use super::{Rule, Why};
 pub struct Version(u64, u64, u64);
 
 impl Version {
-    /// The previous release. This program runs next to no older one.
+    /// The previous release, which is the oldest that may run in the same cluster as this binary.
     pub const OLDEST_SUPPORTED: Self = Self(0, 7, 0);
     pub const V0_8: Self = Self(0, 8, 0);
 
@@ -18,7 +18,7 @@ impl Version {
         Some(Self(numbers.next()?.ok()?, numbers.next()?.ok()?, numbers.next()?.ok()?))
     }
 
-    /// Whether a reported version is this one or a later one. A missing or unreadable one is not.
+    /// Whether `reported` is this version or a later one. False if it is missing or cannot be parsed.
     pub fn is_reached_by(self, reported: Option<&str>) -> bool {
         reported.and_then(Self::parse) >= Some(self)
     }
@@ -36,7 +36,7 @@ pub fn is_supported(reported: Option<&str>) -> bool {
     Version::OLDEST_SUPPORTED.is_reached_by(reported)
 }
 
-/// The one answer to a peer, a service or a binary that is not supported.
+/// The error for a peer, a service or a binary whose version of Muster is too old.
 pub fn too_old(subject: &str) -> Why {
     let oldest = Version::OLDEST_SUPPORTED;
     let own = env!("CARGO_PKG_VERSION");

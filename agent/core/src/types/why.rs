@@ -1,4 +1,5 @@
-//! The reason of a plan: `muster why`, the log, the status and the tests quote the same rule names.
+//! `Why` explains a decision, a wait or a problem to the operator. Its rule is a stable name, which `muster why`,
+//! the log, the status and the tests all quote.
 
 use std::borrow::Cow;
 
@@ -8,7 +9,7 @@ use super::Rule;
 
 /// One reason: the rule that applied, the details, and what happens next.
 ///
-/// Most texts are constants, so they are not copied on every tick.
+/// The texts are `Cow`s because most are constants, which need not be copied on every tick of the control loop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Why {
     /// The rule's stable name, such as `waiting-for-founders`.
@@ -17,7 +18,7 @@ pub struct Why {
     pub detail: Cow<'static, str>,
     /// The next automatic step, or the action that an operator must take.
     pub next: Cow<'static, str>,
-    /// The machine that it is about, for the rules that are also reported of other machines.
+    /// The machine that the reason is about, for rules that can also be reported about other machines.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub machine: Option<Box<str>>,
 }

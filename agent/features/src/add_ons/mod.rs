@@ -1,9 +1,10 @@
-//! Gives CoreDNS and Traefik two pods each, on different machines. k3s runs one. With fast failover, it also
-//! makes them notice a dead API server sooner.
+//! Makes k3s's add-ons CoreDNS and Traefik highly available: k3s runs one pod of each, and Muster makes that two,
+//! on different machines. With fast failover, it also shortens their pings, so they notice a dead API server
+//! sooner.
 //!
-//! The server with the healer's Lease takes one step at a time. Anything that a user has configured wins.
-//! **Muster's disruption budget exists only while an evicted pod could start elsewhere**, so it never holds the
-//! last machines.
+//! Only the healer (the server that holds the Lease for repairs) acts, one step at a time. Anything that a user
+//! has configured wins. **Muster's PodDisruptionBudget exists only while an evicted pod could start elsewhere**,
+//! so it never blocks the drain of the last machines.
 
 mod step;
 
@@ -18,7 +19,7 @@ use muster_core::footprint::Write;
 pub use step::{AddOn, AddOnStep, MARK};
 
 pub const REPLICAS: u64 = 2;
-/// A cluster that Muster first sees at this age or younger counts as new, for all its life.
+/// A cluster that Muster first sees at this age or younger is marked as new, and gets two pods by default.
 pub const NEW_CLUSTER_AGE: Duration = Duration::from_secs(1_800);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,7 +34,7 @@ impl Feature for AddOns {
     const WRITES: &[Write] = step::WRITES;
     type Step = AddOnStep;
 
-    /// A budget must go whatever the healer's own plan is.
+    /// Runs whatever else the healer plans, because a budget that could block a drain must always be removed.
     fn plan(seen: View<'_, Self>, settings: &Settings, _: Situation<'_>) -> Work<AddOnStep> {
         let Some(cluster) = &seen.own.cluster else { return Work::default() };
         let Some(mandate) = find_preconditions(seen, settings) else { return Work::default() };
@@ -41,16 +42,16 @@ impl Feature for AddOns {
     }
 }
 
-/// The circumstances that the steps depend on. After a change, the driver reads the cluster again.
+/// The circumstances that the steps depend on. When they change, the cluster is read again.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Preconditions {
     pub setting: Spreading,
     /// `healing.fast-failover`.
     pub fast_failover: Option<bool>,
     pub was_adopted: bool,
-    /// Whether pods may be started and stopped. Budgets follow the cluster in a pause, too.
+    /// Whether pods may be started and stopped, which a pause forbids. Budgets are kept up to date regardless.
     pub may_change_pods: bool,
-    /// Also while the Nodes cannot be read.
+    /// Whether a Ready Node is cordoned. Also true while the Nodes cannot be read.
     pub is_draining: bool,
     pub ready_peers: usize,
 }
@@ -74,15 +75,15 @@ pub struct ClusterSeen {
     pub is_young: bool,
     pub is_marked_as_new: bool,
     pub is_marked_for_failover: bool,
-    /// Only those that k3s itself has deployed.
+    /// The add-ons that k3s itself has deployed.
     pub add_ons: Vec<AddOnSeen>,
     /// The other add-ons that still have a budget of Muster's.
     pub stray_budgets: Vec<AddOn>,
-    /// Whether there are values of Muster's for Traefik that no add-on above accounts for.
+    /// Whether Muster's Helm values for Traefik exist although no entry of `add_ons` accounts for them.
     pub has_stray_values: bool,
 }
 
-/// The author of an add-on's configuration: a mark on CoreDNS's Deployment, or Traefik's values.
+/// Who has configured an add-on, judged by an annotation on CoreDNS's Deployment, or by Traefik's Helm values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
     K3s,
@@ -115,7 +116,7 @@ pub struct AddOnSeen {
     pub is_rolling_out: bool,
     pub pings: Pings,
     pub has_budget: bool,
-    /// Kubernetes evicts no pod that has two budgets.
+    /// Whether a user's budget covers the pods. Muster then adds none, as a pod with two cannot be evicted.
     pub has_users_budget: bool,
     /// The pods that have not ended, and are not stopping.
     pub pods: Vec<AddOnPod>,
@@ -156,6 +157,7 @@ impl AddOnSeen {
         self.is_doubled_by_muster() && can_replace_pod && !self.has_users_budget
     }
 
+    /// The next step towards k3s's defaults, when two pods are no longer wanted.
     fn choose_undoing_step(&self) -> Option<AddOnStep> {
         if !self.is_configured_by_muster() {
             None
@@ -168,14 +170,16 @@ impl AddOnSeen {
         }
     }
 
-    /// The step replaces its pods. On a single machine, a new pod might not start next to the old one.
-    fn choose_pings(&self, mandate: &Preconditions, are_short: bool) -> Option<AddOnStep> {
+    /// The step that shortens or restores the pings, if one is due. It replaces the pods, so shortening needs two
+    /// machines: on a single one, the new pod might not start next to the old one.
+    fn choose_pings(&self, preconditions: &Preconditions, are_short: bool) -> Option<AddOnStep> {
         let is_due = match self.pings {
             Pings::Default => are_short && self.has_room_for(2),
             Pings::Short => !are_short,
             Pings::Users => false,
         };
-        (is_due && mandate.may_change_pods).then_some(AddOnStep::SetPings { add_on: self.add_on, are_short })
+        (is_due && preconditions.may_change_pods)
+            .then_some(AddOnStep::SetPings { add_on: self.add_on, are_short })
     }
 
     fn find_ready_pair(&self) -> Option<[&AddOnPod; 2]> {
@@ -184,7 +188,8 @@ impl AddOnSeen {
     }
 }
 
-/// Remembers the evictions, so that a scheduler that decides otherwise does not cause an endless series.
+/// Chooses the steps. It remembers its evictions, so that it does not evict forever if the scheduler keeps putting
+/// both pods on one machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spreader {
     /// The machines that the add-on could use at its last eviction.
@@ -192,22 +197,24 @@ pub struct Spreader {
 }
 
 impl Spreader {
-    /// Apart from the removal of strays, one step for each add-on, so that neither waits for the other.
-    pub fn list_steps(&self, mandate: &Preconditions, cluster: &ClusterSeen) -> Vec<AddOnStep> {
-        let is_new = cluster.is_marked_as_new || cluster.is_young && !mandate.was_adopted;
+    /// Lists the removals of stray objects, and at most one step for each add-on, so that neither waits.
+    pub fn list_steps(&self, preconditions: &Preconditions, cluster: &ClusterSeen) -> Vec<AddOnStep> {
+        let is_new = cluster.is_marked_as_new || cluster.is_young && !preconditions.was_adopted;
         if is_new && !cluster.is_marked_as_new && !cluster.add_ons.is_empty() {
             return vec![AddOnStep::MarkAsNew];
         }
 
-        let is_wanted = mandate.setting == Spreading::On || mandate.setting == Spreading::Auto && is_new;
-        let fails_over = mandate.fast_failover.unwrap_or(cluster.is_marked_for_failover);
+        let is_wanted =
+            preconditions.setting == Spreading::On || preconditions.setting == Spreading::Auto && is_new;
+        let fails_over = preconditions.fast_failover.unwrap_or(cluster.is_marked_for_failover);
         let choose = |seen: &AddOnSeen| {
-            let step = self.choose_step(mandate, is_wanted, seen);
-            // Helm has yet to apply Muster's values. A pod without them drops requests when it is replaced.
+            let step = self.choose_step(preconditions, is_wanted, seen);
+            // The pings wait until Helm has applied Muster's values, because without those a pod drops requests
+            // when it is replaced.
             if cluster.is_young && seen.is_configured_by_muster() && seen.replicas < REPLICAS {
                 return step;
             }
-            step.or_else(|| seen.choose_pings(mandate, fails_over))
+            step.or_else(|| seen.choose_pings(preconditions, fails_over))
         };
         let mut steps = Vec::from_iter(cluster.stray_budgets.iter().copied().map(AddOnStep::RemoveBudget));
         steps.extend(cluster.add_ons.iter().filter_map(choose));
@@ -220,16 +227,22 @@ impl Spreader {
         steps
     }
 
-    fn choose_step(&self, mandate: &Preconditions, is_wanted: bool, seen: &AddOnSeen) -> Option<AddOnStep> {
+    fn choose_step(
+        &self,
+        preconditions: &Preconditions,
+        is_wanted: bool,
+        seen: &AddOnSeen,
+    ) -> Option<AddOnStep> {
         let add_on = seen.add_on;
         match (is_wanted && seen.needs_budget(), seen.has_budget) {
             (true, false) => return Some(AddOnStep::AddBudget(add_on)),
             (false, true) => return Some(AddOnStep::RemoveBudget(add_on)),
-            // Also in a pause: a user's values may not work with two pods, as with ACME.
+            // Muster withdraws even during a pause, because a user's values (ACME, say) may not work with two
+            // pods.
             _ if seen.author == Author::Both => {
                 return Some(AddOnStep::Release { add_on, scales_down: false });
             }
-            _ if !mandate.may_change_pods => return None,
+            _ if !preconditions.may_change_pods => return None,
             _ => {}
         }
 
@@ -242,12 +255,13 @@ impl Spreader {
         if seen.has_k3s_defaults() {
             return seen.has_room_for(2).then_some(AddOnStep::Double(add_on));
         }
-        if mandate.is_draining || !seen.is_doubled_by_muster() {
+        if preconditions.is_draining || !seen.is_doubled_by_muster() {
             return None;
         }
         self.separate_pods(seen)
     }
 
+    /// Evicts one pod if both run on one machine, unless that was already tried with the same set of machines.
     fn separate_pods(&self, seen: &AddOnSeen) -> Option<AddOnStep> {
         let [first, second] = seen.find_ready_pair()?;
         if first.node != second.node {

@@ -1,4 +1,5 @@
-//! The changes of an add-on.
+//! The steps that give k3s's add-ons CoreDNS and Traefik a second pod, or undo that. Each `Write` lists the API
+//! requests that a step may make, and explains them for the documentation of Muster's footprint.
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
@@ -76,13 +77,15 @@ impl AddOn {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddOnStep {
+    /// Annotates `kube-system`, so that the cluster gets two pods by default.
     MarkAsNew,
     Double(AddOn),
-    /// Moves the values for Traefik out of the user's place. Its pods stay.
+    /// Moves an older Muster's values for Traefik out of the HelmChartConfig, which is the user's. No pod
+    /// restarts.
     MoveValues,
-    /// It replaces the pods of CoreDNS, so it comes while there are still two.
+    /// Removes CoreDNS's delay before a stop. That replaces its pods, so it is done while there are still two.
     RemoveStopDelay,
-    /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number since.
+    /// Removes Muster's configuration. `scales_down` is false if a user has chosen the number of replicas since.
     Release {
         add_on: AddOn,
         scales_down: bool,

@@ -1,13 +1,15 @@
-//! Chooses the holder of the floating address without the API, after the model of VRRP (RFC 9568).
-//! `docs/development/floating-address.md` lists the differences.
+//! Elects the machine that holds the floating address (a virtual IP). The election works without the Kubernetes
+//! API, and is modelled on VRRP (RFC 9568). `docs/development/floating-address.md` lists the differences.
 //!
-//! - Every machine sends a sealed [`Advert`] to all others, twice a second.
-//! - The holder hands the address over to a better machine.
+//! - Every machine sends an encrypted [`Advert`] with its state to all others, twice a second.
+//! - The holder hands the address over to a machine with a higher rank.
 //! - If the holder falls silent, the others connect to the address. Its kernel answers even if Muster is stopped.
-//! - If nothing answers any of them, the best machine probes for the address and takes it.
-//! - Every move is announced: by the new holder, or by the others if that takes no part in the election.
+//! - If none of them gets an answer, the machine with the highest rank probes for the address and takes it.
+//! - Every move is announced: by the new holder, or by the others if the holder is outside the election.
 //!
-//! All input is [`Heard`], and all output is [`Output`], so the same code runs in virtual time.
+//! A "partner" is a peer with which adverts pass in both directions. A "rival" is a machine outside the election
+//! that has the address, too. A "check" is a connection to the address, and a "probe" is an ARP or neighbour
+//! discovery query for it. All input is [`Heard`] and all output is [`Output`], so tests can use virtual time.
 
 mod advert;
 mod holder_monitor;
@@ -33,15 +35,17 @@ pub use self::rank::{Fitness, Rank};
 pub const ADVERT_INTERVAL: Duration = Duration::from_millis(500);
 /// After this silence a machine counts as down.
 const DOWN_INTERVAL: Duration = ADVERT_INTERVAL.saturating_mul(3);
-/// The kernel removes the address this long after its last renewal, so that a Muster that hangs loses it.
+/// The kernel removes the address this long after its last renewal, so a Muster that hangs loses the address.
 pub const ADDRESS_LIFETIME: Duration = Duration::from_secs(7);
-/// How long a machine leaves a free address to each better one. It outlasts that machine's probe.
+/// How long a machine waits for each higher-ranked one to take a free address. It is longer than their probe.
 const SKEW_TIME: Duration = Duration::from_millis(700);
 /// A machine that has released the address takes it back if its successor does not report within this time.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a rival that answers only ARP keeps the address. It may have died, and its answers may come from a cache.
+/// How long to defer to a rival that answers only ARP and may be a cluster member. The time is short because the
+/// rival may have died, and its answers may come from a cache.
 const MEMBER_DEFERRAL: Duration = Duration::from_secs(30);
-/// A stranger gets more time, because it may not defend its address, and would lose its clients at each attempt.
+/// How long to defer to a rival that is no cluster member. The time is longer because that machine may not defend
+/// its address, and would lose its clients at each attempt to take it.
 const STRANGER_DEFERRAL: Duration = Duration::from_secs(600);
 
 /// The facts that a machine has from outside the election.
@@ -77,20 +81,21 @@ pub struct Output {
     pub advert: Option<Advert>,
     /// It replaces a check that is still running.
     pub check: Option<Check>,
-    /// Whether it asks for the default gateway's MAC address, and then probes for the address.
+    /// Whether to ask for the default gateway's MAC address, and then probe for the floating address.
     pub probes: bool,
-    /// It tells the neighbours that the address is on this interface.
+    /// If set, announce to the neighbours that the floating address is at this MAC address.
     pub announces: Option<MacAddress>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// It has just begun to receive, and listens first.
+    /// This machine has just begun to receive, and listens before it competes.
     Initialize {
         until: Instant,
     },
+    /// This machine neither holds the address nor tries to take it.
     Backup,
-    /// The address is free, and better machines go first.
+    /// The address is free, and higher-ranked machines get `skew` to take it first.
     Waiting {
         since: Instant,
         skew: Duration,
@@ -98,21 +103,22 @@ enum State {
     Probing {
         since: Instant,
     },
-    /// It has no carrier, or hears nobody.
+    /// This machine has no carrier, or receives nothing.
     Isolated,
+    /// This machine holds the address, or is about to add it.
     Active,
     HandingOver {
         to: IpAddr,
     },
-    /// It has given way to a machine outside the election. `partners` is the fewest that it has had since.
+    /// This machine has given way to a rival. `partners` is the fewest partners that it has had since.
     Deferring {
         since: Instant,
         partners: usize,
     },
 }
 
-/// One machine's part in the election. Each round calls [`Self::decide`], changes the MAC address, and calls
-/// [`Self::speak`].
+/// One machine's part in the election. In each round, the caller calls [`Self::decide`], adds the address to the
+/// interface or removes it, and then calls [`Self::speak`].
 #[derive(Debug)]
 pub struct Election {
     own: Identity,
@@ -123,7 +129,7 @@ pub struct Election {
     is_held: bool,
     released_at: Instant,
     is_unreachable: bool,
-    /// When a frame or an advert last showed that its link works.
+    /// When a frame or an advert last showed that this machine's link works.
     received_at: Option<Instant>,
     ranking: Ranking,
     peers: Peers,
@@ -154,7 +160,8 @@ impl Election {
         }
     }
 
-    /// Whether the address belongs on this machine's MAC address.
+    /// Processes what was heard, and returns whether the address should be on this machine's interface. `is_held`
+    /// says whether it is there now.
     pub fn decide(&mut self, now: Instant, conditions: Conditions, is_held: bool, heard: Vec<Heard>) -> bool {
         // After a hang or a suspension, nothing is known about the link, or about the time in between.
         if now > self.now + DOWN_INTERVAL {
@@ -178,7 +185,8 @@ impl Election {
         }
         let has_api = conditions.fitness.is_some_and(|fitness| fitness.has_api);
         self.neighbours.follow_partners(now, self.peers.partners().count(), has_api);
-        // Another holder may have drawn the clients away. It is gone now, or hears nobody and will not give way.
+        // Announce again if another holder, which may have drawn the clients away, is gone now. Also if that
+        // holder receives nothing, and so will not give way.
         let has_gone_deaf = self.peers.has_deaf_holder() && !had_deaf_holder;
         if self.is_held && (has_gone_deaf || self.peers.count_holders() < holders) {
             self.neighbours.announce_from(now);
@@ -188,6 +196,7 @@ impl Election {
         self.state == State::Active
     }
 
+    /// Ends the round, and returns what to send. `is_held` says whether the address is on the interface now.
     pub fn speak(&mut self, now: Instant, is_held: bool) -> Output {
         self.now = now;
         let was_held = std::mem::replace(&mut self.is_held, is_held);
@@ -212,7 +221,7 @@ impl Election {
 
         Output {
             advert: is_due.then_some(advert),
-            // The holder's own kernel would answer.
+            // The holder makes no check, because its own kernel would answer it.
             check: if is_held { None } else { self.monitor.take_check(now, self.peers.is_judge()) },
             probes: self.neighbours.take_probe(now, self.probe_interval()),
             announces: self.take_announcement(),
@@ -298,7 +307,8 @@ impl Election {
                 self.neighbours.note_holder(mac);
                 None
             }
-            // It announces nothing itself. ARP alone may name a dead machine, so it must have answered a check.
+            // A holder outside the election does not announce a move, so this machine does. The holder must have
+            // answered a check, because ARP alone may name a dead machine.
             Holder::Unadvertised(mac) => {
                 let mac = self.neighbours.rival().or(mac)?;
                 if !self.monitor.is_answered() || self.neighbours.is_router(mac) {
@@ -325,7 +335,7 @@ impl Election {
         match self.is_reached() {
             Some(true) => false,
             Some(false) if self.is_held || rank.is_some_and(Rank::is_demoted) => true,
-            // The report stays while the next machine tries, if a new verdict can come.
+            // Without a verdict, keep the last result while the next machine tries, provided a verdict can come.
             _ => self.is_unreachable && self.peers.is_judge() && !self.peers.was_alone(self.now),
         }
     }
@@ -339,18 +349,19 @@ impl Election {
         match heard {
             Heard::Advert(advert) => {
                 let holds = advert.holds;
-                let held = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
-                if held && !holds {
+                let held_before = self.peers.insert(now, advert).is_some_and(|earlier| earlier.holds);
+                if held_before && !holds {
                     self.monitor = HolderMonitor::new(now);
                 }
-                // The other holder may have drawn the clients away. A machine that was cut off is about to give way.
-                let is_challenged = holds && !held && !self.peers.was_alone(now);
+                // Announce again, because a new second holder may have drawn the clients away. Not if this machine
+                // was cut off, as it is then about to give way.
+                let is_challenged = holds && !held_before && !self.peers.was_alone(now);
                 if self.is_held && is_challenged {
                     self.neighbours.announce_from(now);
                 }
             }
             Heard::Checked(answer) => self.monitor.note_answer(now, answer),
-            // Its adverts say whether it has the address.
+            // A peer's ARP is ignored, because its adverts say whether it has the address.
             Heard::InUse(mac) if self.peers.has_mac(mac) => {}
             // A router with proxy ARP answers for any address.
             Heard::InUse(mac) if self.neighbours.is_router(mac) => self.monitor.suggest_mac(mac),
@@ -367,7 +378,7 @@ impl Election {
         match heard {
             Heard::Checked(_) => false,
             Heard::Router(_) => true,
-            // If the others do not hear this machine, only an answer shows that it can send.
+            // If no peer hears this machine, only the router's answer shows that it can send.
             Heard::Advert(_) | Heard::InUse(_) | Heard::Noise => {
                 !(self.peers.are_all_deaf() && self.neighbours.knows_router())
             }

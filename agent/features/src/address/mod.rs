@@ -1,4 +1,7 @@
-//! Decides which machines take part in the [election] of the floating address's holder, and what each one offers.
+//! Decides which machines take part in the [election] for the floating address (a virtual IP), and how fit each
+//! one is to hold it. Servers take part, and so do balancers: machines that run no k3s and only forward
+//! connections. A peer's claim is the state that it gossips. A fallback is a duty that the init system takes over
+//! when Muster stops.
 
 pub mod election;
 mod facts;
@@ -21,7 +24,7 @@ use muster_core::ledger::Data;
 use muster_core::types::{Known, Phase, Rule, Why};
 pub use step::{AddressStep, Duty, Program};
 
-/// After this time without a check, a load balancer counts as removed.
+/// After this time without a health check from it, an external load balancer counts as removed.
 const BALANCER_GONE_AFTER: Duration = Duration::from_secs(3_600);
 
 impl Feature for Address {
@@ -35,9 +38,9 @@ impl Feature for Address {
         let mut steps = Vec::from_iter(unwanted.map(|program| AddressStep::GiveBack(*program)));
 
         match next_step(seen, settings) {
-            // Its task would start the programs again.
+            // Leave the election first, because its task would start Keepalived and HAProxy again.
             Some(end @ AddressStep::Hold { may: false }) => steps.insert(0, end),
-            // A program would keep the API's port or the address.
+            // Join the election last, because an unwanted program would still have the API's port or the address.
             begin => steps.extend(begin),
         }
         Work::of(steps.into_iter().chain(fallbacks))
@@ -61,8 +64,8 @@ impl Feature for Address {
 /// Starts or ends this machine's part in the election when needed.
 fn next_step(seen: View<'_, Address>, settings: &Settings) -> Option<AddressStep> {
     let address = seen.own.floating?;
-    let may = takes_part(seen, address, settings);
-    (may != address.works).then_some(AddressStep::Hold { may })
+    let should_take_part = takes_part(seen, address, settings);
+    (should_take_part != address.works).then_some(AddressStep::Hold { may: should_take_part })
 }
 
 fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> Option<AddressStep> {
@@ -70,7 +73,8 @@ fn choose_fallback_step(seen: View<'_, Address>, settings: &Settings, duty: Duty
         return seen.own.open_duties.contains(&duty).then_some(AddressStep::ArrangeFallback(duty));
     }
 
-    // A server is no member during a restore, and a balancer has not checked yet just after a start.
+    // A fallback is not removed as soon as it seems needless, because a server is no member during a restore, and
+    // just after a start no health check has arrived yet.
     let is_over = match duty {
         Duty::KeepAddress => settings.floating_address.is_none() || seen.record.role() == Some(Role::Agent),
         Duty::AnswerChecks => seen.own.unchecked_for >= BALANCER_GONE_AFTER,
@@ -86,7 +90,8 @@ fn needs_fallback(seen: View<'_, Address>, settings: &Settings, duty: Duty) -> b
     }
 }
 
-/// A balancer that does not know its cluster leaves its programs running, because clients may use them.
+/// Whether this machine should run `program`. A balancer that does not know its cluster yet leaves its programs
+/// running, because clients may use them.
 fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program) -> bool {
     let is_chosen = match program {
         Program::Keepalived => settings.engine == Engine::HaproxyKeepalived,
@@ -95,7 +100,7 @@ fn needs_program(seen: View<'_, Address>, settings: &Settings, program: Program)
     is_chosen && is_balancer(seen, settings) && !has_resigned(seen)
 }
 
-/// Whether a balancer must carry no more traffic.
+/// Whether a balancer must stop carrying traffic: it leaves, is being terminated, or its cluster was superseded.
 fn has_resigned(seen: View<'_, Address>) -> bool {
     seen.requests.leave.is_some() || seen.discovery.ending.is_some() || is_outranked(seen.record, seen.peers)
 }
@@ -118,7 +123,7 @@ fn takes_part(seen: View<'_, Address>, address: AddressSeen, settings: &Settings
     seen.record.is_member_server() || address.works && may_serve_site && seen.requests.leave.is_none()
 }
 
-/// The election's task adds whether the interface has a carrier.
+/// The facts that the election needs. The election's own task fills in whether the interface has a carrier.
 pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditions {
     let holder = seen.own.floating.and_then(|address| address.holder);
 
@@ -131,7 +136,8 @@ pub fn judge_conditions(seen: View<'_, Address>, settings: &Settings) -> Conditi
     }
 }
 
-/// After a restart, Muster does not know the cards of the servers that it cannot reach.
+/// Whether `mac` may belong to a cluster member. Any may while an unreachable server's MAC address is unknown, as
+/// it is after a restart of Muster.
 fn may_be_member(seen: View<'_, Address>, mac: MacAddress) -> bool {
     let has_known_mac =
         |node: IpAddr| seen.heard().any(|claim| claim.address == node && claim.traffic.mac.is_some());
@@ -143,7 +149,7 @@ fn list_silent_voters(seen: View<'_, Address>) -> impl Iterator<Item = IpAddr> {
     list_other_voters(seen).filter(move |node| !seen.live().any(|claim| claim.address == *node))
 }
 
-/// The gossip addresses of the machines that get this one's adverts, by their nodes' addresses.
+/// Maps each node address to the gossip address at which that machine gets this one's election messages.
 pub fn list_peers(seen: View<'_, Address>, settings: &Settings) -> BTreeMap<IpAddr, SocketAddr> {
     let voters = list_other_voters(seen).map(|node| (node, SocketAddr::new(node, settings.gossip_port)));
     let live = seen.peers.peers.values().filter(|peer| peer.live && may_hold(&peer.claim));
@@ -160,7 +166,7 @@ fn may_hold(claim: &Claim) -> bool {
     claim.role == Role::Server || claim.balances || claim.traffic.mac.is_some()
 }
 
-/// What this machine offers. A balancer's task adds whether it reaches an API.
+/// How fit this machine is to hold the address. On a balancer, the task fills in whether it reaches an API.
 fn judge_fitness(seen: View<'_, Address>, settings: &Settings) -> Fitness {
     let closed = Fitness { is_web_open: Some(false), ..Fitness::default() };
     if is_balancer(seen, settings) {

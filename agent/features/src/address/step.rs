@@ -1,4 +1,4 @@
-//! The steps for the floating address.
+//! The actions that Muster can take for the floating address (a virtual IP), and how each is guarded and retried.
 
 use std::time::Duration;
 
@@ -7,21 +7,21 @@ use muster_core::types::Rule;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AddressStep {
-    /// Take part in the election of its holder, or release it.
+    /// Take part in the election of the address's holder if `may` is true. Otherwise release the address.
     Hold {
         may: bool,
     },
-    /// Leave a duty to the init system, for the time after Muster has ended.
+    /// Have the init system take over a duty whenever Muster is not running.
     ArrangeFallback(Duty),
     RemoveFallback(Duty),
-    /// Stop a balancer's program, and give it the file that it had before Muster.
+    /// Stop a program on a load balancer machine, and restore the configuration file that it had before Muster.
     GiveBack(Program),
 }
 
-/// A program that a balancer may run with a file of Muster's.
+/// A program that a load balancer machine may run with a configuration file written by Muster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Program {
-    /// It comes first, so that the address leaves before its proxy stops.
+    /// Sorts first, so that the address moves away before HAProxy stops.
     Keepalived,
     Haproxy,
 }
@@ -29,7 +29,7 @@ pub enum Program {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Duty {
     KeepAddress,
-    /// Some balancers take no connection when all their checks fail.
+    /// Answer a load balancer's health checks, because some balancers forward nothing when all checks fail.
     AnswerChecks,
 }
 

@@ -1,7 +1,8 @@
-//! Moves an application's traffic away from a machine before that machine stops.
+//! Decides whether this machine accepts web traffic, so that traffic moves away before the machine stops. A
+//! `Claim` is the state that a peer gossips.
 //!
-//! **A machine sends traffic away only while another server can take it.** Pods keep serving without k3s, without
-//! a quorum and on the last machine, so their traffic stays in these cases.
+//! **A machine refuses traffic only while another server can take it.** Pods keep serving without k3s, without a
+//! quorum and on the last machine, so the traffic stays in these cases.
 
 use muster_core::decide::UnitSeen;
 use muster_core::feature::View;
@@ -12,7 +13,7 @@ use muster_core::types::web_traffic::{BALANCER_DRAIN_TIME, WebTraffic};
 use super::facts::Address;
 
 pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
-    // In a restore no machine is a member, but their pods keep serving.
+    // Only a machine that has left refuses here. During a restore no machine has a role, but pods keep serving.
     let role = seen.record.role();
     if role.is_none() && seen.requests.leave.is_some() {
         return WebTraffic::Refused;
@@ -24,7 +25,7 @@ pub fn judge_web_traffic(seen: View<'_, Address>) -> WebTraffic {
         return WebTraffic::Needed;
     }
 
-    // Without kube-proxy, this machine keeps sending connections to pods that have ended.
+    // Refuse while k3s is down, because without kube-proxy this machine forwards to pods that no longer exist.
     let Some(role) = role else { return WebTraffic::Refused };
     let unit = if role == Role::Server { &seen.k3s.server_unit } else { &seen.k3s.agent_unit };
     let lacks_proxy = !matches!(unit, Known::Yes(UnitSeen::Active) | Known::Unknown(_));
@@ -53,7 +54,8 @@ pub(super) fn claim_traffic(seen: View<'_, Address>) -> TrafficClaim {
     }
 }
 
-/// A Node that is not Ready is the first sign of a shutdown: the kubelet ends the pods before Muster hears of it.
+/// Whether this machine leaves, has a termination notice, or is not Ready. Not Ready is the first sign of a
+/// shutdown, because the kubelet stops the pods before Muster learns of it.
 fn is_going(seen: View<'_, Address>) -> bool {
     let requests = seen.requests;
 

@@ -1,8 +1,8 @@
-//! Gives all rights to the kubeconfigs that were made with the current token, and to no earlier ones.
+//! Gives administrator rights to the kubeconfigs that were made with the current cluster token, and to no others.
 //!
-//! Their certificates name a group that belongs to the token, and one binding makes that group administrators.
-//! The servers compare it with their token all the time. So a rotation, a restore and a deletion by mistake all end
-//! in the same state.
+//! A kubeconfig's client certificate names a group that is derived from the token, and one ClusterRoleBinding
+//! makes that group administrators. The servers keep reconciling the binding with their token, so it is correct
+//! again after a token rotation, a restore or an accidental deletion.
 
 use muster_core::config::Settings;
 use muster_core::decide::is_used_by_most;
@@ -23,11 +23,12 @@ const WRITES: &[Write] = &[Write {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdminBinding {
-    /// The public id of the token that this machine sends with.
+    /// The public ID of the cluster token that this machine currently uses.
     pub token: Option<String>,
     pub bound: Bound,
 }
 
+/// Whom the ClusterRoleBinding grants its rights to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Bound {
     #[default]
@@ -84,7 +85,8 @@ fn find_step(seen: View<'_, AdminBinding>, settings: &Settings) -> Option<Bindin
     }
     let group = admin_group(seen.own.token.as_ref()?);
 
-    // A server that was off during a rotation hears nobody, and must not bring the old group back.
+    // Replace the binding only if the other servers use this token, too. A server that was off during a rotation
+    // cannot gossip with them, and must not bring the old group back.
     let is_agreed = is_used_by_most(seen.shared(), settings)
         && seen.other_servers().all(|claim| claim.token.uses == seen.own.token);
     match &seen.own.bound {

@@ -1,4 +1,5 @@
-//! This machine's backups, as the rules see them.
+//! What this machine knows about its backups: the input to the decisions on making, copying, testing and uploading
+//! them. The "store" is the bucket in object storage.
 
 use std::time::Duration;
 
@@ -8,9 +9,9 @@ use muster_core::types::{Instant, Rule};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backups {
-    /// None if backups are off, and on a machine with a worker token.
+    /// `None` if backups are off, and on a machine that has only a worker token.
     pub here: Option<BackupsSeen>,
-    /// Since when this server's member has voted and its API has been ready.
+    /// Since when this server has been an etcd voter with a ready API.
     pub serving_since: Option<Instant>,
 }
 
@@ -19,7 +20,7 @@ pub struct Backups {
 pub struct BackupsSeen {
     /// The wall clock, in seconds since 1970. The names of backups use it.
     pub now_unix: i64,
-    /// When the agent started.
+    /// When Muster started.
     pub started_unix: i64,
     /// Whether a step runs in the background.
     pub busy: bool,
@@ -35,9 +36,9 @@ pub struct BackupsSeen {
     pub upload_failed: Option<(Instant, String)>,
     /// The last check of the store, and when it ended.
     pub store_check: Option<(Instant, StoreCheck)>,
-    /// The last revision of the cluster's settings that is done, and since when this agent knows that.
+    /// The number of the last completed change of the cluster's settings, and since when Muster has known of it.
     pub last_change: Option<(u64, Instant)>,
-    /// When this agent last tried to test a backup.
+    /// When Muster last tried to test a backup here.
     pub tested_unix: Option<i64>,
     /// Whether that test has failed, even if the machine was too busy for it.
     pub has_test_failed: bool,
@@ -45,15 +46,16 @@ pub struct BackupsSeen {
     pub began: Instant,
     /// The causes of the last attempts that failed. The fields above have their times.
     pub causes: BackupCauses,
-    /// None without a store.
+    /// `None` without a store.
     pub final_backup: Option<FinalBackupSeen>,
 }
 
-/// The progress of the last server's final backup. A restart of Muster repeats it.
+/// The progress of the final backup, which the last server makes before it is terminated. A restart of Muster
+/// repeats the backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FinalBackupSeen {
     pub is_busy: bool,
-    /// Whether the store has a snapshot from after the machine began to end.
+    /// Whether the store has a snapshot from after the machine's termination began.
     pub has_snapshot: bool,
     /// Whether the store has the database from after k3s stopped.
     pub has_database: bool,
@@ -69,19 +71,20 @@ pub struct FailedAttempt {
 /// Why the last attempts failed to make or copy, to upload, and to test a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BackupCauses {
-    /// With the rule of k3s's journal that explains it, if no retry cures it.
+    /// The cause, and the rule for the error in k3s's journal if that error is one that no retry cures.
     pub not_made: Option<(String, Option<Rule>)>,
     pub not_uploaded: Option<String>,
     pub not_restored: Option<String>,
 }
 
 impl BackupsSeen {
-    /// The pause after repeated failures. Another server steps in sooner.
+    /// The backoff after repeated failures. Another server takes over before it ends.
     pub const RETRY_DELAY: Duration = Duration::from_secs(300);
 
-    /// Records the end of a test. A busy machine excuses one failure, but not the next: a bad backup looks the same.
+    /// Records the end of a test. A failure on an overloaded machine (`was_starved`) is not reported, unless the
+    /// previous test failed too, because a bad backup looks the same.
     pub fn record_test(&mut self, now_unix: i64, failure: Option<String>, was_starved: bool) {
-        // After a longer time, another machine has passed the test of that week.
+        // A test counts as a retry only within a week, because after that another machine has passed a test.
         let is_retry = self.tested_unix.is_some_and(|at| now_unix.saturating_sub(at) < 7 * DAY);
         let is_excused = was_starved && !(self.has_test_failed && is_retry);
 

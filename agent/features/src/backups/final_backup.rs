@@ -1,8 +1,9 @@
-//! If no server stays, each one that ends stores a snapshot at once, because it may never get to leave. The last one
-//! stores a final backup.
+//! Saves the cluster's data in the store (the backup bucket) when all servers are being terminated. Each server
+//! uploads a snapshot at once, because it may be gone before it can leave the cluster. The last one also uploads a
+//! final backup. A machine "ends" when it is being terminated.
 //!
-//! The invariant: once the last machine may go, the store has every acknowledged write. So k3s stops before the final
-//! copy is made. The server remains a member with its data, because the machine may be switched on again.
+//! The invariant: once the last machine may go, the store has every acknowledged write. So k3s stops before the
+//! final copy is made. The server remains a member with its data, because the machine may be switched on again.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::step::{BackupStep, FinalStep};
 
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// How far the end of a server has come. A later stage needs a backup of its own.
+/// How far a server's termination has come. A later stage needs a backup of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     Ending,
@@ -43,7 +44,7 @@ impl Stage {
         })
     }
 
-    /// Whether the backup of an earlier stage still counts. A server that was stuck has no time for another one.
+    /// Whether the `earlier` stage's backup is still enough. It is after `Stuck`, as no time is left for another.
     pub fn continues(self, earlier: Self) -> bool {
         self == earlier || (earlier, self) == (Self::Stuck, Self::Last)
     }
@@ -59,31 +60,31 @@ pub(super) fn has_stopped(seen: View<'_, Backups>) -> bool {
     is_due(seen) && seen.core.is_stopped(Role::Server)
 }
 
-/// Whether this is the last server of a cluster with a store, and its machine ends.
+/// Whether a final backup is due: this is the last server of a cluster with a store, and its machine ends.
 pub(super) fn is_due(seen: View<'_, Backups>) -> bool {
     read_progress(seen).is_some()
 }
 
-/// The progress on a server that ends, in a cluster with a store.
+/// The backup's progress, if this is a server that ends in a cluster with etcd and a store. Otherwise `None`.
 fn read_ending(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let progress = seen.own.here.as_ref()?.final_backup.as_ref()?;
     let is_ending = seen.core.is_unattended() && seen.record.is_member_server();
 
-    // Old data must not become the newest backup of a cluster that has continued elsewhere. Machines that only wait
-    // to restore it need this backup.
+    // A peer's cluster of a later era has replaced this one, so this old data must not become the newest backup.
+    // Peers without a cluster do not count, because they may be waiting to restore this very backup.
     let mut clusters = seen.live().filter_map(|claim| claim.certificate.as_ref());
     let is_outdated = clusters.any(|other| other.era > seen.record.era);
     (is_ending && !is_outdated && seen.core.datastore() == Datastore::Etcd).then_some(progress)
 }
 
-/// The progress on the last server, unless that will not agree to go. It would then be stopped and alive, and no
-/// machine could take its place.
+/// The backup's progress, if this is the last server and it ends. `None` if the server objects to its termination,
+/// because it would then stay alive with k3s stopped, and no machine could take its place.
 fn read_progress(seen: View<'_, Backups>) -> Option<&FinalBackupSeen> {
     let is_last = seen.record.voters.keys().eq([&seen.node.name]);
     read_ending(seen).filter(|_| is_last && !seen.core.objects_to_end())
 }
 
-/// The snapshot of a server that ends while no other one stays. It runs in the background, next to any plan.
+/// Plans a snapshot if this server ends and no other one stays. The snapshot runs in the background.
 pub(super) fn store_snapshot(seen: View<'_, Backups>) -> Option<FinalStep> {
     let progress = read_ending(seen)?;
     let is_needed = seen.core.serves() && !progress.has_snapshot && !seen.core.has_staying_server();
@@ -95,7 +96,7 @@ fn may_begin(seen: View<'_, Backups>, progress: &FinalBackupSeen) -> bool {
     !progress.is_busy && progress.failure.as_ref().is_none_or(|failure| seen.age(failure.at) >= RETRY_DELAY)
 }
 
-/// The steps while k3s serves.
+/// Holds the last server back while k3s serves, and stops k3s once the store has a snapshot.
 pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = read_progress(seen)?;
     if !is_only_voter(seen.k3s.members.yes()?, &seen.node.name) {
@@ -105,7 +106,8 @@ pub(super) fn begin(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     plan_step(seen, progress, progress.has_snapshot.then_some(FinalStep::StopK3s))
 }
 
-/// The steps once k3s is down. It stays down until the machine boots again, or its notice is withdrawn.
+/// Uploads the database once k3s is down. k3s stays down until the machine boots again, or its termination notice
+/// is withdrawn.
 pub(super) fn finish(seen: View<'_, Backups>) -> Option<Hold<BackupStep>> {
     let progress = read_progress(seen)?;
     if !has_stopped(seen) || seen.core.find_target().is_some() {

@@ -1,4 +1,6 @@
-//! Makes backups, and keeps them on several machines and in a store. Restoring one is the core's work.
+//! The backups feature: makes backups, and keeps them on several machines and in the store (a bucket). Restoring
+//! is done in `muster_core`. This file connects the feature to the control loop: `plan` chooses the next steps,
+//! `claim` gossips which backups are here, and `hold` delays the last server's departure for a final backup.
 
 mod facts;
 pub mod final_backup;
@@ -56,8 +58,9 @@ impl Feature for Backups {
     }
 }
 
-/// Whether it records in the backup store that the cluster serves. A server that is still joining does so, too.
+/// Whether this machine writes the heartbeat that tells readers of the store that the cluster is alive. A server
+/// that is still joining does so, too.
 pub fn writes_heartbeat(seen: View<'_, Backups>) -> bool {
-    // No machine may restore an older backup while the final one is on its way.
+    // The heartbeat continues after k3s has stopped, so that nobody restores an older backup than the final one.
     seen.record.role() == Some(Role::Server) && seen.k3s.serves() || final_backup::has_stopped(seen)
 }

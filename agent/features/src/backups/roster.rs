@@ -1,4 +1,6 @@
-//! Lists the servers for the heartbeat in the store.
+//! Builds the roster: the list of servers and their cloud instances in the heartbeat that the cluster writes to
+//! its backup bucket. With it, a new machine can ask the cloud whether all servers are gone before it restores a
+//! backup.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +11,13 @@ use muster_core::gossip::Role;
 use muster_core::types::Instance;
 use muster_core::types::recovery::number;
 
-/// A server whose instance is unknown is listed as unidentified, so that no cloud ever proves it gone.
+/// Builds the roster; `None` while this machine knows no cluster. A server whose instance is unknown is listed as
+/// unidentified, so that no cloud can ever prove it gone.
 pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     let certificate = seen.record.certificate.as_ref()?;
     let mut servers = vec![(seen.instances.own.as_ref(), seen.node.name.as_str())];
 
-    // A machine claims its role before k3s starts, so it is listed before it can vote.
+    // A machine gossips its role before k3s starts, so it is listed before it can become an etcd voter.
     let live = seen.live_members().filter(|claim| claim.role == Role::Server);
     servers.extend(live.map(|claim| (claim.instance.as_ref(), claim.name.as_str())));
 
@@ -23,7 +26,7 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
         None if seen.record.voters.is_empty() => vec!["an unlisted member"],
         None => seen.record.voters.keys().map(String::as_str).collect(),
     };
-    // A member without a name has not started.
+    // An etcd member without a name has not started yet, and is left out.
     for name in members.into_iter().filter(|name| !name.is_empty() && *name != seen.node.name) {
         let instances = instances_named(seen, name);
         servers.extend(instances.is_empty().then_some((None, name)));
@@ -46,7 +49,8 @@ pub fn build_roster(seen: View<'_>, settings: &Settings) -> Option<Roster> {
     })
 }
 
-/// The instances that a member may run on. Names are used again, so there may be several.
+/// The instances that the member `name` may run on, by its Node and by gossip. Names are reused, so there may be
+/// several.
 fn instances_named<'a>(seen: View<'a>, name: &str) -> Vec<&'a Instance> {
     let recorded = seen.find_node(name).and_then(|node| node.instance.as_ref());
     let claims =

@@ -1,4 +1,6 @@
-//! When this machine makes, copies, tests, uploads or prunes backups. It does one of these at a time.
+//! Decides when this machine makes, copies, tests, uploads or prunes backups. It does one of these at a time.
+//! Machines gossip which backups they have (`BackupClaim`), and each works out from that whose turn it is. The
+//! "store" is the backup bucket, and a "drill" is a test restore.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,20 +15,20 @@ use muster_core::types::{Datastore, NodeId, Phase};
 use super::facts::{Backups, BackupsSeen};
 use super::step::RoutineStep;
 
-/// How long a server without a store must have served before its first backup. A new cluster has nothing to lose.
+/// Without a store, how long a server serves before its first backup, since a new cluster has nothing to lose.
 const FIRST_BACKUP_DELAY: Duration = Duration::from_secs(600);
-/// How long a backup is left to the command that has changed the settings.
+/// How long to wait after a change of the settings, so that the command that made it can make the backup itself.
 const CHANGE_BACKUP_DELAY: Duration = Duration::from_secs(30);
-/// How long the next server waits for the one before it.
+/// How long each server waits for the one before it to make an overdue backup.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(180);
 const RETRY_DELAY: Duration = BackupsSeen::RETRY_DELAY;
-/// The pause after the first failure to make or copy a backup.
+/// The backoff after the first failure to make or copy a backup.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(90);
-/// The pause after a backup was made or copied. With a wrong clock, the next one may be due at once.
+/// The least time between backups or copies, because with a wrong clock the next one may be due at once.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a new agent waits before it prunes, so that it has heard which backup was tested.
+/// How long Muster waits after its start before it prunes, so that gossip has told it which backup to keep.
 const FIRST_PRUNE_DELAY: Duration = Duration::from_secs(10);
-/// How far a clock may be ahead. A backup with a later time does not count.
+/// How many seconds a clock may be ahead. A backup that is dated further into the future is ignored.
 const MAX_CLOCK_LEAD: i64 = 600;
 
 /// A machine that keeps backups. It may be this one.
@@ -41,6 +43,7 @@ struct Holder<'a> {
     has: &'a BackupClaim,
 }
 
+/// The inputs of one scheduling decision.
 struct Case<'a> {
     seen: View<'a, Backups>,
     settings: &'a Settings,
@@ -49,7 +52,7 @@ struct Case<'a> {
     all: Vec<Holder<'a>>,
 }
 
-/// The first step that is due counts.
+/// The kinds of step, by priority. The first one that is due is taken.
 const STEPS: &[fn(&Case<'_>) -> Option<RoutineStep>] = &[prune, make_or_copy, test, upload];
 
 pub(super) fn next_step(
@@ -91,12 +94,12 @@ fn prune(case: &Case<'_>) -> Option<RoutineStep> {
 
 fn make_or_copy(case: &Case<'_>) -> Option<RoutineStep> {
     let Case { seen, settings, here, all } = case;
-    let pause = |failures| match failures {
+    let backoff = |failures| match failures {
         0 => MIN_INTERVAL,
         1 => FIRST_RETRY_DELAY,
         _ => RETRY_DELAY,
     };
-    if here.attempted.is_some_and(|(at, failures)| seen.age(at) < pause(failures)) {
+    if here.attempted.is_some_and(|(at, failures)| seen.age(at) < backoff(failures)) {
         return None;
     }
     if find_overdue(case).is_some_and(|overdue| has_turn(&seen.node.id, all, overdue)) {
@@ -123,21 +126,22 @@ fn test(case: &Case<'_>) -> Option<RoutineStep> {
     Some(RoutineStep::Test { id: id.to_owned(), from: others_with(case, id) })
 }
 
-/// The others give a removed machine no backup.
+/// Whether `muster remove` has revoked this machine. The others then give it no backup.
 fn is_removed(case: &Case<'_>) -> bool {
     case.seen.peers.removed.contains(&case.seen.node.id)
 }
 
 fn upload(case: &Case<'_>) -> Option<RoutineStep> {
     let id = case.here.unstored.as_ref()?;
-    // A newer backup does not wait for the pause of an earlier one.
+    // The backoff applies only to the backup that failed, and ends once a later check finds the store writable.
     let failed = case.here.upload_failed.as_ref().filter(|(_, failed)| failed == id);
     let worked_at = case.here.store_check.as_ref().filter(|(_, check)| check.can_write()).map(|(at, _)| *at);
-    let paused = failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
-    (!paused).then(|| RoutineStep::Upload { id: id.clone(), keep: proven(&case.all) })
+    let is_backing_off =
+        failed.is_some_and(|(at, _)| case.seen.age(*at) < RETRY_DELAY && worked_at < Some(*at));
+    (!is_backing_off).then(|| RoutineStep::Upload { id: id.clone(), keep: proven(&case.all) })
 }
 
-/// The addresses of the other machines that have a backup.
+/// The addresses of the other machines whose newest backup is `id`.
 fn others_with(case: &Case<'_>, id: &str) -> Vec<IpAddr> {
     let others = case.all.iter().filter(|one| *one.id != case.seen.node.id && one.has.newest == id);
     others.map(|one| one.address).collect()
@@ -152,14 +156,14 @@ fn proven(all: &[Holder<'_>]) -> Option<String> {
 /// The backup that was made last, across all machines. Ignores backups that a wrong clock dated into the future.
 fn newest<'a>(all: &[Holder<'a>], now_unix: i64) -> Option<&'a str> {
     let is_past = |has: &&BackupClaim| made_at(&has.newest).is_some_and(|at| at <= now_unix + MAX_CLOCK_LEAD);
-    // All of them are of one era.
+    // All holders belong to the same cluster, so 0 can stand for the era (the cluster's generation) of each.
     all.iter().map(|one| one.has).filter(is_past).filter_map(|has| has.rank(0)).max().map(|rank| rank.id)
 }
 
-/// For how long a backup has been due, if it is.
+/// For how long a backup has been due: by the schedule, after a change of settings, or after a restore.
 fn find_overdue(case: &Case<'_>) -> Option<Duration> {
     let Case { seen, settings, here, all } = case;
-    // Only a stored backup proves a store, and a restored cluster has data to lose.
+    // The first backup is made at once to prove that the store works, or because a restored cluster has data.
     let is_urgent = settings.backups.store.is_some() || seen.record.lone_restore.is_some();
     let first_delay = if is_urgent { Duration::ZERO } else { FIRST_BACKUP_DELAY };
     let settled_for = seen.age(seen.own.serving_since).checked_sub(first_delay);
@@ -177,7 +181,7 @@ fn find_overdue(case: &Case<'_>) -> Option<Duration> {
     scheduled.max(after_change).max(settled_for.filter(|_| has_gone_back(case)))
 }
 
-/// Whether the cluster has gone back to a backup, and has made none since.
+/// Whether the cluster was restored from a backup, and has made none since.
 fn has_gone_back(case: &Case<'_>) -> bool {
     let rewind = case.seen.record.recovery.as_ref().filter(|recovery| recovery.restores.is_some());
     let backed_up = case.all.iter().filter_map(|one| Some(one.has.data.as_ref()?.version.recovery)).max();
@@ -194,8 +198,8 @@ fn has_turn(me: &NodeId, all: &[Holder<'_>], overdue: Duration) -> bool {
     place.is_some_and(|place| overdue >= TAKEOVER_DELAY.saturating_mul(place as u32))
 }
 
-/// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it
-/// cannot, the next one does. `since` is the time when this machine began to check.
+/// Whether this machine tests the newest backup now. One machine does so every week, agents first. If it cannot,
+/// the next one does six hours later. The first test is due an hour after `since_unix`, when Muster started.
 fn drills(me: &NodeId, all: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bool {
     if newest(all, now_unix).is_none() {
         return false;
@@ -209,7 +213,8 @@ fn drills(me: &NodeId, all: &[Holder<'_>], since_unix: i64, now_unix: i64) -> bo
     now_unix >= due + 6 * HOUR * place as i64
 }
 
-/// The backup that this machine fetches. Agents come first, and machines in zones that have no copy yet.
+/// The backup that this machine should copy, if too few machines have the newest. Machines in zones without a copy
+/// come first, then agents. `copies` does not include the original.
 fn fetches<'a>(me: &NodeId, all: &[Holder<'a>], copies: usize, now_unix: i64) -> Option<&'a str> {
     let newest = newest(all, now_unix)?;
     let (holders, mut others): (Vec<_>, Vec<_>) = all.iter().partition(|one| one.has.newest == newest);

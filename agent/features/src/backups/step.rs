@@ -1,4 +1,5 @@
-//! The steps on backups.
+//! The actions that Muster can take on backups, and the guard (a last check of the facts) that each must pass. The
+//! "store" is the backup bucket.
 
 use std::net::IpAddr;
 
@@ -8,11 +9,11 @@ use muster_core::types::Rule;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupStep {
     Routine(RoutineStep),
-    /// A step of a server that ends.
+    /// A step of a server that is being terminated.
     Final(FinalStep),
 }
 
-/// One piece of work on backups. It runs in the background, and never fails a plan.
+/// One piece of routine work. It runs in the background, and its failure stops no other step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RoutineStep {
     /// Delete the expired backups on this disk, except `keep`.
@@ -39,8 +40,8 @@ pub enum RoutineStep {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FinalStep {
-    /// Store a snapshot while k3s serves, because the machine may end at any moment. It also shows that the store
-    /// works.
+    /// Upload a snapshot while k3s serves, because the machine may be terminated at any moment. This also shows
+    /// that the store works.
     StoreSnapshot,
     StopK3s,
     /// Store the database that k3s has left on the disk.
@@ -50,7 +51,7 @@ pub enum FinalStep {
 impl Step for BackupStep {
     fn declare(&self) -> Declaration {
         let guard = match self {
-            // Pruning deletes only expired backups, and never the newest.
+            // Even pruning needs no guard, because it deletes only expired backups, and never the newest.
             Self::Routine(_) => Guard::None,
             Self::Final(FinalStep::StoreSnapshot) => Guard::Server,
             Self::Final(FinalStep::StopK3s) => Guard::OnlyVoter,

@@ -1,4 +1,5 @@
-//! The warnings about backups.
+//! The status's warnings about backups that could not be made, uploaded to the store (the bucket), or restored in
+//! a test (a "drill").
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use muster_core::types::{Rule, Why};
 
 use super::facts::{Backups, BackupsSeen};
 
-/// How late the retry of a backup may begin.
+/// How late a retry may begin. After that the backup counts as no longer needed here, and its warning ends.
 const RETRY_MARGIN: Duration = Duration::from_secs(30);
 
 pub fn not_stored(cause: &str, next: &'static str) -> Why {
@@ -19,25 +20,27 @@ pub fn not_stored(cause: &str, next: &'static str) -> Why {
 pub fn list_warnings(seen: View<'_, Backups>) -> Vec<Why> {
     let Some(here) = &seen.own.here else { return Vec::new() };
     let BackupsSeen { causes, attempted, .. } = here;
-    let asked = if here.busy { here.began } else { seen.now };
-    // A single failure is normal while the token changes.
-    let is_retried = attempted
-        .is_some_and(|(at, failures)| failures > 1 && asked - at < BackupsSeen::RETRY_DELAY + RETRY_MARGIN);
+    let retry_at = if here.busy { here.began } else { seen.now };
+    // Warn only from the second failure, because a single one is normal while the cluster token changes.
+    let is_retried = attempted.is_some_and(|(at, failures)| {
+        failures > 1 && retry_at - at < BackupsSeen::RETRY_DELAY + RETRY_MARGIN
+    });
     let not_made = causes.not_made.as_ref().filter(|_| is_retried).map(|(cause, rule)| {
         let next = rule.map_or("tried again within 5 minutes".into(), |rule| logged(rule, "").next);
         Why::new(Rule::BackupFailed, cause.clone(), next)
     });
-    // A check that could not write has its own warning, with better advice.
+    // If the store's own check could not write, that is reported elsewhere, with better advice.
     let is_reported = here.store_check.as_ref().is_some_and(|(_, check)| !check.can_write());
     let not_uploaded = causes.not_uploaded.as_ref().filter(|_| here.unstored.is_some() && !is_reported);
     let not_uploaded =
         not_uploaded.map(|cause| not_stored(cause, "tried again every 5 minutes; see docs/backups.md"));
     let others = seen.peers.peers.values().filter_map(|peer| peer.claim.backup.as_ref());
-    let passed = others.chain([&here.own]).filter_map(|backups| backups.drilled).max();
-    let not_restored = causes.not_restored.as_ref().filter(|_| passed <= here.tested_unix).map(|cause| {
-        let next = "make another one and test it: muster backup now, then muster backup drill latest";
-        Why::new(Rule::DrillFailed, cause.clone(), next)
-    });
+    let last_passed_unix = others.chain([&here.own]).filter_map(|backups| backups.drilled).max();
+    let not_restored =
+        causes.not_restored.as_ref().filter(|_| last_passed_unix <= here.tested_unix).map(|cause| {
+            let next = "make another one and test it: muster backup now, then muster backup drill latest";
+            Why::new(Rule::DrillFailed, cause.clone(), next)
+        });
     [not_made, not_uploaded, not_restored].into_iter().flatten().collect()
 }
 

@@ -1,4 +1,5 @@
-//! Tells an autoscaling group that this machine has arrived, or may go. The core decides both.
+//! Completes the lifecycle hook of an autoscaling group. That "consent" tells the group that this machine has
+//! joined, or may be terminated. `muster_core` decides when a consent is due, and this feature only sends it.
 
 use std::time::Duration;
 
@@ -7,12 +8,13 @@ use muster_core::decide::group::Consent;
 use muster_core::feature::{Declaration, Feature, Guard, Retry, Situation, Step, View, Work};
 use muster_core::types::Rule;
 
-/// AWS's shortest hook runs out after 30 seconds.
+/// Short enough for several attempts before AWS's shortest hook times out, after 30 seconds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Consents {
-    /// The group keeps waiting after it while another tool's hook is open.
+    /// The consent that was already sent. It is remembered because the group keeps waiting afterwards while
+    /// another tool's hook is open.
     pub given: Option<Consent>,
 }
 
@@ -36,7 +38,8 @@ impl Step for GiveConsent {
     fn declare(&self) -> Declaration {
         Declaration {
             admission: None,
-            // A balancer runs no k3s, and a machine whose disk has failed must still be able to go.
+            // No precondition, because a load balancer runs no k3s, and a machine with a failed disk must be able
+            // to go.
             guard: Guard::None,
             log: None,
             failure: Rule::GroupUnanswered,

@@ -1,8 +1,9 @@
 //! Keeps etcd below its quota. Compaction drops old revisions on all members. Defragmentation then shrinks the
 //! file of one member, which answers nobody meanwhile. Neither changes a current value.
 //!
-//! Defragmentation waits for the usual turn. Under the alarm `NOSPACE` no Lease can be written, so the claims
-//! give the order. Kubernetes cannot end that alarm by itself, because its own compaction begins with a write.
+//! Defragmentation normally waits for this server's turn, which a Lease gives to one server at a time. Under the
+//! alarm `NOSPACE` no Lease can be written, so the servers agree on an order through their claims (the state that
+//! each gossips). Kubernetes cannot end that alarm by itself, because its own compaction begins with a write.
 
 mod step;
 
@@ -20,28 +21,28 @@ pub use step::SpaceStep;
 
 // These shares are in percent of the quota.
 const NEARLY_FULL: u64 = 80;
-/// Above this, the next writes would raise the alarm again.
+/// An alarm is not cleared above this size, because the next writes would raise it again.
 const FULL: u64 = 95;
 /// The growth after which a step is repeated.
 const GROWTH: u64 = 5;
 /// The free space that justifies a defragmentation.
 const WORTH_FREEING: u64 = 10;
 
-/// All servers see the alarm at once, so each claim must reach the others before one of them begins.
+/// How long a server gossips its wish to defragment before it begins, because all see the alarm at once.
 const ANNOUNCE_TIME: Duration = Duration::from_secs(3);
-/// etcd reuses free pages, so a busy cluster needs no more than one turn a day.
+/// The least time between routine defragmentations. A day is enough, because etcd reuses free pages.
 const TURN_INTERVAL: Duration = Duration::from_secs(86_400);
-/// How soon objects that were deleted under the alarm are freed.
+/// How soon defragmentation is repeated under the alarm, to free objects that were deleted meanwhile.
 const ALARM_INTERVAL: Duration = Duration::from_secs(120);
 const MEASURE_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// etcd's space, and this agent's recent steps.
+/// etcd's use of space, and Muster's recent steps on this server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EtcdSpace {
     pub usage: Option<Usage>,
     pub alarms: Vec<Alarm>,
     pub running: Option<SpaceStep>,
-    /// Whether the runner pauses after a failure. Other servers may go first meanwhile.
+    /// Whether a failed step is in its backoff. Other servers may go first meanwhile.
     pub is_resting: bool,
     /// The fewest bytes in use since the last compaction.
     compacted_to: Option<u64>,
@@ -76,7 +77,7 @@ impl Feature for EtcdSpace {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
     pub file: u64,
-    /// Without free pages. Under the alarm it may be too high, because only writes update it.
+    /// The size without free pages. Under the alarm it may be too high, because only writes update it.
     pub in_use: u64,
     pub quota: u64,
     pub revision: u64,
@@ -183,7 +184,7 @@ fn usage_to_act_on(seen: View<'_, EtcdSpace>) -> Option<Usage> {
     space.usage
 }
 
-/// The next step that needs no turn. k3s need not be Ready: under the alarm it exits again and again.
+/// The next step that needs no turn. k3s need not be Ready, because under the alarm it is in a crash loop.
 fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
     let space = seen.own;
     let usage = usage_to_act_on(seen)?;
@@ -205,15 +206,15 @@ fn next_step(seen: View<'_, EtcdSpace>) -> Option<SpaceStep> {
         return None;
     }
 
-    // Clients that lag behind a compaction must list again, so large data alone does not repeat it.
+    // Compact again only after growth, because each compaction forces lagging clients to list again.
     if space.compacted_to.is_none_or(|least| usage.in_use >= least + usage.percent(GROWTH)) {
         return Some(SpaceStep::Compact);
     }
     space.measured.is_none_or(|at| seen.age(at) >= MEASURE_INTERVAL).then_some(SpaceStep::Measure)
 }
 
-/// Each server clears its own alarm, and those of members that are away. A member that is still full raises its
-/// alarm again.
+/// An alarm that this server may clear: its own, or that of a member that is unreachable or removed. Clearing is
+/// safe, because a member that is still full raises its alarm again.
 fn find_alarm_to_clear(seen: View<'_, EtcdSpace>, usage: Usage) -> Option<&Alarm> {
     let others_work = seen.other_servers().any(|other| other.restart.defragmentation.is_some());
     if others_work || usage.file > usage.percent(FULL) {
@@ -234,8 +235,9 @@ fn claim_defragmentation(seen: View<'_, EtcdSpace>) -> Option<Defragmentation> {
     (is_enabled(seen) && space.waiting.is_some()).then_some(Defragmentation::Waits)
 }
 
-/// k3s defragments at every start, and a restart moves the clients away first. With fewer than three voters the
-/// API would be down for all of that start, so the running member is defragmented instead.
+/// Asks for a turn if the file is fragmented. The turn normally restarts k3s, which moves the clients away first
+/// and defragments at its start. With fewer than three voters the API would be down during that start, so the
+/// running member is defragmented instead.
 fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
     let space = seen.own;
     let usage = usage_to_act_on(seen)?;
@@ -262,7 +264,7 @@ fn file_is_fragmented(seen: View<'_, EtcdSpace>) -> Option<Due<SpaceStep>> {
     })
 }
 
-/// Whether it reads the size of etcd's database. A full etcd answers even while k3s cannot start.
+/// Whether this machine reads the size of etcd's database. A full etcd answers even while k3s cannot start.
 pub fn is_watched(seen: View<'_, EtcdSpace>) -> bool {
     seen.record.is_member_server() && seen.core.datastore() == Datastore::Etcd && seen.core.runs(Role::Server)
 }

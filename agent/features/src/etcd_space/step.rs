@@ -1,4 +1,4 @@
-//! The steps that free space in etcd. None of them changes a current value.
+//! The steps that free space in etcd. None of them changes the current value of a key.
 
 use std::time::Duration;
 
@@ -6,12 +6,13 @@ use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, LogEntry, Retry, Step};
 use muster_core::types::Rule;
 
-/// One of them runs at a time, as a job.
+/// One step runs at a time, as a background job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceStep {
     Compact,
     /// Compact, then defragment the local member.
     Defragment,
+    /// Clear this member's `NOSPACE` alarm.
     Disarm {
         member: u64,
     },

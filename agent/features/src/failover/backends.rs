@@ -1,9 +1,10 @@
-//! Which of a dead machine's pods leave their Services.
+//! Chooses which pods and endpoints of an unreachable machine to mark as not ready, so that their Services stop
+//! sending traffic there. A pod is marked only if all its Services have a ready endpoint elsewhere.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-/// The unreachable machines that Kubernetes still takes for Ready, their pods, and the Services next to those.
+/// The unreachable machines that Kubernetes still shows as Ready, their pods, and the related EndpointSlices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backends {
     pub machines: Vec<MachineSeen>,
@@ -25,16 +26,17 @@ pub struct PodSeen {
     pub name: String,
     pub uid: String,
     pub is_ready: bool,
+    /// Whether the pod has a PersistentVolumeClaim.
     pub has_claim: bool,
 }
 
-/// An EndpointSlice that Kubernetes computes from readiness. Nothing would undo a mark in any other.
+/// An EndpointSlice that Kubernetes computes from pod readiness. In any other, nothing would undo a mark.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SliceSeen {
     pub name: String,
     pub service: String,
     pub kind: ServiceKind,
-    /// Only those that are ready.
+    /// The endpoints that are ready.
     pub endpoints: Vec<EndpointSeen>,
 }
 
@@ -80,7 +82,8 @@ impl Backends {
                 if covered.contains(slice.service.as_str()) {
                     candidates.push((slice, endpoint));
                 } else {
-                    // A pod is ready in all its Services, or in none.
+                    // Leave this pod alone: readiness applies to all its Services, and this one has no other
+                    // endpoint.
                     spared.extend(&endpoint.pod_uid);
                 }
             }
@@ -91,7 +94,8 @@ impl Backends {
             if slice.kind != ServiceKind::Api {
                 let pod = self.pods.iter().find(|pod| Some(&pod.uid) == endpoint.pod_uid.as_ref());
                 let Some(pod) = pod else { continue };
-                // An operator may fail a database over when its pod is not ready, which nothing takes back.
+                // Skip pods with a PVC, because a database operator may fail over when they are not ready, for
+                // good.
                 if pod.has_claim || spared.contains(&pod.uid) {
                     continue;
                 }

@@ -1,4 +1,6 @@
-//! Takes traffic away from a dead machine within seconds. Kubernetes does the same after about a minute.
+//! Fast failover: takes traffic away from a dead machine within seconds, where Kubernetes needs about a minute.
+//! Servers probe suspects (machines that seem down), and mark their pods as not ready once two servers agree
+//! through their claims (the state that each gossips). Agents close their connections to a dead API server.
 //!
 //! **Nothing here needs Muster to undo it.** A kubelet that lives sets its pods Ready again, Kubernetes computes
 //! the endpoints from the pods, and k3s reconnects. So any server acts, without a Lease.
@@ -20,14 +22,14 @@ use muster_core::types::Instant;
 pub use backends::{Backends, EndpointSeen, MachineSeen, Marks, PodSeen, ServiceKind, SliceSeen};
 pub use step::FailoverStep;
 
-/// By then, Kubernetes has noticed a silent machine itself.
+/// How long a silent machine is watched. After that, Kubernetes has noticed the silence itself.
 const SUSPICION_PERIOD: Duration = Duration::from_secs(180);
-/// A larger outage is left to Kubernetes, which limits its own pace.
+/// With more suspects than this, the outage is left to Kubernetes, which has a rate limit of its own.
 const MOST_SUSPECTS: usize = 16;
-/// A kubelet renews its Lease every 10 s.
+/// How long a renewal of its Lease shows that a kubelet is alive. It renews every 10 s.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Whether the cluster has had fast failover from its start.
+/// Whether the cluster was created with fast failover, which an annotation (the mark) on `kube-system` records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// It has just been created, and has no mark yet.
@@ -80,7 +82,7 @@ impl Feature for Failover {
         self.renewals.retain(|address, _| self.unreachable.contains(address));
     }
 
-    /// In any phase, because no machine is Ready while etcd elects a leader.
+    /// Plans in every phase, because no machine is Ready while etcd elects a leader.
     fn plan(seen: View<'_, Self>, _: &Settings, _: Situation<'_>) -> Work<FailoverStep> {
         if seen.own.is_creator == Some(false) && is_creating(seen) {
             return Work::of([FailoverStep::NoteCreation]);
@@ -117,7 +119,7 @@ fn is_creating(seen: View<'_, Failover>) -> bool {
     certificate.first_servers.contains(&seen.node.id) && !seen.record.served && seen.record.adoption.is_none()
 }
 
-/// `None` while that is unknown.
+/// Whether fast failover is on: by the setting, or else by the cluster's origin. `None` while that is unknown.
 pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     if !seen.record.is_member() || seen.record.adopting().is_some() {
         return None;
@@ -126,7 +128,8 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
         return seen.own.setting;
     }
     if !seen.record.is_member_server() {
-        // A server that has just started does not know it yet, so a missing claim proves nothing.
+        // An agent follows its servers. It never concludes "off", because a server that has just started claims
+        // nothing.
         return seen.other_servers().any(|server| server.failover.is_some()).then_some(true);
     }
     match seen.own.origin? {
@@ -136,12 +139,12 @@ pub fn is_on(seen: View<'_, Failover>) -> Option<bool> {
     }
 }
 
-/// The machines that this one looks after.
+/// The machines that this one probes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Targets {
-    /// Each is probed once while it lives. A firewall may hide a machine, and its silence then means nothing.
+    /// Each is probed once while it is alive, because behind a firewall its later silence would mean nothing.
     pub all: BTreeSet<IpAddr>,
-    /// A server probes these all the time. Each has the name of its Node.
+    /// The addresses that a server probes continuously, each with the name of its Node.
     pub suspects: BTreeMap<IpAddr, String>,
     /// Whether some do not gossip, so that only their kubelets' Leases can raise a suspicion.
     pub has_workers: bool,
@@ -177,7 +180,8 @@ fn is_suspect(seen: View<'_, Failover>, peer: &Peer) -> bool {
 fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let backends = seen.own.backends.as_ref()?;
     let unreachable = &seen.own.unreachable;
-    // The fault is then more likely in the network, and the rest could not carry the load.
+    // If half of the machines are unreachable, the network is the likelier fault, and the rest could not carry the
+    // load.
     let machines = list_targets(seen).all.len() + 1;
     if 2 * unreachable.len() >= machines {
         return None;
@@ -185,7 +189,7 @@ fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
 
     for machine in backends.machines.iter().filter(|machine| unreachable.contains(&machine.address)) {
         let renewed = seen.own.renewals.get(&machine.address).and_then(|renewal| renewal.at);
-        // Its kubelet reaches some server, and would set its pods Ready again and again.
+        // Skip a machine whose kubelet still reaches some server, because it would keep setting its pods Ready.
         if renewed.is_some_and(|at| seen.age(at) < RENEWAL_TIMEOUT) {
             continue;
         }
@@ -199,13 +203,14 @@ fn plan_marks(seen: View<'_, Failover>) -> Option<FailoverStep> {
     None
 }
 
-/// Another server that cannot reach this machine either.
+/// Another server that cannot reach `address` either.
 fn find_witness(seen: View<'_, Failover>, address: IpAddr) -> Option<&Claim> {
     seen.other_servers()
         .find(|server| server.failover.as_ref().is_some_and(|its| its.unreachable.contains(&address)))
 }
 
-/// An agent needs no witness: a server that it cannot reach is of no use to it.
+/// Disconnects this agent from an unreachable server, if another is left. That needs no second opinion, because a
+/// server that the agent cannot reach is of no use to it.
 fn plan_disconnect(seen: View<'_, Failover>) -> Option<FailoverStep> {
     let unreachable = &seen.own.unreachable;
     let server = *seen.own.stalled.intersection(unreachable).next()?;

@@ -1,4 +1,5 @@
-//! The steps of fast failover.
+//! The steps of fast failover, which takes traffic away from a dead machine sooner than Kubernetes would. Each
+//! `Write` lists the API requests that a step may make, and explains them for the documentation.
 
 use std::net::IpAddr;
 
@@ -31,28 +32,23 @@ const NOT_READY: Write = Write {
     },
 };
 
-/// An Event's message is cut after 400 characters.
+/// The most pods to name in an Event, because its message is cut after 400 characters.
 const MOST_NAMED_PODS: usize = 6;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverStep {
-    /// Remembers on this disk that the cluster is new, until its API can take the mark.
+    /// Records on this disk that the cluster is new, until its API is up for `MarkAsNew`.
     NoteCreation,
+    /// Annotates `kube-system`, so that the cluster has fast failover by default.
     MarkAsNew,
     /// Sets pods and endpoints to not ready.
-    Mark {
-        machine: String,
-        cause: String,
-        marks: Marks,
-    },
+    Mark { machine: String, cause: String, marks: Marks },
     /// Closes this agent's connections to a server's API. k3s then chooses another server.
-    Disconnect {
-        server: IpAddr,
-    },
+    Disconnect { server: IpAddr },
 }
 
 impl Step for FailoverStep {
-    /// The marks that are left change while a job sets them.
+    /// Compares only the kind of step, because the remaining marks change while a background job sets them.
     fn is_same_work(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }

@@ -1,4 +1,5 @@
-//! Corrects swap, the sysctls that a running k3s needs, and the pods' host ports, after somebody has changed them.
+//! Corrects drift on the host while k3s runs: swap, the sysctls that k3s needs, and the rules for pods' host
+//! ports.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use muster_core::types::Rule;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostUpkeep {
-    /// The rows of the host's profile that are not as k3s needs them, and may be correctable.
+    /// The names of the host checks that no longer pass, and that Muster may be able to correct.
     pub changed: BTreeSet<&'static str>,
     /// Whether a running pod has lost the packet rules of its host ports.
     pub lacks_host_ports: bool,
@@ -28,7 +29,7 @@ impl Feature for HostUpkeep {
     }
 }
 
-/// Without data there is nothing to lose, and the start of k3s prepares the host.
+/// Whether to look for drift. A machine without k3s data needs no watch, as its host is prepared when k3s starts.
 pub fn is_watched(seen: View<'_, HostUpkeep>) -> bool {
     seen.record.data != Data::None
 }
@@ -45,7 +46,7 @@ impl Step for CorrectHost {
             "restore the iptables rules of the pods' host ports, which a firewall's reload has flushed";
         Declaration {
             admission: None,
-            // Pods need their network even if the ledger cannot be written.
+            // No precondition, because pods need their network even if Muster cannot write its own state file.
             guard: Guard::None,
             log: (*self == Self::HostPorts).then(|| LogEntry::new("pods", "restore-host-ports", detail)),
             failure: if *self == Self::HostPorts { Rule::RemedyFailed } else { Rule::HostPreparationFailed },

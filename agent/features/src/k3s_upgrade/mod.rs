@@ -1,7 +1,9 @@
-//! Upgrades k3s one server at a time: the requested release, and when the turns may begin.
+//! Upgrades k3s one machine at a time. This file decides which release is wanted, and when a machine may restart
+//! with it. A release is "staged" once it is downloaded, and not yet running.
 //!
-//! No progress is stored. Each claim names the running and the staged release, from which every server
-//! derives whether it may restart. The trial and the rollback are the core's.
+//! No progress is stored. Each machine's claim (the state that it gossips) names its running and its staged
+//! release, from which every server derives whether it may restart. `muster_core` does the restart, the health
+//! checks afterwards (the trial), and the rollback.
 
 mod step;
 
@@ -25,7 +27,7 @@ use muster_core::types::{Known, Phase, Planned, QueueEntry, QueueState, Rule, Up
 
 pub use step::FetchImages;
 
-/// How long agents wait for the first one to begin. It may be unable to.
+/// How long agents wait for the first agent to try a release. The wait is limited because it may be unable to.
 const FIRST_AGENT_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,8 +36,8 @@ pub struct K3sUpgrade {
     pub etcd: Option<u32>,
     /// Why this host must not start the staged release.
     pub unfit: Option<String>,
-    /// The newest release whose images are here; none on a machine that has no archive of images, and pulls
-    /// them.
+    /// The newest release whose container images are here. `None` on a machine that pulls its images instead of
+    /// using an archive.
     pub images: Option<String>,
     /// Whether the first attempt to fetch a missing archive has not ended yet.
     pub fetches_images: bool,
@@ -68,7 +70,8 @@ impl Feature for K3sUpgrade {
         Some(ClaimPart::K3sUpgrade { images: seen.own.images.clone(), etcd: etcd_claim(seen) })
     }
 
-    /// Agents follow the servers' release, and do not know the order's number. So the key is the machine's name.
+    /// Reports a failed upgrade to the command. The receipt's key is the machine's name, because agents follow the
+    /// servers' release and do not know the request's number.
     fn issue_receipts(seen: View<'_, Self>, reasons: &[&Why]) -> Vec<Receipt> {
         let Some(why) = reasons.iter().find(|why| why.is_any(&UPGRADE_FAILURES)) else { return Vec::new() };
         let blocker = Blocker::from_reason(Cause::Failed, why).needing_person();
@@ -113,8 +116,8 @@ impl Feature for K3sUpgrade {
     }
 }
 
-/// A newer upgrade request, made here or on another server. Anyone with the token can claim to be a server,
-/// so the cluster must list that machine as a voter.
+/// An upgrade request that is newer than the saved one, made here or on another server. Anyone with the token can
+/// claim to be a server, so only etcd voters are believed.
 fn learns(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let cluster = &certificate.cluster_id;
     let voting = seen.other_servers().filter(|claim| seen.core.is_voter(&claim.owner) == Some(true));
@@ -124,21 +127,21 @@ fn learns(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgra
     (Some(newest) > seen.record.wanted()).then(|| newest.clone())
 }
 
-/// The request was lost with the servers. It tells machines from the old image that their `k3s.version` and their
-/// image archive are out of date. With the number 0, it gives way to every request of an operator.
+/// After a restore, recreates the upgrade request that was lost with the servers. It tells machines from the old
+/// image that their `k3s.version` and image archive are out of date. Its number is 0, so any real request wins.
 fn recall_lost_request(seen: View<'_, K3sUpgrade>, certificate: &Certificate) -> Option<Upgrade> {
     let release = seen.own.restored_release.as_ref()?;
     let is_running = seen.restart.release.runs.as_ref() == Some(release);
     is_running.then(|| Upgrade::new(0, release, certificate.cluster_id.clone()))
 }
 
-/// The version of etcd's cluster, for a server whose own etcd does not start and that may have to roll back.
+/// The version of etcd's cluster, gossiped while another server is not Ready, as it may need that to roll back.
 pub fn etcd_claim(seen: View<'_, K3sUpgrade>) -> Option<u32> {
     let is_not_ready = |claim: &Claim| claim.ready != Some(true);
     seen.own.etcd.filter(|_| seen.other_servers().any(is_not_ready))
 }
 
-/// A restart is due because the staged release differs from the running one.
+/// Asks for a restart if a release is staged. `hold` says why the restart must still wait.
 fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImages>> {
     let release = &seen.restart.release;
     let (runs, next) = release.runs.as_ref().zip(release.next.as_ref())?;
@@ -160,8 +163,8 @@ fn other_release(seen: View<'_, K3sUpgrade>, role: Role) -> Option<Due<FetchImag
     })
 }
 
-/// One agent tries a release alone, so that a failure reaches the others before they restart. They follow in
-/// their slots.
+/// Why this agent must wait. One agent tries a release alone, so that a failure reaches the others before they
+/// restart. The others then follow in their time slots.
 fn waits_for_other_agents(seen: View<'_, K3sUpgrade>) -> Option<Cow<'static, str>> {
     let named = seen.other_servers().filter_map(|claim| claim.restart.agents_wait.as_ref());
     let has_waited = seen.restart.ready_since.is_none_or(|since| seen.age(since) >= FIRST_AGENT_TIMEOUT);
@@ -190,8 +193,8 @@ fn would_fail(seen: View<'_, K3sUpgrade>, role: Role, next: &str) -> Option<Cow<
     Some(format!("waits for {stopped}, which has stopped running, for 10 minutes at most").into())
 }
 
-/// Why the servers do not begin with a release: one machine with another file or another default starts
-/// nothing.
+/// Why the servers may not begin yet: the API would go down without the operator's consent, or a server has not
+/// staged this release. So one machine with a different configuration or default cannot start an upgrade.
 fn is_not_agreed(seen: View<'_, K3sUpgrade>, next: &str) -> Option<Cow<'static, str>> {
     let accepted = seen.record.wanted().is_some_and(|wanted| wanted.outage && wanted.release == next);
     if restart_stops_api(voters(seen.core.members()).count()) && !accepted {

@@ -1,6 +1,7 @@
-//! Removes Muster's short-lived objects from the API once nothing needs them.
+//! Garbage-collects Muster's short-lived API objects, such as test pods, once nothing needs them.
 //!
-//! Their makers remove them, too. A crash, a lost machine or a restore can leave one behind.
+//! Whoever creates such an object normally removes it, but a crash, a lost machine or a restore can leave it
+//! behind.
 
 mod step;
 
@@ -14,7 +15,7 @@ pub use step::{Leftover, LeftoverKind};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Leftovers {
-    /// With those of the pod tests that still run.
+    /// The short-lived objects in the API, including those of pod tests that still run.
     pub found: Vec<Leftover>,
     /// Whether this server has asked for a pod test.
     pub is_tested: bool,
@@ -33,7 +34,8 @@ impl Feature for Leftovers {
     }
 }
 
-/// A request may not have arrived yet. Its test then writes the pod or the answer again.
+/// Whether the object belongs to a pod test that its machine still asks for in its claim (the state that it
+/// gossips). If that request has not arrived yet, deleting is harmless, because the test writes the object again.
 fn is_needed(seen: View<'_, Leftovers>, found: &Leftover) -> bool {
     if !matches!(found.kind, LeftoverKind::TestPod | LeftoverKind::TestAnswer) {
         return false;

@@ -1,4 +1,5 @@
-//! The removal of one leftover.
+//! The step that removes a leftover: a short-lived API object or annotation that Muster no longer needs. `WRITES`
+//! lists the API requests that the step may make.
 
 use muster_core::decide::admission::Operation;
 use muster_core::feature::{Declaration, Guard, Retry, Step};
@@ -26,15 +27,16 @@ pub struct Leftover {
     pub kind: LeftoverKind,
     /// The machine that it was made for.
     pub node: String,
-    /// The `resourceVersion` of its object. An object that has changed since stays until the next reading.
+    /// The object's `resourceVersion`. An object that has changed since is not removed until it is read again.
     pub version: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LeftoverKind {
     TestPod,
+    /// The annotation on a Node with the result of its test pod.
     TestAnswer,
-    /// An order for a boot that has ended.
+    /// The annotation that ordered a reboot which has since happened.
     RebootOrder,
     RepairSecret,
 }
@@ -51,7 +53,7 @@ impl Step for Leftover {
         }
     }
 
-    /// One at a time, because a round of reboots leaves an order on every Node.
+    /// Leftovers of one kind are removed one at a time, because a round of reboots leaves an order on every Node.
     fn is_same_work(&self, other: &Self) -> bool {
         self.kind == other.kind
     }

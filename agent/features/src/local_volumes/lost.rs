@@ -1,4 +1,6 @@
-//! Reports each claim whose data is missing, with the way to get it back.
+//! Builds a warning, with advice on recovery, for each PersistentVolumeClaim whose local volume is lost or out of
+//! reach. An "expendable" claim is one whose data may be lost: Muster replaces it once its machine is provably
+//! gone.
 
 use muster_core::feature::View;
 use muster_core::types::{Rule, Why, brief};
@@ -7,7 +9,7 @@ use super::{
     ClaimList, InterruptedRebind, LocalClaim, LocalVolumes, list_stranded, mark_command, prove_loss,
 };
 
-/// The status must stay small. The next claims appear when these are repaired.
+/// The most warnings, to keep the status small. Further claims appear when these are repaired.
 const MAX_REPORTS: usize = 30;
 
 pub(super) fn report_lost_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Vec<Why> {
@@ -31,7 +33,7 @@ pub(super) fn report_lost_claims(seen: View<'_, LocalVolumes>, list: &ClaimList)
     reports
 }
 
-/// A storage driver for local disks has its own tools.
+/// Advice on restoring the claim's data. A volume without a directory belongs to a storage driver with own tools.
 fn advise_restore(claim: &LocalClaim) -> String {
     match &claim.directory {
         Some(directory) => {

@@ -1,17 +1,20 @@
-//! Volumes on a machine's own disk, which end with that machine.
+//! Protects local volumes, whose data is lost when their machine is terminated. In this file a "claim" is a
+//! PersistentVolumeClaim, except for the type `Claim`, which is a peer's gossiped state. The ledger is a machine's
+//! durable state file, and a machine "ends" when it is being terminated.
 //!
 //! ```text
 //!  servers list the claims  -->  and name them on each Node  -->  that machine saves them in its ledger
 //! ```
 //!
-//! **A machine whose ledger names a claim never tells its group that it may go.** Claims that are marked as
-//! expendable are not named. The healer frees them once their machine is gone. Muster copies no volumes.
+//! **A machine whose ledger lists a claim never tells its autoscaling group that it may go.** Claims that are
+//! marked as expendable are not listed. The healer (the server that makes repairs) replaces them with empty ones
+//! once their machine is gone. Muster copies no volumes.
 //!
-//! Names are used again. So a server writes on each provisioned volume which instance holds it. A volume that
-//! is too young for that is lost if its Node has registered after it.
+//! Node names are reused, so a server writes on each provisioned volume which instance holds it. A volume without
+//! that annotation counts as lost if its Node is newer than the volume.
 //!
-//! A Node that names nothing proves nothing, because the list may have failed. So a machine that ends waits until
-//! a server has written its claims from a recent list, even if there are none.
+//! A Node without a list proves nothing, because the listing may have failed. So a machine that ends waits until a
+//! server has written its claims from a recent list, even if there are none.
 
 mod lost;
 pub mod rebind;
@@ -32,16 +35,16 @@ use muster_core::types::labels::EXPENDABLE;
 use muster_core::types::{Instance, Known, Phase, Rule, Why};
 pub use step::{REPLACEMENT, VolumeStep};
 
-/// After this time, a machine whose claims no server has written needs a person.
+/// After this time, a machine that still waits for the list of its claims needs an operator.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalVolumes {
     /// None on an agent, and while the list cannot be read.
     pub list: Option<Arc<ClaimList>>,
-    /// The claims that this machine's Node names.
+    /// The claims that are listed on this machine's Node.
     pub named_here: Known<Vec<String>>,
-    /// Whether its Node was read, and has not even an empty list.
+    /// Whether this machine's Node was read, and has no list, not even an empty one.
     pub is_unconfirmed: bool,
 }
 
@@ -61,7 +64,7 @@ impl Feature for LocalVolumes {
         status.host.extend(list_warnings(seen));
     }
 
-    /// Names the claims of each node, and the instances whose end would free a claim.
+    /// Reports the claims of each node, and the instances whose termination would let a claim be replaced.
     fn report_condition(&self, condition: &mut Condition) {
         condition.local_claims = self.list.as_deref().map(ClaimList::group_by_node);
 
@@ -89,9 +92,9 @@ pub struct LocalClaim {
     pub is_expendable: bool,
     /// The instance that the volume names as its holder.
     pub holder: Option<Instance>,
-    /// The instance that has the Node now. None for a volume that a person has created: its disk may move.
+    /// The instance that has the Node now. `None` for a volume that a user has created, because its disk may move.
     pub instance_of_node: Option<Instance>,
-    /// The uid of that Node, with the same exception.
+    /// The UID of that Node. Also `None` for a volume that a user has created.
     pub node_uid: Option<String>,
     /// Whether the volume names no holder, is older than its Node, and no pod has found its directory there.
     pub predates_node: bool,
@@ -123,7 +126,7 @@ impl LocalClaim {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterruptedRebind {
     pub claim: String,
-    /// It has the copy of the volume.
+    /// The ConfigMap that holds the copy of the PersistentVolume.
     pub config_map: String,
 }
 
@@ -133,7 +136,7 @@ pub struct ClaimList {
     pub claims: Vec<LocalClaim>,
     /// The claims that are not expendable, and whose replicas are all on the cluster's own disks.
     pub replicated: Vec<String>,
-    /// The claims that each Node names. An empty list confirms that a machine that ends has none.
+    /// The claims that are listed on each Node. An empty list confirms that a machine that ends has none.
     pub named: BTreeMap<String, Vec<String>>,
     pub interrupted: Vec<InterruptedRebind>,
     /// Whether it was read while a machine ends, and so is only seconds old.
@@ -166,7 +169,7 @@ impl ClaimList {
     }
 }
 
-/// The claims that would be lost with this machine. The disk of a machine in a warm pool stays.
+/// The claims that would be lost with this machine. None in a warm pool, because the disk is kept there.
 pub fn list_own_claims(seen: View<'_, LocalVolumes>) -> &[String] {
     if seen.discovery.group.in_warm_pool {
         return &[];
@@ -190,13 +193,13 @@ fn are_claims_unknown(seen: View<'_, LocalVolumes>) -> bool {
         seen.record.are_claims_unknown
     };
     let has_waited_in_vain = seen.record.are_claims_unknown && seen.core.is_short_of_time();
-    // A person's order, or the end of the whole cluster, lets the machine go.
+    // The machine does not wait if an operator has ordered it to go, or if the whole cluster ends.
     is_unconfirmed && seen.instances.own.is_some() && (seen.core.can_wait_for_pods() || has_waited_in_vain)
 }
 
 /// Saves the claims, because the machine cannot read its Node after it has left.
 fn save(seen: View<'_, LocalVolumes>, situation: Situation<'_>) -> Option<Saved> {
-    // The command has named the volumes to the person who takes this machine out.
+    // An operator who takes this machine out was shown its volumes by the command, and has accepted the loss.
     let is_accepted = situation.discarded_by == Some(Rule::Leaving) && !seen.core.is_unattended();
     let claims = match seen.own.named_here.yes() {
         _ if is_accepted => &[][..],
@@ -216,7 +219,7 @@ pub fn is_urgent(seen: View<'_, LocalVolumes>) -> bool {
     seen.requests.notice.is_some() || seen.live_members().any(|one| is_ending(one.departure))
 }
 
-/// A server's next step. Every server names claims, because the healer may be an older Muster.
+/// A server's next step. Every server lists claims on Nodes, because the healer's Muster may be too old for that.
 fn next_step(seen: View<'_, LocalVolumes>, heals: bool) -> Option<VolumeStep> {
     let list = seen.own.list.as_ref()?;
 
@@ -230,7 +233,7 @@ fn free_claim(seen: View<'_, LocalVolumes>, list: &ClaimList, heals: bool) -> Op
     may_free.then(|| VolumeStep::Free { claim: claim.name.clone(), volume: claim.volume.clone(), by })
 }
 
-/// The proof that frees an expendable claim.
+/// Proof that an expendable claim's machine is gone, which allows replacing the claim.
 fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GoneProof> {
     if !claim.is_expendable {
         return None;
@@ -241,6 +244,7 @@ fn prove_loss(seen: View<'_, LocalVolumes>, claim: &LocalClaim) -> Option<GonePr
     }
 }
 
+/// Writes the instance on a volume that names none, or whose machine has only now been identified by its cloud.
 fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
     list.claims.iter().filter(|claim| !claim.predates_node).find_map(|claim| {
         let instance = claim.instance_of_node.clone()?;
@@ -251,6 +255,7 @@ fn tie_volume(list: &ClaimList) -> Option<VolumeStep> {
     })
 }
 
+/// Corrects the first Node whose list of claims is not the wanted one. A wanted `None` removes the list.
 fn name_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeStep> {
     let mut wanted: BTreeMap<&str, Option<Vec<String>>> =
         list.named.keys().map(|node| (&**node, is_ending(seen, node).then(Vec::new))).collect();
@@ -258,7 +263,7 @@ fn name_claims(seen: View<'_, LocalVolumes>, list: &ClaimList) -> Option<VolumeS
         wanted.extend(list_waiting_machines(seen).map(|node| (node, Some(Vec::new()))));
     }
 
-    // Only a cloud asks a machine whether it may go.
+    // Lists matter only in a cloud, because only an autoscaling group asks a machine whether it may go.
     let is_asked =
         |node: &str| seen.instances.own.is_some() || list.named.contains_key(node) || is_ending(seen, node);
     let precious = list.claims.iter().filter(|claim| claim.is_in_cluster() && !claim.is_expendable);
@@ -278,7 +283,7 @@ fn is_ending(seen: View<'_, LocalVolumes>, node: &str) -> bool {
     seen.heard().any(|one| one.name == node && one.ending)
 }
 
-/// The members that have a notice, and still have their Node.
+/// The members that have a termination notice, and still have their Node.
 fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &str> {
     let waits = |one: &&Claim| {
         one.ending && one.instance.is_some() && one.ready.is_some() && one.asks() != Some(Ask::Leaving)
@@ -288,7 +293,7 @@ fn list_waiting_machines(seen: View<'_, LocalVolumes>) -> impl Iterator<Item = &
     seen.live_members().filter(waits).map(|one| &*one.name).chain(own)
 }
 
-/// The claims whose machine is gone. A member whose Node was deleted by mistake registers it again.
+/// The claims whose machine is gone. A live member is not gone if its Node was deleted, as it registers again.
 fn list_stranded<'a>(
     seen: View<'a, LocalVolumes>,
     list: &'a ClaimList,
@@ -318,7 +323,7 @@ fn mark_command(claim: &str) -> String {
     format!("kubectl annotate pvc -n {} {EXPENDABLE}=true", claim.replacen('/', " ", 1))
 }
 
-/// Why this machine does not agree to its end. `then` is what it does meanwhile.
+/// Objects to this machine's termination because it has volumes. `then` says what the machine does meanwhile.
 fn name_own_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     let claims = list_own_claims(seen);
     let detail = format!("{} is on its own disk", name_first(claims.iter().map(String::as_str))?);
@@ -355,18 +360,18 @@ fn await_claims(seen: View<'_, LocalVolumes>, then: &str) -> Option<Why> {
     Some(Why::new(Rule::LeaveRefused, detail, next))
 }
 
-/// Names the volumes of a machine that ends, whatever else it waits for.
+/// Explains that volumes keep this machine from agreeing to its termination, unless `reasons` already says so.
 fn explain_silence(seen: View<'_, LocalVolumes>, reasons: &[Why]) -> Option<Why> {
     seen.requests.notice.as_ref().filter(|_| seen.core.is_unattended())?;
     let then = "it does not tell its group that it may go";
-    // While it is a member, the hold of its departure says this.
+    // While the machine is a member, the reason for its delayed departure already covers the missing list.
     let why = name_own_claims(seen, then)
         .or_else(|| if seen.record.is_member() { None } else { await_claims(seen, then) })?;
 
     reasons.iter().all(|given| !given.detail.ends_with(&*why.detail)).then_some(why)
 }
 
-/// The claims that a group would destroy, and those that are lost.
+/// Warns of the claims that an autoscaling group could destroy, and of those that are lost.
 fn list_warnings(seen: View<'_, LocalVolumes>) -> Vec<Why> {
     let Some(list) = &seen.own.list else { return Vec::new() };
 

@@ -1,4 +1,4 @@
-//! Decides whether a claim may leave its node, for `muster rebind`.
+//! Decides whether `muster rebind` may move a PersistentVolumeClaim with a local volume away from its node.
 //!
 //! **A claim moves only if nothing can write to its old directory any more.** Such writes would be acknowledged, and
 //! then be missing from the copy.
@@ -19,6 +19,7 @@ pub enum NodeState {
 pub struct OldNode<'a> {
     pub name: &'a str,
     pub state: NodeState,
+    /// Whether Muster on the node is reachable, which shows that the machine runs.
     pub muster_answers: bool,
     /// The pods that have the volume, or can still mount it.
     pub pods: Vec<String>,

@@ -1,4 +1,5 @@
-//! A server's steps on local volumes.
+//! The steps that a server takes on local volumes and their PersistentVolumeClaims ("claims"). An "expendable"
+//! claim is one whose data may be lost. Each `Write` lists the API requests that a step may make.
 
 use muster_core::decide::admission::Operation;
 use muster_core::decide::heal::GoneProof;
@@ -9,8 +10,8 @@ use muster_core::footprint::{Purpose, Write, patch, whole};
 use muster_core::types::labels::{INSTANCE, LOCAL_CLAIMS};
 use muster_core::types::{Instance, Rule};
 
-/// Annotation on a volume whose claim is being replaced, with the new claim. It outlasts a crash between the
-/// deletion of the old claim and the creation of the new one.
+/// Annotation on a volume whose claim is being replaced. It holds the new claim, so that the replacement survives
+/// a crash between the deletion of the old claim and the creation of the new one.
 pub const REPLACEMENT: &str = "muster.internal/replacement";
 
 pub(super) const WRITES: &[Write] = &[MARKS, EMPTY_CLAIM];
@@ -62,7 +63,7 @@ impl Step for VolumeStep {
                 retry: Retry::NextTick,
                 writes: &[MARKS],
             },
-            // The driver reads the claim and the Nodes again.
+            // The code that performs this step reads the claim and the Nodes again first.
             Self::Free { claim, volume, by } => {
                 let detail = format!("replace this expendable claim: the machine of {volume} is gone ({by})");
                 Declaration {

@@ -1,5 +1,7 @@
-//! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the
-//! agents follow. The first failure stops the others. `cli/upgrade/trial.rs` has the trial and the rollback.
+//! Upgrades Muster on every machine. All servers fetch the release, then they try it one at a time, and the agents
+//! follow. The first failure stops the others. Machines learn each other's progress from their claims (the state
+//! that each gossips). The trial, in which the new binary must prove healthy, and the rollback are in
+//! `cli/upgrade/trial.rs`.
 
 mod step;
 pub mod trial;
@@ -22,7 +24,7 @@ use muster_core::types::{
 
 pub use step::MusterStep;
 
-/// A server is silent while it restarts for its trial. After this time it no longer holds the agents up.
+/// How long agents wait for a silent server, which may only be restarting for its trial.
 const TRIAL_SILENCE_LIMIT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -41,7 +43,7 @@ impl Feature for MusterUpgrade {
 
     fn claim(seen: View<'_, Self>, role: Role) -> Option<ClaimPart> {
         let mut own = seen.own.progress.clone()?;
-        // Servers keep the claims of thousands of agents.
+        // An agent leaves the checksums out, because servers keep the claims of thousands of agents.
         if role != Role::Server {
             own.release.sums.clear();
         }
@@ -118,13 +120,13 @@ fn summarise_stages(seen: View<'_, MusterUpgrade>) -> Option<QueueEntry> {
     (!stages.is_empty() || state == QueueState::Critical).then_some(entry)
 }
 
-/// A server for which the agents wait.
+/// A server that has not finished this release, so that the agents must wait.
 fn unfinished<'a>(seen: View<'a, MusterUpgrade>, release: &MusterRelease) -> Option<&'a Claim> {
     let is_gone = |claim: &Claim| seen.core.silent_for(claim) >= TRIAL_SILENCE_LIMIT;
     seen.heard().find(|claim| claim.role == Role::Server && !is_gone(claim) && !has_finished(claim, release))
 }
 
-/// The release that this machine should install. A server accepts it from a voter. An agent cannot identify
+/// The release that this machine should install. A server accepts it from an etcd voter. An agent cannot identify
 /// voters, so it accepts a release that all servers have finished.
 fn offered(seen: View<'_, MusterUpgrade>, role: Role) -> Option<&MusterRelease> {
     let offers =
@@ -155,8 +157,9 @@ fn fetches_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Work<MusterStep>
     work
 }
 
-/// The next step of a machine that has not joined yet, towards the Muster that all servers run. Its own may be
-/// years older, and not know the cluster's settings. A failure ends the attempt, unless it `must_upgrade`.
+/// Holds back a machine that has not joined yet, until it has the Muster that all servers run. Its own may be
+/// years older, and not know the cluster's settings. A failed fetch ends the attempt, unless `must_upgrade` is
+/// set.
 fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option<Hold<MusterStep>> {
     let release = offered(seen, Role::Agent).filter(|release| release.compared_to_own().is_ge())?;
     if seen.core.waits(Operation::UpgradeMuster).is_some()
@@ -184,7 +187,7 @@ fn upgrade_newcomer(seen: View<'_, MusterUpgrade>, must_upgrade: bool) -> Option
     Some(Hold { note: own.and_then(report), ..Hold::new(Phase::Joining, why, Some(step), WAITING_TICK) })
 }
 
-/// No server reports a wait once all that are live have finished.
+/// Explains an agent's wait for a silent server. No server reports that wait once all live ones have finished.
 fn waits_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> {
     let release = &seen.other_servers().find_map(|claim| claim.restart.muster.as_ref())?.release;
     let is_new = seen.own.progress.as_ref().is_none_or(|own| own.release.number < release.number);
@@ -201,18 +204,21 @@ fn waits_for_silent_server(seen: View<'_, MusterUpgrade>) -> Option<Why> {
     ))
 }
 
-/// How the running program got onto this machine, or why that does not matter for a release.
+/// How the running binary was installed, which decides whether Muster may replace it with a release.
 #[derive(Clone, Copy)]
 pub enum Installed {
+    /// The release has no binary for this architecture.
     OtherProcessor,
     Already,
     ByPackage,
     ReadOnly,
     ByHand,
+    /// Installed by `muster up`.
     ByUp,
 }
 
-/// Muster replaces only a program that `muster up` installed, and never by an older one.
+/// The progress after an attempt to fetch. Muster replaces only a binary that `muster up` installed, and never
+/// with an older one.
 pub fn after_fetching(release: MusterRelease, installed: Installed, failure: Option<&str>) -> MusterProgress {
     let (stage, cause) = match installed {
         _ if release.compared_to_own().is_lt() => (MusterStage::Done, ""),
@@ -244,6 +250,7 @@ fn report(own: &MusterProgress) -> Option<Why> {
     Some(Why::new(rule, format!("Muster {own}"), next))
 }
 
+/// Asks for this machine's turn to restart Muster, once the release is fetched.
 fn other_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterStep>> {
     let own = seen.own.progress.as_ref().filter(|own| own.stage == MusterStage::Ready)?;
     Some(Due {
@@ -257,12 +264,13 @@ fn other_muster(seen: View<'_, MusterUpgrade>, role: Role) -> Option<Due<MusterS
     })
 }
 
+/// Why this machine may not try the release yet: it failed elsewhere, or a server does not have it.
 fn waits_for_others(
     seen: View<'_, MusterUpgrade>,
     role: Role,
     release: &MusterRelease,
 ) -> Option<Cow<'static, str>> {
-    // A worker must not be able to hold the servers up.
+    // Servers ignore failures on agents, because a worker must not be able to hold the servers up.
     let mut others = seen.live().filter(|claim| claim.role == Role::Server || claim.role == role);
     if let Some(claim) = others.find(|claim| stage(claim, release) == Some(MusterStage::Failed)) {
         return Some(format!("stopped, because it failed on {}. See muster why there", claim.name).into());

@@ -1,4 +1,5 @@
-//! Judges a new Muster by its status, while the installed one runs it as a child.
+//! The trial of a new Muster binary during an upgrade. The installed binary runs the new one as a child process,
+//! and judges from its status whether it is healthy.
 
 use std::time::Duration;
 
@@ -6,7 +7,7 @@ use muster_core::types::Instant;
 
 /// How long the new program must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);
-/// The same once a machine of this role has passed with it. The program must still write a second status.
+/// The soak period once another machine of this role has passed. A second status must still be written in it.
 const SHORT_SOAK_PERIOD: Duration = Duration::from_secs(4);
 const DEADLINE: Duration = Duration::from_secs(180);
 
@@ -31,7 +32,7 @@ pub struct MusterTrial {
     had_peers: bool,
     /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
     was_joining: bool,
-    /// With the time of the status that first showed it.
+    /// Since when the new binary has served, and the timestamp of the status that first showed that.
     serves_since: Option<(Instant, Option<i64>)>,
 }
 
@@ -46,7 +47,7 @@ impl MusterTrial {
         }
     }
 
-    /// For a program that another machine of this role has installed.
+    /// Shortens the soak period, because another machine of this role has already installed the binary.
     pub fn shorten(&mut self) {
         self.soak_period = SHORT_SOAK_PERIOD;
     }
@@ -56,7 +57,7 @@ impl MusterTrial {
         let works = status.serves || status.joins && self.was_joining;
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
-        // A program that hangs leaves its last status behind.
+        // The timestamp must have changed, because a binary that hangs leaves its last status behind.
         let has_soaked = |(at, written)| now - at >= self.soak_period && written != status.written_unix;
         if self.serves_since.is_some_and(has_soaked) {
             return Some(Ok(()));

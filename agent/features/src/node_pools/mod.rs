@@ -1,7 +1,8 @@
-//! Keeps the labels and taints of all Nodes as the pools describe them.
+//! Keeps the labels and taints of all Nodes as the node pools in the settings describe them.
 //!
-//! The healer changes the Nodes, because a kubelet may not edit its taints. Each machine checks its own Node, so a
-//! setting that never arrives there is reported, whatever the cause.
+//! The healer (the server that holds the Lease for repairs) changes the Nodes, because a kubelet may not edit its
+//! taints. Each machine checks its own Node, so a setting that never arrives there is reported, whatever the
+//! cause.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use muster_core::footprint::{Field, Purpose, Write, patch};
 use muster_core::types::labels::APPLIED;
 use muster_core::types::{Instant, Rule, Why, zones};
 
-/// The healer of a large cluster lists the Nodes once a minute.
+/// How long a Node may differ unreported, because the healer of a large cluster lists the Nodes once a minute.
 const REPORT_DELAY: Duration = Duration::from_secs(75);
 
 const WRITES: &[Write] = &[Write {
@@ -41,7 +42,7 @@ pub struct NodePools {
     /// How this machine's Node differs from its settings.
     pub differences: Vec<String>,
     pub differs_since: Option<Instant>,
-    /// The taints that this machine's Node has only with a weaker effect.
+    /// The taints that this Node has with a weaker effect than configured, so that they evict or strand no pod.
     pub weakened: Vec<String>,
 }
 
@@ -55,7 +56,7 @@ impl Step for UpdateNodes {
             guard: Guard::Healer,
             log: None,
             failure: Rule::NodeNotUpdated,
-            // A webhook could undo each write.
+            // Rate-limited, because a webhook could undo each write.
             retry: Retry::AtMostEvery(Duration::from_secs(3)),
             writes: WRITES,
         }
@@ -88,7 +89,8 @@ impl Feature for NodePools {
     }
 }
 
-/// Whether the live servers agree on the pools. Otherwise this one's file may be the wrong one.
+/// Whether labels and taints may be removed. The live servers must agree on the pools, because this server's
+/// configuration may otherwise be the wrong one.
 pub fn may_remove(seen: View<'_, NodePools>) -> bool {
     let Some(own) = shared_settings::own(seen.shared()) else { return true };
     let mut others = seen.other_servers().filter_map(shared_settings::of);
@@ -97,7 +99,7 @@ pub fn may_remove(seen: View<'_, NodePools>) -> bool {
 
 fn report_difference(seen: View<'_, NodePools>, settings: &Settings) -> Option<Why> {
     let name = &seen.node.name;
-    // A new machine learns the pools when it joins.
+    // An unknown pool is reported only while serving, because a new machine learns the pools when it joins.
     if let Some(pool) = &settings.pool
         && settings.pools.find_named(pool).is_none()
         && seen.core.serves()

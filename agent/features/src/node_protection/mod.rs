@@ -1,6 +1,7 @@
-//! Keeps the admission policy in force that lets only administrators give orders through a Node.
+//! Muster takes some orders, such as to leave or to reboot, from labels and annotations on Nodes. This feature
+//! keeps a ValidatingAdmissionPolicy in force that lets only administrators set them.
 //!
-//! Every server does that, because during an upgrade the healer may not know the policy yet.
+//! Every server does so, because during an upgrade the server that makes repairs may not know the policy yet.
 
 mod step;
 
@@ -15,7 +16,7 @@ pub use step::Protect;
 pub struct NodeProtection {
     /// Whether this server has looked for the policy, and has not found it in force.
     pub is_in_doubt: bool,
-    /// Whether this machine's Node has an order that does not count.
+    /// Whether this machine's Node has an order that is ignored because the policy is not in force.
     pub ignores_orders: bool,
 }
 
@@ -34,7 +35,7 @@ impl Feature for NodeProtection {
     }
 }
 
-/// A cluster that Muster only watches is not changed.
+/// Whether this server maintains the policy. It does not in a cluster that Muster has not taken over yet.
 pub fn keeps_policy(seen: View<'_, NodeProtection>) -> bool {
     seen.core.serves() && seen.record.adopting().is_none()
 }

@@ -1,4 +1,5 @@
-//! The installation of the admission policy.
+//! The step that installs the admission policy which lets only administrators give Muster orders through a Node's
+//! labels and annotations. `WRITES` lists the API requests that the step may make.
 
 use muster_core::feature::{Declaration, Guard, Retry, Step};
 use muster_core::footprint::Field::{Annotation, Label};
@@ -44,7 +45,7 @@ pub(super) const WRITES: &[Write] = &[
     },
 ];
 
-/// It reads the policy again, and changes nothing if that is in force.
+/// Installs the policy. The step reads the policy again first, and changes nothing if it is in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protect;
 

@@ -1,4 +1,4 @@
-//! Changes k3s's server and agent passwords, after a token that has new ones.
+//! Rotates k3s's server and agent passwords, after the cluster token was replaced by one that has new passwords.
 //!
 //! k3s keeps the cluster's keys in etcd, encrypted with the server password, and starts only with a password
 //! under which it finds them. `k3s token rotate` replaces that entry, so every server that restarts at the
@@ -10,9 +10,9 @@
 //! remove: when every server runs with the new password, any server deletes the old entry
 //! ```
 //!
-//! **A server's files name only a password under which its own etcd has the keys**, so it can start after a
-//! power cut at any step. Nothing is stored about the progress: it follows from etcd, k3s's files and the
-//! claims.
+//! **A server's files name only a password under which its own etcd has the keys**, so it can start after a power
+//! cut at any step. No progress is stored: it follows from etcd, k3s's files and the servers' claims (the state
+//! that each gossips).
 
 mod step;
 
@@ -30,7 +30,7 @@ pub use step::PasswordStep;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Passwords {
-    /// None unless the token has more than one set.
+    /// `None` unless the token contains more than one set of passwords.
     pub ids: Option<PasswordsSeen>,
 }
 
@@ -62,12 +62,13 @@ impl Feature for Passwords {
         let Some(stored) = &own.stored else { return Known::unknown("k3s's entries in etcd", "no answer") };
         let is_wanted = own.known.iter().skip(1).any(|old| stored.contains(old));
 
-        // k3s cannot save a key for Secrets while etcd has two entries.
+        // Two entries make the rotation critical, because k3s cannot save a key for Secrets while they exist.
         let state = match (stored.len() > 1, is_wanted) {
             (true, true) => QueueState::Critical,
             // Another server has a newer token than this one.
             (true, false) => QueueState::Running,
-            // The response to a leak takes the lock, and does not wait for it.
+            // After a leak, the rotation counts as running at once, so that it waits for no other planned
+            // operation.
             (false, true) if seen.condition.has_token_leaked => QueueState::Running,
             (false, true) => QueueState::Waiting,
             (false, false) => return Known::Absent,
@@ -90,13 +91,13 @@ pub struct PasswordsSeen {
 }
 
 impl PasswordsSeen {
-    /// The password that a server accepts. A server that names none has only ever had the first one.
+    /// The password that a server accepts. A server that gossips none has only ever had the oldest one.
     pub fn of_server<'a>(&'a self, claim: &'a Claim) -> Option<&'a String> {
         claim.token.password.as_ref().or(self.known.last())
     }
 }
 
-/// The password for k3s's files on this machine; `None` where the token has only one.
+/// The password to write into k3s's files here: the newest that is safe. `None` if the token has only one.
 pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
     let own = seen.own.ids.as_ref()?;
     let wanted = own.known.first()?;
@@ -108,7 +109,7 @@ pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
             running,
             Some(wanted).filter(|id| own.stored.as_ref().is_some_and(|all| all.contains(*id))),
         ],
-        // The backup that it restores was prepared for one of these.
+        // The backup that this machine restores was prepared for one of these two.
         Data::Recovering { .. } | Data::Provisional { .. } => [configured, running, None],
         // All other machines ask a server for admission, and k3s's files must not go back to an older
         // password.
@@ -117,6 +118,7 @@ pub fn to_configure(seen: View<'_, Passwords>) -> Option<&str> {
     Some(own.known.iter().find(|id| allowed.contains(&Some(id))).unwrap_or(wanted))
 }
 
+/// Asks for a restart if this server's files have another password than the one that k3s runs with.
 fn password_changed(seen: View<'_, Passwords>, role: Role) -> Option<Due<PasswordStep>> {
     let own = seen.own.ids.as_ref().filter(|_| role == Role::Server)?;
     (own.configured.as_ref()? != own.running.as_ref()?).then(|| Due {
@@ -173,8 +175,8 @@ fn behind<'a>(seen: View<'a, Passwords>, own: &PasswordsSeen, wanted: &String) -
     Some(members.chain(servers().map(|claim| claim.name.as_str())).filter(|name| !has_it(name)).collect())
 }
 
-/// A step towards a new key for Secrets rewrites the entry that the new password copies. Only the server that takes
-/// those steps knows that none is under way.
+/// Waits for the server that rotates the key for Secrets, if there is one. That rotation rewrites the entry that
+/// the new password copies, and only that server knows when none of its steps is under way.
 fn leaves_it_to_driver(seen: View<'_, Passwords>) -> Option<Cow<'static, str>> {
     let driver = seen.other_servers().find(|claim| claim.restart.keys.is_some())?;
     Some(format!("waits until {} stores them, because it rotates the key for Secrets", driver.name).into())

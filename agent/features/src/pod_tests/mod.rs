@@ -1,7 +1,9 @@
-//! Decides when a machine must show that it runs a pod, which server tests it, and what people are told.
+//! The pod test: a machine must show that it can run a pod. This file decides when a test is due, which server
+//! runs it, and what the status reports.
 //!
-//! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods: it asks in its
-//! claim, and a server answers. The result never changes the phase, so no repair of a quorum waits for it.
+//! A Ready Node proves little, so every start of k3s opens a test. An agent may not create pods, so it asks in its
+//! claim (the state that it gossips), and a server answers. The result never changes the machine's phase, so no
+//! repair of a quorum waits for it.
 
 pub mod network;
 mod step;
@@ -32,7 +34,7 @@ pub struct PodTests {
     pub reading: PodReading,
     /// The tests that this server has begun.
     pub running: BTreeSet<Assignment>,
-    /// This machine's own test. It follows from the reading and the memory.
+    /// The state of this machine's own test, computed from `reading` and `memory`.
     pub test: PodsSeen,
     memory: PodTest,
 }
@@ -110,16 +112,17 @@ pub struct PodReading {
     /// `None` if the test is off, or k3s runs no containerd of its own.
     pub runtime: Option<Runtime>,
     pub answer: Option<PodAnswer>,
-    /// Names a taint or a stuck pod. Each new one opens another test.
+    /// A taint or a stuck pod that casts doubt on this machine. Each new one opens another test.
     pub suspect: Option<String>,
     pub log: LogClues,
     /// `None` with a network plug-in other than k3s's, whose policies Muster cannot read.
     pub flannel_backend: Option<String>,
+    /// The latest round of network probes.
     pub round: Option<Round>,
     pub now_unix: i64,
 }
 
-/// From k3s's log, while the test fails.
+/// Hints from k3s's log, which is read while the test fails.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogClues {
     pub repeated_error: Option<String>,
@@ -130,7 +133,7 @@ pub struct LogClues {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodsSeen {
     pub result: PodResult,
-    /// Open until the test passes or is skipped.
+    /// The request for a test. It stays open until the test passes or is skipped.
     pub request: Option<PodTestClaim>,
     /// `None` unless a server's test fails.
     pub failed_part: Option<Part>,
@@ -138,7 +141,7 @@ pub struct PodsSeen {
     pub network: NetworkSeen,
 }
 
-/// The memory of one start of k3s.
+/// The state of the pod test since k3s last started.
 #[derive(Debug, Clone, Default)]
 struct PodTest {
     start: Option<i64>,
@@ -207,13 +210,13 @@ impl PodTest {
             self.result = answer.result;
             self.part = answer.part;
         } else if self.result == PodResult::Pending && seen.age(self.opened) >= ANSWER_TIMEOUT {
-            // A test that nobody ran must not roll a release back.
+            // An unanswered test is skipped, not failed, because a failure could roll an upgrade back.
             self.result = PodResult::Skipped;
         }
     }
 }
 
-/// A pod that has started must also reach the rest of the cluster.
+/// Combines the test's result with the network probes, because a pod must also reach the rest of the cluster.
 fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
     match (result, network.reach, &network.fault) {
         (PodResult::Passed, Reach::Unproven, _) => PodResult::Pending,
@@ -222,7 +225,7 @@ fn add_network(result: &PodResult, network: &NetworkSeen) -> PodResult {
     }
 }
 
-/// Whether a server's Muster answers requests.
+/// Whether a server runs pod tests. It does not while Muster only watches a k3s that another tool installed.
 fn can_test(server: &Claim) -> bool {
     !server.adoption.as_ref().is_some_and(|adoption| adoption.watched)
 }
@@ -231,7 +234,7 @@ fn has_no_tester(seen: View<'_>) -> bool {
     seen.other_servers().next().is_some() && !seen.other_servers().any(can_test)
 }
 
-/// Each server tests itself. The first by name also tests the agents.
+/// The tests that this server must run. Each server tests itself, and the first by name also tests the agents.
 pub fn list_assignments(seen: View<'_, PodTests>) -> Vec<Assignment> {
     if !seen.record.is_member_server() || seen.record.adopting().is_some() || !seen.core.runs(Role::Server) {
         return Vec::new();

@@ -1,9 +1,10 @@
 //! Judges the probes that show whether a pod reaches Services, DNS and the pods of other machines, and whether a
 //! visitor reaches the ingress.
 //!
-//! Each machine probes a few others, so the cost grows with the number of machines, and no faster. Every lasting
-//! failure is reported. The pod test fails only if this machine is cut off: the fault of another machine, or of
-//! DNS, must not keep a healthy one from replacing it.
+//! Each machine probes a few others in rounds, so the cost grows only linearly with the cluster. Every lasting
+//! failure is reported, also in the machine's claim (the state that it gossips). But the pod test, which decides
+//! whether this machine counts as able to run pods, fails only if this machine is cut off: a fault of another
+//! machine, or of DNS, must not keep a healthy machine from replacing the faulty one.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,13 +15,13 @@ use muster_core::gossip::{Claim, PodNetworkClaim, Role};
 use muster_core::types::{Instant, Rule, Why, brief};
 
 const MOST_PEERS: usize = 3;
-/// Longer than Kubernetes keeps the pods of a dead machine in their Services.
+/// How long a failure must last. This is longer than Kubernetes keeps a dead machine's pods in their Services.
 const FAILURE_DELAY: Duration = Duration::from_secs(60);
-/// Two failures with a long gap between them are no lasting failure.
+/// How many rounds in a row must fail, because two failures with a long gap are no lasting failure.
 const FEWEST_FAILURES: usize = 5;
 /// How long the pod test waits for the first round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long it waits for failures to pass or to last.
+/// How long the pod test waits for failures to either end or prove lasting.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,7 +42,7 @@ pub enum Target {
     OutsideNames,
     /// An outside name below this search domain of the pods.
     SearchDomain(String),
-    /// This LoadBalancer Service, whose port other pods have. It is a failure without a probe.
+    /// This LoadBalancer Service, whose port is taken by other pods. It counts as a failure without a probe.
     PortlessService(String),
 }
 
@@ -76,7 +77,7 @@ impl Round {
             Target::PortlessService(_) => false,
             Target::Service => may_not_leave,
             Target::Machine(_) | Target::Dns | Target::HostDns => may_not_leave || self.policies.ingress,
-            // CoreDNS and ServiceLB's pods must leave for these.
+            // These also need egress from CoreDNS's or ServiceLB's pods, so either policy can explain a failure.
             Target::OutsideNames
             | Target::SearchDomain(_)
             | Target::OwnIngress
@@ -99,7 +100,7 @@ impl Round {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NetworkFault {
     pub claim: PodNetworkClaim,
-    /// The checks that bear on the failed part.
+    /// What the operator should check.
     pub advice: String,
 }
 
@@ -119,13 +120,14 @@ pub struct NetworkSeen {
     pub fault: Option<NetworkFault>,
 }
 
+/// Consecutive rounds in which one target has failed.
 #[derive(Debug, Clone, Copy)]
 struct Streak {
     since: Instant,
     rounds: usize,
 }
 
-/// The memory of one start of k3s.
+/// The state of the network test since k3s last started.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NetworkTest {
     began: Option<Instant>,
@@ -135,7 +137,7 @@ pub(super) struct NetworkTest {
 }
 
 impl NetworkTest {
-    /// `backend` is flannel's.
+    /// Judges the latest round of probes. `backend` is flannel's backend, which the advice depends on.
     pub(super) fn observe(&mut self, seen: View<'_>, backend: &str, round: Option<&Round>) -> NetworkSeen {
         let began = *self.began.get_or_insert(seen.now);
         let Some(round) = round.filter(|round| round.began >= began) else {
@@ -160,7 +162,7 @@ impl NetworkTest {
         NetworkSeen { is_probed: true, reach, fault: describe_fault(seen, backend, round, &lasting) }
     }
 
-    /// Nothing is probed while the Node is not Ready.
+    /// Forgets the failures, because nothing is probed while the Node is not Ready.
     pub(super) fn suspend(&mut self) -> NetworkSeen {
         *self = Self { is_proven: self.is_proven, ..Self::default() };
         NetworkSeen::default()
@@ -179,7 +181,7 @@ impl NetworkTest {
     }
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
-        // While DNS itself answers, no dead machine explains that outside names fail.
+        // While cluster DNS answers, a dead machine cannot be why outside names fail, so no delay is needed.
         let is_unambiguous = matches!(target, Target::OutsideNames | Target::SearchDomain(_))
             && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
@@ -190,7 +192,7 @@ impl NetworkTest {
     }
 }
 
-/// Whether these failures show a fault of this machine. Machines that reach nobody themselves prove none.
+/// Whether these failures show a fault of this machine. Missing a peer that itself reaches nobody shows none.
 fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool {
     let is_isolated = |name: &str| {
         let claim = seen.live_members().find(|claim| claim.name == name);
@@ -205,7 +207,8 @@ fn is_cut_off(seen: View<'_>, round: &Round, failures: &[&ProbeResult]) -> bool 
     })
 }
 
-/// Describes the first failure: DNS needs both Services and the other machines.
+/// Describes the most basic failure, by the order of `Target`: DNS, for example, needs Services and other
+/// machines.
 fn describe_fault(
     seen: View<'_>,
     backend: &str,
@@ -302,7 +305,7 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
     }
 }
 
-/// Says what a machine cannot check while no other one visits its ingress.
+/// Remarks that the only machine of a cluster cannot check its ingress from outside.
 pub fn remark_on_visitors(seen: View<'_>, round: &Round) -> Option<Why> {
     let own = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
     seen.heard().next().is_none().then(|| {
@@ -314,7 +317,7 @@ pub fn remark_on_visitors(seen: View<'_>, round: &Round) -> Option<Why> {
     })
 }
 
-/// The next few machines in the order of their names, so that the probes spread evenly.
+/// The machines to probe: the next few after this one by name, wrapping around, so that probes spread evenly.
 pub fn list_peers(seen: View<'_>) -> Vec<String> {
     let runs_pods = |claim: &&Claim| {
         matches!(claim.role, Role::Server | Role::Agent) && claim.ready == Some(true) && !claim.is_departing()

@@ -1,5 +1,6 @@
-//! Deletes old data that was moved aside, **only while the cluster that also holds it serves without a recovery in
-//! between.** The core marks such data when it moves it. Also deletes the programs of k3s's earlier releases.
+//! Frees disk space. It deletes old k3s data that Muster has moved aside and marked as redundant, **but only while
+//! the cluster that also holds that data serves, with no recovery in between.** A `Branch` identifies a cluster's
+//! history between recoveries. It also deletes the binaries of earlier k3s releases.
 
 mod step;
 
@@ -34,7 +35,7 @@ impl Feature for Pruning {
     }
 }
 
-/// Whether k3s's programs on this machine are Muster's to delete.
+/// Whether Muster may delete k3s's binaries here. It may not before it has taken another tool's k3s over.
 pub fn manages_binaries(seen: View<'_, Pruning>) -> bool {
     seen.record.is_member() && seen.record.adopting().is_none()
 }

@@ -1,4 +1,4 @@
-//! The deletion of redundant data and programs.
+//! The steps that free disk space: they delete old data that Muster has moved aside, and unused k3s binaries.
 
 use std::mem::discriminant;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ pub enum PruneStep {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prune {
-    /// The branch that also holds the data.
+    /// The cluster history that also holds the data. The machine must still be a member of it when it deletes.
     pub branch: Branch,
     pub paths: Vec<PathBuf>,
 }
@@ -37,7 +37,7 @@ impl Step for PruneStep {
             Self::DeleteData(data) => {
                 (Some(Operation::Heal), Guard::MemberOf(data.branch.clone()), Some(data.describe()))
             }
-            // k3s unpacks them again if it needs them.
+            // This needs fewer checks, because k3s unpacks the binaries again if it needs them.
             Self::DeletePrograms => (None, Guard::Managed, None),
         };
         let retry = Retry::After(Duration::from_secs(300));

@@ -1,4 +1,5 @@
-//! Reboots in turn, one machine at a time.
+//! Rolling reboots, one machine at a time. The healer is the server that holds the Lease for repairs, and a
+//! machine's claim is the state that it gossips.
 //!
 //! ```text
 //! machine: asks in its claim
@@ -7,8 +8,8 @@
 //! healer:  lifts order and cordon
 //! ```
 //!
-//! The order on the Node holds the lock. It outlasts every crash, and a machine that does not come back stops
-//! all other reboots. A machine whose pods cannot move gets no order: the healer lifts the cordon, and
+//! The order, an annotation on the Node, acts as the lock. It outlasts every crash, so a machine that does not
+//! come back stops all other reboots. A machine that cannot be drained gets no order: the healer uncordons it, and
 //! retries later.
 
 mod step;
@@ -40,7 +41,7 @@ const BACK_OFF: Duration = Duration::from_secs(3_600);
 /// Limits Muster's own reboots, in case something asks for a reboot again after every boot.
 const MOST_IN_A_DAY: usize = 5;
 
-/// Limits the size of the healer's claim.
+/// The most receipts (answers to a command) for blocked drains, to keep the healer's claim small.
 const MOST_HELD_RECEIPTS: usize = 4;
 const MISSED_DEADLINE: &str =
     "it did not reboot within 10 minutes, and asks again after an hour. For the cause: muster log -v";
@@ -53,9 +54,9 @@ pub struct Reboots {
     pub forced: bool,
     /// The program that forbids a reboot at the moment, such as a package manager.
     pub inhibitor: Option<String>,
-    /// Read only while the system needs a reboot.
+    /// Muster's earlier reboots of this machine. Read only while the system needs a reboot.
     pub past_reboots: Option<PastReboots>,
-    /// The memory of the orders on its Node.
+    /// What is remembered about the reboot order on this machine's Node.
     pub order: RebootOrder,
 }
 
@@ -106,13 +107,14 @@ impl Feature for Reboots {
     }
 }
 
-/// The reboot orders that this agent has seen on its own Node.
+/// The state of the reboot order on this machine's Node, as Muster has observed it since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum RebootOrder {
-    /// An order may be from before this boot. Obeying it could reboot the machine again and again.
+    /// Any order may date from before this boot, so it is not obeyed: that could cause a reboot loop.
     #[default]
     MayBeOld,
     Absent,
+    /// An order appeared at this time, and is valid.
     Since(Instant),
     /// The machine was still up at the deadline.
     Expired(Instant),
@@ -134,7 +136,7 @@ impl RebootOrder {
 /// Whether this machine asks the healer for a reboot.
 pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
     let Data::Member { role, .. } = seen.record.data else { return false };
-    // In a pause it gives its turn back, and so gets its pods back.
+    // During `muster pause` the machine stops asking, and so gets its pods back.
     seen.own.is_needed
         && !seen.core.is_paused()
         && match seen.own.order {
@@ -144,17 +146,18 @@ pub fn asks_for_reboot(seen: View<'_, Reboots>) -> bool {
         }
 }
 
-/// A machine that cannot ask for its turn yet has a receipt instead.
+/// Whether a peer needs a reboot. One that cannot ask for its turn yet publishes a receipt instead.
 fn wants_reboot(claim: &Claim) -> bool {
     let own_order = OrderId::new(OrderKind::Reboot, &claim.name);
     claim.restart.reboot || claim.receipts.iter().any(|receipt| receipt.id == own_order)
 }
 
-/// etcd's leader reboots after the other servers, so that it changes only once.
+/// Whether this is etcd's leader and another server asks. The leader goes last, so that it changes only once.
 fn lets_others_go_first(seen: View<'_, Reboots>) -> bool {
     seen.restart.leads && seen.live().any(|claim| claim.role == Role::Server && claim.restart.reboot)
 }
 
+/// Why this machine must not reboot now.
 fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
     if let Some(inhibitor) = &seen.own.inhibitor {
         return Some(format!("waits while {inhibitor}").into());
@@ -171,7 +174,7 @@ fn objection(seen: View<'_, Reboots>, role: Role) -> Option<Cow<'static, str>> {
     seen.core.waits_to_ask(Operation::Reboot)
 }
 
-/// Why the daily limit forbids another reboot. An unreadable list may be a full one.
+/// Why the daily limit forbids another reboot. An unreadable list forbids it too, because it may be full.
 pub fn daily_limit(past: &PastReboots) -> Option<String> {
     match past.within_a_day() {
         Ok(recent) if recent.len() < MOST_IN_A_DAY => None,
@@ -203,6 +206,7 @@ fn system_wants_reboot(seen: View<'_, Reboots>, role: Role) -> Option<Due<Reboot
     })
 }
 
+/// The Nodes that have a reboot order.
 fn ordered(seen: View<'_, Reboots>) -> impl Iterator<Item = &NodeSeen> {
     let nodes = seen.listed_nodes();
     nodes.filter(|node| node.order == Some(Order::Reboot) && !node.deleting && !node.held.freed)
@@ -223,17 +227,18 @@ fn finishes(seen: View<'_, Reboots>) -> Option<Advice> {
     Some(Advice::act(why, Remedy::Settle { name: name.clone() }))
 }
 
-/// Gives the next machine its turn, servers first.
+/// Gives the next machine its turn: the one that is already drained, then servers, then agents.
 fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     if let Some(NodeSeen { name, .. }) = ordered(seen).next() {
         let next = "no other machine reboots before it is back. If it never returns: docs/recovery.md#programs-of-a-dead-machine";
         return Advice::wait(Why::new(Rule::Rebooting, format!("{name} has its turn to reboot"), next));
     }
-    // Any worker can claim the name of another machine.
+    // Skip duplicated names, because any worker can claim the name of another machine.
     let is_unique = |name: &str| {
         name != seen.node.name && seen.live_members().filter(|claim| claim.name == name).count() == 1
     };
     let asking = seen.live_members().filter(|claim| claim.restart.reboot && claim.phase == Phase::Serving);
+    // Each entry is (is an agent, name, is this machine).
     let mut asking: Vec<_> = asking.map(|claim| (claim.role != Role::Server, &*claim.name, false)).collect();
     asking.extend(asks_for_reboot(seen).then_some((false, &*seen.node.name, true)));
     asking.sort_by_key(|&(agent, name, _)| (healer.drained != Some(name), agent, name));
@@ -246,7 +251,7 @@ fn begins(seen: View<'_, Reboots>, healer: HealerSeen<'_>) -> Advice {
     Advice { why, ..advice }
 }
 
-/// Why a machine is skipped for now.
+/// Why a machine is skipped for now: its last drain was blocked.
 fn is_held(seen: View<'_, Reboots>, name: &str) -> Option<Why> {
     if is_forced(seen, name) {
         return None;
@@ -311,7 +316,7 @@ fn answer_reboots(seen: View<'_, Reboots>) -> Vec<Receipt> {
 
 fn find_own_blocker(seen: View<'_, Reboots>) -> Option<Blocker> {
     let Data::Member { role, .. } = seen.record.data else { return None };
-    // Every status shows a pause.
+    // A pause needs no receipt, because every status shows it.
     if !seen.own.is_needed || seen.core.is_paused() {
         return None;
     }
@@ -330,7 +335,7 @@ pub struct PastReboots {
 }
 
 impl PastReboots {
-    /// The times within a day of now. A clock that was set back must not hold reboots for longer.
+    /// The reboots within a day of now, in either direction, so that a clock that was set back blocks no longer.
     pub fn within_a_day(&self) -> Result<Vec<i64>, Unread> {
         let times = self.times.clone().into_result()?.unwrap_or_default();
         Ok(times.into_iter().filter(|at| self.now_unix.abs_diff(*at) < 86_400).collect())

@@ -1,11 +1,12 @@
-//! Keeps the record of the identities that `muster remove` has revoked.
+//! Keeps the record of the machine identities that `muster remove` has revoked. Servers announce them in their
+//! claims (the state that each gossips).
 //!
 //! ```text
 //! muster remove --> ConfigMap <--merged--> each server's disk --> its claim --> the other machines
 //! ```
 //!
-//! A restore rewinds the ConfigMap, and the servers' disks then complete it again. What a revoked identity loses
-//! follows from [`muster_core::gossip::PeerView::removed`].
+//! A restore rewinds the ConfigMap, and the servers then add the missing entries from their disks. See
+//! [`muster_core::gossip::PeerView::removed`] for what a revoked identity loses.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +19,9 @@ use muster_core::identity::removals::Removals;
 use muster_core::status::Status;
 use muster_core::types::{NodeId, Rule, Why};
 
-/// A claim is small. Servers refuse the other identities, too.
+/// The most identities to announce, because a claim must stay small. Servers refuse the others, too.
 const MAX_ANNOUNCED: usize = 32;
-/// So many of the latest removals are always announced, because the command waits for that.
+/// This many of the latest removals are always announced, because the command waits for the announcement.
 const LATEST: usize = 8;
 
 const WRITES: &[Write] = &[Write {
@@ -79,7 +80,7 @@ impl Feature for RemovedMachines {
         if record != seen.own.saved || seen.own.is_file_unreadable {
             return Work::of([RemovalStep::Save]);
         }
-        // The entry may be later than the saved one, so no server overwrites it.
+        // Publish nothing while an entry is unreadable, because it may be newer than the saved one.
         if let Some(id) = seen.own.unreadable.first() {
             return Work::default().explained([report_unreadable_entry(id)]);
         }
@@ -104,6 +105,7 @@ impl Feature for RemovedMachines {
     }
 }
 
+/// The saved record merged with the ConfigMap's, and trimmed.
 pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
     let mut record = seen.own.saved.clone();
     if let Some(listed) = &seen.own.listed {
@@ -113,14 +115,14 @@ pub fn merge_record(seen: View<'_, RemovedMachines>) -> Removals {
     record
 }
 
-/// The other machines that get nothing from this server. `None` if that is unknown, so that none gets anything.
+/// The machines that this server refuses to serve. `None` if that is unknown, in which case all are refused.
 pub fn list_refused(seen: View<'_, RemovedMachines>) -> Option<BTreeSet<NodeId>> {
     if seen.own.is_file_unreadable && seen.own.listed.is_none() {
         return None;
     }
     let mut refused = seen.own.unreadable.clone();
     refused.extend(merge_record(seen).list_removed().into_iter().cloned());
-    // Only another server's announcement makes this machine leave.
+    // This machine never refuses itself: only another server's announcement makes it leave.
     refused.remove(&seen.node.id);
     Some(refused)
 }
@@ -139,8 +141,8 @@ fn is_live(seen: View<'_, RemovedMachines>, id: &NodeId) -> bool {
     seen.peers.peers.get(id).is_some_and(|peer| peer.live)
 }
 
-/// A machine leaves when it is announced. So a server announces nothing from its disk alone: it may have been off
-/// while a removal was cancelled.
+/// The identities to announce: the latest and the live ones first. An announced machine leaves, so a server
+/// announces nothing before it has read the ConfigMap, as it may have been off while a removal was cancelled.
 fn list_announced(seen: View<'_, RemovedMachines>) -> Vec<NodeId> {
     if seen.own.listed.is_none() {
         return Vec::new();

@@ -1,4 +1,6 @@
-//! Reports a change that has reached the images or files of all servers, and has no effect.
+//! Warns when all servers have a new setting in their files, or a newer k3s in their machine images, but the
+//! change has no effect. The cluster's revision (its shared version of the settings) overrides the files, and k3s
+//! is upgraded only on request. Each server gossips the facts in its `RevisionClaim`.
 
 use muster_core::config::revisions::RevisionClaim;
 use muster_core::decide::shared_settings::{of, own};
@@ -6,6 +8,7 @@ use muster_core::feature::View;
 use muster_core::k3s::step::Release;
 use muster_core::types::{Rule, Why};
 
+/// The warning, if any. It needs the reports of as many servers as etcd has voters.
 pub(super) fn report(seen: View<'_>) -> Option<Why> {
     let own = own(seen).filter(|_| seen.record.is_member_server())?;
     let others: Vec<&RevisionClaim> = seen.other_servers().map(of).collect::<Option<_>>()?;
@@ -31,7 +34,7 @@ fn report_release(seen: View<'_>, own: &RevisionClaim, others: &[&RevisionClaim]
     let images: Vec<&str> = images.collect::<Option<_>>()?;
     let oldest = images.into_iter().min_by_key(|release| Release::parse(release))?;
 
-    // An upgrade that was requested has reasons of its own.
+    // Do not warn if an upgrade to that release was requested, because the upgrade reports its own progress.
     let runs = seen.restart.release.runs.as_deref()?;
     let requested = seen.record.wanted().and_then(|wanted| Release::parse(&wanted.release));
     if Release::parse(oldest) <= Release::parse(runs).max(requested) {

@@ -1,4 +1,9 @@
-//! The steps by which a machine applies the cluster's settings. Each write may be the last before a crash.
+//! Applies the cluster's settings on one machine. The writes are ordered so that a crash after any of them is
+//! safe.
+//!
+//! A revision is one version of the settings and files. Each machine saves a "copy" (`Revisions`) of the revisions
+//! before and after the latest change, whose `Stamp` orders copies and gives the stage: proposed, rolling, done or
+//! undone. The machine gossips its stamp and progress in its claim. Its trial is the health check after a change.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,18 +30,20 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Seven servers and their agents restart within this time.
 const STALLED_AFTER: Duration = Duration::from_secs(1_800);
 
-/// This machine's part in the last change.
+/// This machine's progress with the last change, which is saved across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Applied {
     since: Option<Stamp>,
+    /// Whether this machine was healthy before the change, so that a fault may be blamed on the change.
     worked_before: bool,
     /// Whether k3s had gone back to earlier flags before the change.
     failed_before: bool,
     /// Whether k3s had to restart while the change was rolling.
     restarts: bool,
     done: bool,
-    /// The proposal during whose check this machine worked. It may be booting when that change begins.
+    /// The proposal during whose check this machine was healthy. It is saved because the machine may be booting
+    /// when that change begins.
     worked_at: Option<Stamp>,
 }
 
@@ -48,9 +55,9 @@ pub trait RevisionStore {
     fn is_saved(&self) -> bool;
     fn save_applied(&mut self, applied: &Applied) -> Result<(), Self::Error>;
     fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
-    /// Why this machine cannot use these settings. To a proposal it also objects if they add a warning.
+    /// Why this machine cannot use these settings. A proposal is also refused if it would add a warning.
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String>;
-    /// Gives the running agent these settings, if it needs no restart for them. Returns whether it has.
+    /// Switches the running Muster to these settings, if that needs no restart. Returns whether it did.
     fn switch_to(&mut self, _revision: &Revision) -> bool {
         false
     }
@@ -58,12 +65,12 @@ pub trait RevisionStore {
 
 #[derive(Default)]
 pub struct RevisionKeeper {
-    /// The values with which this agent runs.
+    /// The values with which this Muster process runs.
     pub running: BTreeMap<String, Value>,
-    /// The imported values beneath them.
+    /// The values imported from the servers' files, which `running` overrides.
     pub running_import: Option<Imported>,
     pub claim: RevisionClaim,
-    /// Whether k3s is unhealthy, and restarts without a turn for settings that may cure it.
+    /// Whether k3s is unhealthy, and so restarts without waiting for its turn, for settings that may cure it.
     pub runs_failed: bool,
     /// The last request of a command, if this server has refused it.
     pub refused: Option<RefusedChange>,
@@ -87,7 +94,8 @@ impl RevisionKeeper {
         if stored.is_some() {
             keeper.hold(stored);
         }
-        // A former worker keeps its part in force, and is no spare until it has fetched the whole.
+        // A former worker has only a partial copy. That stays in force, but the machine claims no stamp, so that
+        // it cannot be promoted to a server until it has fetched the whole.
         keeper
             .claim
             .stamp
@@ -95,7 +103,8 @@ impl RevisionKeeper {
         keeper
     }
 
-    /// The claim accepts a proposal only when it no longer says `Receiving`.
+    /// Makes `copy` the current one. Progress returns to `Receiving`, so that the claim accepts no proposal
+    /// unchecked.
     fn hold(&mut self, copy: Option<Revisions>) {
         self.claim.stamp = copy.as_ref().map(|copy| copy.stamp.clone());
         (self.claim.refuses, self.claim.progress) = (None, Progress::Receiving);
@@ -117,8 +126,9 @@ impl RevisionKeeper {
         self.stored.as_ref()?.history.last().map(StatusRevision::of)
     }
 
-    /// A requested copy is claimed before it is taken, unless it begins a change. After a restore, the founder
-    /// already admits other machines by then, and they must wait for the backup's settings.
+    /// This machine's state for the other decisions. A requested copy is claimed even before it is saved, unless
+    /// it begins a change. After a restore, other machines may already be joining, and must wait for the backup's
+    /// settings.
     pub fn seen(&self, requested: Option<&Stamp>) -> RevisionSeen {
         let mut claim = self.claim.clone();
         let requested = requested.filter(|stamp| stamp.stage != Stage::Rolling);
@@ -128,11 +138,12 @@ impl RevisionKeeper {
         RevisionSeen { claim: Some(claim), ordered: self.is_ordered(), runs_failed: self.runs_failed }
     }
 
+    /// Whether there is a change that this machine has not finished applying.
     fn is_ordered(&self) -> bool {
         self.applied.since.is_some() && !self.applied.done
     }
 
-    /// Whether the agent must restart to read other settings.
+    /// Whether Muster must restart to read changed settings.
     pub fn is_outdated(&self, now: Instant) -> bool {
         self.reloads_at.is_some_and(|at| now >= at)
     }
@@ -148,8 +159,8 @@ impl RevisionKeeper {
         if is_refused { &self.claim.refuses } else { &self.claim.stamp }.as_ref()
     }
 
-    /// Takes the copy of a command or a restored backup. A change begins here, and only if it is admitted. The
-    /// way back is always open.
+    /// Takes the copy from a command or a restored backup. A new change begins here, and only if it is safe now
+    /// and the machines have accepted it. An undo needs neither.
     pub fn take_request<S: RevisionStore>(
         &mut self,
         seen: View<'_>,
@@ -186,7 +197,7 @@ impl RevisionKeeper {
         if !is_ours || Some(&copy.stamp) <= self.checked(seen) {
             return Ok(());
         }
-        // The way back is always open.
+        // Settings that this machine has had before are not checked, so that going back is always possible.
         let is_known = |stored: &Revisions| {
             let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
             known.any(|known| known.differences(copy.in_force()).is_empty())
@@ -205,9 +216,11 @@ impl RevisionKeeper {
         Ok(())
     }
 
-    /// Brings the files, the agent and the claim up to the saved copy. A server ends a change that has its result.
+    /// Brings the files, the running Muster and the claim in line with the saved copy. A server also ends a change
+    /// whose result is known.
     pub fn advance<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let Some(ours) = &seen.record.certificate else { return Ok(()) };
+        // Drop a copy that belongs to another cluster.
         if self.stored.as_ref().is_some_and(|stored| stored.ca != ours.ca_hash) {
             store.save(None)?;
             self.hold(None);
@@ -215,6 +228,7 @@ impl RevisionKeeper {
         self.pending_since =
             progress::is_change_pending(seen).then(|| self.pending_since.unwrap_or(seen.now));
         let since = self.stored.as_ref().and_then(|stored| stored.since.clone());
+        // A new change has begun, so record the state before it, and start a new trial.
         if since != self.applied.since {
             let rolling = since.as_ref().filter(|since| since.stage == Stage::Rolling);
             let was_checked =
@@ -239,12 +253,13 @@ impl RevisionKeeper {
         if is_due && self.stored.is_some() && !store.is_saved() {
             store.save(self.stored.as_ref())?;
         }
-        // A machine that joins may have just moved its files aside.
+        // Also place the files on every tick while joining, because the machine may have just moved them aside.
         if is_due || seen.record.data == Data::None && !in_force.files.is_empty() {
             store.place_files(in_force)?;
             self.placed_at = Some(seen.now);
         }
         let imported = self.stored.as_ref().and_then(|stored| stored.imported.as_ref());
+        // Load changed values, by a restart of Muster if they cannot be switched in place.
         if in_force.values != self.running || imported != self.running_import.as_ref() {
             if self.reloads_at.is_none() && store.switch_to(in_force) {
                 self.running.clone_from(&in_force.values);
@@ -274,7 +289,7 @@ impl RevisionKeeper {
         self.take(seen, store, ended)
     }
 
-    /// A change can be done while a server's trial still lasts. That server takes it back if the trial fails.
+    /// The failure of this server's trial, if the change was already marked as done. The server then undoes it.
     fn find_late_failure(&self, seen: View<'_>, stored: &Revisions) -> Option<Failure> {
         let is_done = stored.stamp.stage == Stage::Done && !stored.is_undo;
         let has_failed = self.applied.restarts && self.claim.progress == Progress::Failed;
@@ -287,7 +302,8 @@ impl RevisionKeeper {
         progress::works(seen) && !urgent_restart::is_broken(seen)
     }
 
-    /// Whether the settings in force are earlier ones, or were ordered while this machine was sick.
+    /// Whether the settings in force may cure this machine: they are earlier ones, etcd is full, or the machine
+    /// was already unhealthy when they were ordered.
     fn may_repair(&self, seen: View<'_>) -> bool {
         let Some(stored) = &self.stored else { return false };
         let goes_back =
@@ -297,6 +313,7 @@ impl RevisionKeeper {
             || !self.applied.worked_before && stored.checked_by.contains(&seen.node.name)
     }
 
+    /// Advances the trial, saves its milestones, and puts the progress into the claim.
     fn judge<S: RevisionStore>(&mut self, seen: View<'_>, store: &mut S) -> Result<(), S::Error> {
         let (progress, cause) = if self.is_ordered() {
             let has_failed = seen.restart.settings.failed.is_some() && !self.applied.failed_before;
@@ -320,7 +337,8 @@ impl RevisionKeeper {
         if self.claim.refuses.is_none() {
             self.claim.cause = cause;
         }
-        // Any machine may have started with the settings that failed, and one that is down gets no turn.
+        // After an undo, a broken machine restarts at once: it may have started with the settings that failed, and
+        // would never get a turn while it is down.
         let is_undone = self.applied.since.as_ref().is_some_and(|since| since.stage == Stage::Undone);
         let is_repair = self.urgent_restart.is_due(seen) && self.may_repair(seen);
         self.runs_failed =

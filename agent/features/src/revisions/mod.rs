@@ -1,4 +1,6 @@
-//! Changes the settings of the whole cluster. `keeper.rs` has the order of one machine's writes.
+//! The feature that changes the settings of the whole cluster. A revision is one version of those settings. Each
+//! machine saves a copy, gossips that copy's `Stamp` (its number and stage) in its claim, and fetches newer copies
+//! from its peers. `keeper.rs` applies a copy on one machine.
 
 mod ignored;
 pub mod import;
@@ -41,7 +43,7 @@ impl Feature for ClusterSettings {
         Some(ClaimPart::Revisions(Box::new(seen.own.revision.claim.clone()?)))
     }
 
-    /// A revision that has not begun waits in its command, so the queue does not list it.
+    /// The queue entry of a revision that is rolling out. One that has not begun waits in its command instead.
     fn find_planned(seen: View<'_, Self>) -> Known<QueueEntry> {
         let mut claims = Vec::from_iter(&seen.own.revision.claim);
         claims.extend(seen.trusted_members().filter_map(|claim| claim.restart.revision.as_deref()));

@@ -1,4 +1,6 @@
-//! A change of the cluster's settings: how far this machine has come with it, and what its status says.
+//! Judges how far this machine has come with a change of the cluster's settings, and what its status says about
+//! it. Each machine has a copy of the settings, and gossips that copy's `Stamp` (its number and stage) in its
+//! claim. The trial is the period after a change in which the machine must stay healthy.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -14,11 +16,11 @@ use muster_core::types::{Instant, Rule, Why, brief};
 
 use super::ignored;
 
-/// The shortest trial if k3s does not restart. It takes some seconds until changed files show as a restart that is due.
+/// The shortest trial if k3s does not restart, because changed files take some seconds to show as a due restart.
 const SHORTEST_TRIAL: Duration = Duration::from_secs(12);
 /// The time between the restarts of Muster on two servers, so that one of them keeps the floating address.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// The parameters in which old and new machines may differ during a refresh.
+/// The settings in which old and new machines may differ while an autoscaling group replaces its machines.
 const CHANGED_BY_REFRESH: [&str; 4] = [
     "servers",
     "k3s.disable",
@@ -26,13 +28,13 @@ const CHANGED_BY_REFRESH: [&str; 4] = [
     "k3s.server-config.service-node-port-range",
 ];
 
-/// The machines that can give a newer copy, each with its stamp.
+/// The machines that have a newer copy than `has`, each with its stamp.
 pub fn sources(seen: View<'_>, has: Option<&Stamp>) -> Vec<(IpAddr, Stamp)> {
     let newer = members(seen).filter(|claim| !claim.token.worker && stamp(claim) > has);
     newer.filter_map(|claim| Some((claim.address, stamp(claim)?.clone()))).collect()
 }
 
-/// How long this machine waits at most before its Muster restarts for other settings.
+/// The longest that this machine waits before Muster restarts for new settings. Servers go in order of name.
 pub fn reload_delay(seen: View<'_>) -> Duration {
     let earlier = seen.other_servers().filter(|claim| claim.name < seen.node.name);
     earlier.filter(|_| seen.record.is_member_server()).map(|_| RELOAD_INTERVAL).sum()
@@ -40,7 +42,7 @@ pub fn reload_delay(seen: View<'_>) -> Duration {
 
 /// Whether the servers that restart Muster before this one are back with a copy, and can hold the floating address.
 pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bool {
-    // A server is silent for a moment while its Muster restarts.
+    // Silent servers count too, because a server is silent for a moment while its Muster restarts.
     let servers = Vec::from_iter(seen.heard().filter(|claim| claim.role == Role::Server));
     let elects_holder = servers.iter().any(|claim| claim.traffic.mac.is_some());
 
@@ -51,13 +53,14 @@ pub fn have_earlier_servers_reloaded(seen: View<'_>, copy: Option<&Stamp>) -> bo
     })
 }
 
-/// Whether a fault of this machine from now on may be blamed on a change.
+/// Whether this machine is ready, and k3s has not rejected its settings. A later fault may then be due to a
+/// change.
 pub fn works(seen: View<'_>) -> bool {
     matches!(seen.record.data, Data::Member { role, .. } if seen.core.is_ready(role))
         && seen.restart.settings.failed.is_none()
 }
 
-/// Times how this machine fares with settings that its files and its Muster have.
+/// Watches this machine's health once its files and its Muster have the new settings.
 #[derive(Debug, Default)]
 pub struct RevisionTrial {
     began: Option<Instant>,
@@ -67,7 +70,7 @@ pub struct RevisionTrial {
     is_needless: bool,
     /// Whether it has been healthy with the change, and unhealthy afterwards.
     has_relapsed: bool,
-    /// A server may report the change as applied before this.
+    /// Whether the trial has passed. A server may report the change as applied earlier.
     pub(super) is_over: bool,
 }
 
@@ -91,11 +94,11 @@ impl RevisionTrial {
             let waits = must_restart || seen.k3s.stopped_by_hand;
             return (if waits { Progress::Waiting } else { Progress::Trying }, String::new());
         }
-        let lasts = seen.age(*self.began.get_or_insert(seen.now));
+        let trial_age = seen.age(*self.began.get_or_insert(seen.now));
         if let Some(unhealthy) = restart.health.unhealthy.as_ref().filter(|_| worked) {
             self.has_relapsed |= self.healthy_since.take().is_some();
             let (limit, cause) = limit_and_cause(seen, &unhealthy.cause);
-            return if lasts >= limit {
+            return if trial_age >= limit {
                 (Progress::Failed, cause)
             } else {
                 (Progress::Trying, String::new())
@@ -105,7 +108,7 @@ impl RevisionTrial {
         let is_proven = if self.restarts {
             healthy_for >= PROVEN_AFTER
         } else {
-            self.is_needless || lasts >= SHORTEST_TRIAL
+            self.is_needless || trial_age >= SHORTEST_TRIAL
         };
         self.is_over = is_proven && restart.settings.tried.is_none();
 
@@ -115,8 +118,8 @@ impl RevisionTrial {
     }
 }
 
-/// Whether this is the first server to try a change that other machines still have to apply. They wait for its whole
-/// trial, so that settings with which k3s crashes late reach no second machine.
+/// Whether this is the first server to try a change that other machines still have to apply. They wait for its
+/// whole trial, so that settings that crash k3s only after a while reach no second machine.
 fn is_canary(seen: View<'_>) -> bool {
     let copy = own(seen).and_then(|own| own.stamp.as_ref());
     let has_applied = |claim: &Claim| {
@@ -137,7 +140,7 @@ pub fn differences(seen: View<'_>, claim: &Claim) -> Vec<String> {
     };
     let (ours, theirs) = (&seen.core.parameters().values.0, &theirs.0);
     let keys = ours.keys().chain(theirs.keys().filter(|key| !ours.contains_key(*key)));
-    // `founders` counts only until the cluster exists.
+    // `founders` is ignored, because it matters only until the cluster exists.
     keys.filter(|key| *key != "founders" && ours.get(*key) != theirs.get(*key)).cloned().collect()
 }
 
@@ -175,7 +178,7 @@ fn report_difference(seen: View<'_>, stamp: Option<&Stamp>) -> Option<Why> {
         return None;
     }
 
-    // A new machine says for itself what is wrong with its settings.
+    // Peers with unusable settings are skipped, because a new machine reports that itself.
     let others = members(seen).filter(|claim| of(claim).is_some_and(is_settled) && claim.unusable.is_none());
     let (other, keys) =
         others.map(|claim| (claim, differences(seen, claim))).find(|(_, keys)| !keys.is_empty())?;

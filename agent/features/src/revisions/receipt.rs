@@ -1,4 +1,6 @@
-//! The receipt of `muster config`. It follows from the saved copy and the machines' claims.
+//! Derives the receipt of `muster config`: whether the change is waiting, running, done or refused. The inputs are
+//! this server's saved copy of the cluster's settings (`Revisions`), and the progress that each machine gossips
+//! (`RevisionClaim`). A `Stamp` identifies a copy by its number and its stage.
 
 use muster_core::config::revisions::{Failure, Progress, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Operation;
@@ -51,7 +53,7 @@ pub struct Snapshot<'a> {
     pub status: &'a Status,
 }
 
-/// What keeps a machine from having the settings of a copy. The text follows the machine's name.
+/// Why a machine has not applied `copy` yet, as text that follows its name. `None` once it has.
 pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
     let Some(claim) = &machine.revision else { return Some("has not reported its settings".to_owned()) };
     let has_copy = claim
@@ -72,7 +74,7 @@ pub fn describe_progress(machine: &Machine, copy: &Stamp) -> Option<String> {
 }
 
 impl Snapshot<'_> {
-    /// Whether the table lets the change wait. The agent keeps no request, so the command must repeat it.
+    /// Whether the change was turned down only for now. Muster keeps no request, so the command must repeat it.
     pub fn is_held(&self) -> bool {
         let hazard = self.find_refusal().and_then(|blocker| blocker.hazard);
         hazard.is_some_and(|hazard| Operation::ChangeSettings.under(hazard) == Verdict::Wait)
@@ -96,15 +98,15 @@ impl Snapshot<'_> {
         Receipt { id: OrderId::new(OrderKind::Revision, self.submitted.stamp.number), state, steps }
     }
 
-    /// The saved copy if it is the submitted one, at any stage since. Otherwise the state of the order.
+    /// The saved copy if it is the submitted one, at any later stage. Otherwise the order's state as the error.
     fn find_saved(&self) -> Result<&Revisions, Box<State>> {
         let Revisions { stamp, after, .. } = self.submitted;
         let own = self.overview.machines.first().and_then(|own| own.revision.as_ref());
 
         let state = if let Some(saved) = self.saved.as_ref().filter(|saved| saved.stamp >= *stamp) {
-            // Two commands on one server may have the same stamp.
+            // The contents are compared too, because two commands on one server may have the same stamp.
             let is_same = saved.stamp.at(stamp.stage) == *stamp;
-            // An import may follow the end of a change at once.
+            // The stamp may also have moved on, because an import can follow the end of a change at once.
             let has_ended = saved.stamp.number == stamp.number && saved.stamp.stage > Stage::Rolling;
             if (is_same || has_ended && stamp.stage == Stage::Rolling) && saved.after == *after {
                 return Ok(saved);
@@ -126,6 +128,7 @@ impl Snapshot<'_> {
         Err(Box::new(state))
     }
 
+    /// The receipt of a proposal, which is done when every machine has checked and accepted the change.
     pub fn derive_vote_receipt(&self) -> Receipt {
         if let Err(state) = self.find_saved() {
             return self.answer(*state, Vec::new());
@@ -166,7 +169,7 @@ impl Snapshot<'_> {
         let number = saved.stamp.number;
         let state = match (saved.stamp.stage, saved.failure()) {
             (Stage::Done, _) => {
-                // Another server has heard all machines before this one.
+                // All steps are shown as done, because another server may have heard all machines before this one.
                 steps.iter_mut().for_each(|step| *step = Step::new(true, &step.name, "done"));
                 steps.retain(|step| !self.overview.awaited.contains(&step.name));
                 State::Done

@@ -1,4 +1,5 @@
-//! Findings about a running k3s.
+//! Turns k3s's health data (`StatusVitals`) into findings, the problems that are shown to the operator: etcd,
+//! system pods, certificates, memory and version skew.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,13 @@ use crate::types::{Rule, Why, mebibytes, span};
 
 /// Muster renews certificates 30 days before they expire. After half of that time the renewal has failed.
 const CERTIFICATE_WARNING_SECONDS: i64 = 15 * 86_400;
-/// Kubernetes stores 256 KiB of annotations, which list the names, and rustls reads a certificate of 64 KiB. With
-/// names of up to 63 characters, k3s's file has more than 256 KiB at either limit.
+/// The size at which k3s's file with the API certificate causes a warning. The certificate's names have two
+/// limits: Kubernetes stores 256 KiB of the annotations that list them, and rustls reads a certificate of 64 KiB.
+/// With names of up to 63 characters, the file exceeds 256 KiB at either limit, so this warning comes early.
 const API_CERTIFICATE_WARNING_BYTES: u64 = 100 << 10;
 /// The largest quota that etcd recommends.
 const MAX_QUOTA: u64 = 8 << 30;
-/// Pods are missing for a moment whenever a machine is restarted.
+/// How long system pods may be missing unreported, because some are missing whenever a machine restarts.
 const MISSING_POD_GRACE_SECONDS: u64 = 300;
 /// How many minor releases an agent may be older than the servers.
 const MAX_MINOR_SKEW: u32 = 3;
@@ -31,7 +33,7 @@ pub(super) fn findings(status: &Status, now_unix: i64, found: &mut Vec<Finding>)
         let next = format!("run kubectl -n kube-system describe {}", one.name);
         found.push(finding(FixedBy::You, Some(one.seconds), Why::new(Rule::SystemPodsMissing, detail, next)));
     }
-    // Under an alarm nobody can renew or take a Lease.
+    // While etcd has an alarm, no Lease can be renewed or taken, so idle components are only a symptom.
     let has_alarm = seen.etcd.as_ref().is_some_and(|etcd| !etcd.alarms.is_empty());
     for (part, seconds) in seen.idle.iter().filter(|_| !has_alarm) {
         let detail = format!("{part} has stopped working");
@@ -64,7 +66,7 @@ fn of_memory(event: &StatusOutOfMemory) -> Finding {
     finding(FixedBy::Nobody, None, Why::new(Rule::OutOfMemory, detail, next))
 }
 
-/// The first CA and the first other certificate that expire soon.
+/// Reports the CA and the leaf certificate that expire first, if they expire soon. `all` maps files to expiries.
 fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<Item = Finding> {
     let describe_first = |of_ca: bool, within: i64| {
         let (file, ends) =
@@ -88,6 +90,7 @@ fn of_certificates(all: &BTreeMap<String, i64>, now_unix: i64) -> impl Iterator<
     ca.into_iter().chain(leaf).map(|why| finding(FixedBy::You, None, why))
 }
 
+/// Reports an etcd database that is full, or above 80% of its quota.
 fn of_space(etcd: &StatusEtcd) -> Option<Finding> {
     let room = etcd.bytes.zip(etcd.quota_bytes);
     let size = room.map(|(bytes, quota)| format!("{} of {}", mebibytes(bytes), mebibytes(quota)));
@@ -128,7 +131,7 @@ fn of_etcd(etcd: &StatusEtcd, found: &mut Vec<Finding>) {
     let mut put = |fixed_by, why| found.push(finding(fixed_by, None, why));
     if let Some(alarm) = etcd.alarms.iter().find(|alarm| *alarm != "NOSPACE") {
         let (of, next) = match etcd.damaged.first() {
-            // One at a time, because two at once may break the quorum.
+            // The advice names only one server, because resetting two at once may break the quorum.
             Some(server) => (
                 etcd.damaged.join(", "),
                 format!(
@@ -158,7 +161,8 @@ fn minor(version: &str) -> Option<u32> {
     version.strip_prefix("v1.")?.split('.').next()?.parse().ok()
 }
 
-/// Releases that Kubernetes does not support in one cluster.
+/// Reports an unsupported version skew: servers more than one minor release apart, an agent that is newer than a
+/// server, or an agent that is too old. Machines are compared as tuples that begin with the minor release.
 fn versions(status: &Status, found: &mut Vec<Finding>) {
     let own = (status.node.name.as_str(), status.node.role, status.k3s.version.as_str());
     let peers = status.peers.iter().filter(|peer| peer.live);
@@ -167,7 +171,7 @@ fn versions(status: &Status, found: &mut Vec<Finding>) {
         peers.chain([own]).filter_map(|(name, role, version)| Some((minor(version)?, name, role, version)));
     let (servers, agents): (Vec<_>, Vec<_>) = all.partition(|(_, _, role, _)| *role == Role::Server);
     let (Some(oldest), Some(newest)) = (servers.iter().min(), servers.iter().max()) else { return };
-    let apart = if newest.0 > oldest.0 + 1 {
+    let skewed_pair = if newest.0 > oldest.0 + 1 {
         Some((newest, oldest))
     } else {
         let newer = agents.iter().filter(|(_, _, role, _)| *role == Role::Agent).max();
@@ -176,7 +180,7 @@ fn versions(status: &Status, found: &mut Vec<Finding>) {
             older.filter(|agent| agent.0 + MAX_MINOR_SKEW < newest.0).map(|agent| (newest, agent))
         })
     };
-    if let Some(((_, newer, _, its), (_, older, _, theirs))) = apart {
+    if let Some(((_, newer, _, its), (_, older, _, theirs))) = skewed_pair {
         let detail =
             format!("{newer} runs k3s {its}, and {older} runs {theirs}: Kubernetes does not support that");
         let next = format!(

@@ -1,6 +1,9 @@
-//! The table of every rule: its name, and its texts for `muster why --explain`, muster-rules(7) and
-//! `docs/troubleshooting.md`. The texts are Markdown with links as from a page in docs. The word after the
-//! name is a [`ResolvedBy`], and may have a [`Limit`] in parentheses and a [`Severity`] in brackets.
+//! The table of every rule. A rule is the stable name under which Muster reports a problem or a wait. Its texts
+//! appear in `muster why --explain`, muster-rules(7) and `docs/troubleshooting.md`, and are Markdown with links
+//! relative to `docs`.
+//!
+//! Each section has a title and a set of columns. Each entry has the enum variant, the name, a [`ResolvedBy`], an
+//! optional [`Limit`] in parentheses, an optional [`Severity`] in brackets, and one text per column.
 
 use super::{ERROR, Limit, REFUSAL, ResolvedBy, STEPS, Section, Severity};
 

@@ -1,4 +1,5 @@
-//! The only message of the election. Other versions read it, so a new field needs a default.
+//! The advert: the only message in the VRRP-like election of the machine that holds the floating address (a
+//! virtual IP). Other versions of Muster read it, so a new field needs a default.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -15,7 +16,7 @@ pub struct Identity {
     pub node: IpAddr,
     #[serde(rename = "card")]
     pub mac: MacAddress,
-    /// Whether Keepalived changes its MAC address.
+    /// Whether Keepalived, instead of Muster, adds and removes the floating address on this machine.
     pub is_delegated: bool,
 }
 
@@ -26,14 +27,14 @@ pub struct Verdict {
     pub is_reached: bool,
 }
 
-/// A machine's whole state, so that the next advert replaces a lost one.
+/// A machine's whole state in the election, so that the next advert makes up for a lost one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advert {
     pub from: Identity,
-    /// `None` if it does not want the address.
+    /// The sender's priority. `None` if it does not want the address.
     pub rank: Option<Rank>,
     pub holds: bool,
-    /// The machine for which it has just removed the address.
+    /// The machine to which the sender has just released the address.
     pub successor: Option<IpAddr>,
     pub sees_holder: bool,
     /// The machines whose adverts it receives.
@@ -48,18 +49,19 @@ impl Advert {
         serde_json::to_vec(&(address, self)).unwrap_or_default()
     }
 
-    /// `None` unless it is about this address. Machines disagree on that while the setting changes.
+    /// Parses an advert. `None` if it is about another floating address, as happens while the setting changes.
     pub fn decode(bytes: &[u8], address: IpAddr) -> Option<Self> {
         let (about, advert): (IpAddr, Self) = serde_json::from_slice(bytes).ok()?;
         (about == address).then_some(advert)
     }
 
-    /// The highest gets a free address.
+    /// The sort key among candidates for a free address: the highest rank wins, then the lowest node address.
     pub(super) fn order_as_candidate(&self) -> (Option<Rank>, Reverse<IpAddr>) {
         (self.rank, Reverse(self.from.node))
     }
 
-    /// Decides between two holders. The one that was cut off has probably lost its clients.
+    /// Whether this holder must release the address because `other` holds it, too. At equal rank, a holder that
+    /// was cut off gives way, because it has probably lost its clients.
     pub(super) fn gives_way_to(&self, other: &Self) -> bool {
         // Keepalived breaks a tie itself. If this election chose the other machine, both would give way.
         if self.from.is_delegated && other.from.is_delegated {

@@ -1,4 +1,6 @@
-//! Watches the address from outside: whether it has a living holder, and whether connections reach it.
+//! Watches the floating address (a virtual IP) from a machine that does not hold it, to learn whether the holder
+//! is alive and reachable. There are three signs: the holder's adverts (its messages in the election), checks
+//! (connections to the address), and ARP, which is the weakest because a cache may answer.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -13,11 +15,13 @@ pub const CHECK_TIMEOUT: Duration = Duration::from_millis(400);
 const REST_INTERVAL: Duration = Duration::from_secs(2);
 /// After this silence, checks take the place of the holder's adverts.
 const LATE_TIME: Duration = Duration::from_millis(750);
-/// How long a holder's Muster may hang. The next holder then has the address before the kernel removes it there.
+/// How long a holder's Muster may hang. It is short enough for a successor to take the address before the hung
+/// holder's kernel removes it.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long all checks must fail before the holder counts as unreachable.
 const UNREACHABLE_TIME: Duration = Duration::from_secs(5);
-/// The same after a hang. A third machine then has the address before the kernel removes it on the first.
+/// Replaces `UNREACHABLE_TIME` while checks still reach a hung former holder. It is short enough for a third
+/// machine to take the address before the hung holder's kernel removes it.
 const MISDIRECTED_TIME: Duration = Duration::from_millis(1_400);
 /// How long a check may use the kernel's cached MAC address: while checks pass, and while they fail.
 const CACHE_LIFETIME: Duration = Duration::from_secs(30);
@@ -29,7 +33,7 @@ const ECHO_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
     Cached,
-    /// The kernel first forgets the address's MAC address, so that it meets the same filters as a new client.
+    /// The kernel first forgets the cached MAC address, so that the check meets the same filters as a new client.
     Fresh,
 }
 
@@ -68,7 +72,7 @@ pub(super) struct HolderMonitor {
     began: Instant,
     /// The last sign of a living holder.
     alive_at: Option<Instant>,
-    /// The same without ARP, which may come from a cache.
+    /// The last such sign other than ARP, which may come from a cache.
     proven_at: Option<Instant>,
     /// The holder that sends adverts.
     peer: Option<IpAddr>,
@@ -79,7 +83,8 @@ pub(super) struct HolderMonitor {
     answer: Option<(Instant, Answer)>,
     /// When the kernel last looked the MAC address up. `None` if its cache may be wrong.
     looked_up_at: Option<Instant>,
-    /// Whether the holder is new. Some switches keep its announcements from the kernel.
+    /// Whether the holder has changed since the last answered check. The kernel's cache may then be stale, because
+    /// some switches do not pass announcements on.
     has_moved: bool,
     /// The holder at the last lookup. A former holder may forward the checks, and so hide a filter.
     looked_up_for: Option<IpAddr>,
@@ -93,6 +98,7 @@ impl HolderMonitor {
         Self { began: now, checked_at: Some(now), looked_up_at: Some(now), ..Self::default() }
     }
 
+    /// Updates the monitor with the peer whose adverts say that it holds the address, if there is one.
     pub(super) fn follow(&mut self, holder: Option<&Peer>) {
         let node = holder.map(|peer| peer.advert.from.node);
         if std::mem::replace(&mut self.peer, node) != node {
@@ -130,13 +136,15 @@ impl HolderMonitor {
         }
     }
 
-    /// A new MAC address gets the time to answer a check. The same MAC address again proves nothing, because caches repeat it.
+    /// Records that ARP shows the address at `mac`. A new MAC address counts as alive, so that it has time to
+    /// answer a check. A repeated one proves nothing, because caches repeat it.
     pub(super) fn record_mac(&mut self, now: Instant, mac: MacAddress) {
         if self.mac != Some(mac) {
             if self.peer.is_some() || self.mac_shown_at.is_some_and(|at| now < at + ECHO_TIME) {
                 return;
             }
-            // Without an earlier MAC address to mislead them, the checks that have failed went to this one.
+            // If no MAC address was known before, the failed checks already went to this one, so it gets no more
+            // time.
             let has_had_its_time = self.mac.is_none() && self.failing_since.is_some();
             if !has_had_its_time {
                 self.alive_at = Some(now);
@@ -147,7 +155,7 @@ impl HolderMonitor {
         self.mac_shown_at = Some(now);
     }
 
-    /// Names the holder by this MAC address, unless another one is known.
+    /// Assumes that the holder has this MAC address, unless another one is known.
     pub(super) fn suggest_mac(&mut self, mac: MacAddress) {
         self.mac.get_or_insert(mac);
     }
@@ -159,8 +167,8 @@ impl HolderMonitor {
         (now < self.alive_at? + self.timeout()).then_some(Holder::Unadvertised(self.mac))
     }
 
-    /// Until when this machine tells the others that the address has a holder. It stops one advert before it gives
-    /// the holder up itself, because its last advert still counts if it fails, too.
+    /// Until when this machine tells the others that the address has a holder. That ends one advert interval
+    /// before its own timeout, because the others keep believing its last advert if this machine fails, too.
     pub(super) fn vouches_until(&self) -> Instant {
         self.proven_at.map_or(Instant::ZERO, |at| at + self.timeout() - ADVERT_INTERVAL)
     }
@@ -190,6 +198,7 @@ impl HolderMonitor {
         self.checked_at = None;
     }
 
+    /// Returns the check to start now, if one is due. While adverts arrive, only a few machines (judges) check.
     pub(super) fn take_check(&mut self, now: Instant, is_judge: bool) -> Option<Check> {
         let is_advertised = self.peer.is_some() && now < self.silent_since() + LATE_TIME;
         let is_failing = self.failing_since.is_some();
@@ -200,7 +209,7 @@ impl HolderMonitor {
         }
         self.checked_at = Some(now);
 
-        // Without adverts, a lost lookup would make a living holder seem dead.
+        // Without adverts, use the cache, because a lost lookup would make a living holder seem dead.
         let lifetime = if is_failing { FAILED_CACHE_LIFETIME } else { CACHE_LIFETIME };
         let is_current = |at: Instant| now < at + lifetime && self.looked_up_for == self.peer;
         if self.looked_up_at.is_some_and(|at| !is_advertised || is_current(at)) {

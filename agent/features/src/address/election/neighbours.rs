@@ -1,6 +1,8 @@
-//! Times the probes and announcements of ARP or neighbour discovery, and notices a second holder by them.
+//! Schedules the ARP or neighbour discovery traffic for the floating address (a virtual IP): announcements that
+//! point clients to its holder, and probes that ask who has it. Probes reveal a rival: a machine outside the
+//! election that has the address, too. A "partner" is a peer with which election messages pass in both directions.
 //!
-//! A switch's cache learns from an announcement. So a MAC address that keeps answering afterwards really has the address.
+//! A switch's cache learns from an announcement, so a MAC address that still answers afterwards is a real rival.
 
 use std::time::Duration;
 
@@ -12,16 +14,18 @@ pub(super) const FAST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SLOW_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 const ANNOUNCEMENT_COUNT: u32 = 4;
-/// A machine without partners announces less often. If it is only cut off, the other side has the last word.
+/// A machine without partners sends fewer announcements, so that the other side wins if it is merely cut off.
 const LONE_ANNOUNCEMENT_COUNT: u32 = 2;
-/// By this time after a split, only the side with the quorum has an API.
+/// The holder announces again this long after losing a partner, if it has an API. After a partition, only the side
+/// with the quorum has one by then.
 const REMINDER_DELAY: Duration = Duration::from_secs(15);
 /// A rival that is silent for this time is gone.
 const RIVAL_LIFETIME: Duration = Duration::from_millis(3_500);
-/// How long a holder tolerates a rival. If both count, the one with the better right has to count longer.
+/// How long a holder tolerates a rival. Steps are added for the better right, so that the other gives way first.
 const RIVAL_TIMEOUT: Duration = Duration::from_secs(4);
 const RIVAL_TIMEOUT_STEP: Duration = Duration::from_secs(2);
-/// Behind a cache, a live rival needs one probe to notice a trial, and this machine another to notice the defence.
+/// How long a trial lasts (see `begin_holding`). Behind a caching switch, a live rival needs one probe to notice
+/// the trial, and this machine needs another to notice the rival's defence.
 const TRIAL_TIME: Duration = Duration::from_secs(2 * SLOW_PROBE_INTERVAL.as_secs() + 1);
 
 /// A machine outside the election that has the address, too.
@@ -43,7 +47,7 @@ pub(super) struct Neighbours {
     trial_until: Option<Instant>,
     next_probe: Option<Instant>,
     probed_at: Instant,
-    /// Since when the link may be down: a probe that the gateway has not answered, a start or a hang.
+    /// Since when the link may be down: since an unanswered probe of the gateway, a start, or a hang.
     unanswered_since: Option<Instant>,
     next_announcement: Instant,
     announcements_left: u32,
@@ -54,7 +58,7 @@ pub(super) struct Neighbours {
 
 impl Neighbours {
     pub(super) fn new(now: Instant) -> Self {
-        // The switch still counts the frames of the previous run.
+        // Wait one interval, because the switch still counts the frames of Muster's previous run.
         let first = now + ANNOUNCEMENT_INTERVAL;
         Self {
             next_probe: Some(first),
@@ -73,8 +77,8 @@ impl Neighbours {
         self.router = Some(mac);
         self.rival.take_if(|rival| rival.mac == mac);
 
-        // Meanwhile another machine may have drawn the clients to itself, and died. If it lives, its adverts arrive
-        // before these announcements begin.
+        // The link is back. Announce, because another machine may meanwhile have drawn the clients to itself, and
+        // died. If that machine lives, its election messages arrive before the announcements begin.
         if self.unanswered_since.take().is_some_and(|since| now >= since + FAST_PROBE_INTERVAL) {
             self.announce_from(now + ANNOUNCEMENT_INTERVAL);
         }
@@ -88,7 +92,7 @@ impl Neighbours {
         self.router == Some(mac)
     }
 
-    /// Returns the previous holder.
+    /// Records the holder's MAC address, and returns the previous one.
     pub(super) fn note_holder(&mut self, mac: MacAddress) -> Option<MacAddress> {
         self.holder.replace(mac)
     }
@@ -119,6 +123,8 @@ impl Neighbours {
         self.rival_heard_at
     }
 
+    /// Whether this holder must give way, because a rival has answered during a trial or for too long. Having
+    /// partners, and then having the lower MAC address, each let a holder wait longer.
     pub(super) fn is_outlasted(&self, own: MacAddress, is_alone: bool) -> bool {
         let Some(rival) = self.rival else { return false };
         let steps = 2 * u32::from(!is_alone) + u32::from(own < rival.mac);
@@ -127,8 +133,8 @@ impl Neighbours {
             || self.rival_heard_at >= rival.since + RIVAL_TIMEOUT + steps * RIVAL_TIMEOUT_STEP
     }
 
-    /// Next to a rival this is a trial: one announcement corrects a stale cache, and a live rival's defence brings its
-    /// clients back at once.
+    /// Schedules a new holder's announcements. If a rival is known, a trial begins with a single announcement:
+    /// that corrects a stale cache, while a live rival defends the address and gets its clients back at once.
     pub(super) fn begin_holding(&mut self, now: Instant) {
         self.trial_until = self.rival.take().map(|_| now + TRIAL_TIME);
         self.next_announcement = now;
@@ -141,7 +147,8 @@ impl Neighbours {
         };
     }
 
-    /// A machine on the other side of a split may draw the clients to itself.
+    /// Announces again when the number of partners changes, because a machine on the other side of a partition may
+    /// draw the clients to itself.
     pub(super) fn follow_partners(&mut self, now: Instant, partners: usize, has_api: bool) {
         let before = std::mem::replace(&mut self.partners, partners);
         if partners < before {
@@ -158,7 +165,8 @@ impl Neighbours {
         }
     }
 
-    /// Until the checks reach the holder, a filter may drop its announcements. So at least one must follow.
+    /// Ensures an announcement after connections first reach this holder, as a filter may have dropped earlier
+    /// ones.
     pub(super) fn follow_checks(&mut self, now: Instant, is_reached: bool) {
         let was_reached = std::mem::replace(&mut self.is_reached, is_reached);
         if is_reached && !was_reached && self.announcements_left == 0 {

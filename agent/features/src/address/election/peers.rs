@@ -1,4 +1,5 @@
-//! The last advert of every other machine that is up.
+//! The other machines in the election for the floating address (a virtual IP), each with its latest advert (its
+//! periodic election message). A peer is a "partner" if it receives this machine's adverts too, and "deaf" if not.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,9 +8,9 @@ use muster_core::types::Instant;
 
 use super::{Advert, DOWN_INTERVAL, MacAddress};
 
-/// More machines than this take no part, so that an advert stays small.
+/// The most peers that are tracked, so that an advert, which lists them, stays small.
 const MAX_PEERS: usize = 32;
-/// How many machines check a holder. Each may cause one frame of ARP a second on its port.
+/// How many machines (the judges) test connections to the holder. Each may cause one ARP frame a second there.
 const JUDGE_COUNT: usize = 3;
 
 #[derive(Debug)]
@@ -22,8 +23,9 @@ pub(super) struct Peer {
 pub(super) struct Peers {
     own: IpAddr,
     all: Vec<Peer>,
+    /// When this machine last had no partner.
     alone_at: Instant,
-    /// The last advert of any machine.
+    /// When the last advert of any machine arrived.
     heard_at: Instant,
 }
 
@@ -32,7 +34,7 @@ impl Peers {
         Self { own, all: Vec::new(), alone_at: Instant::ZERO, heard_at: Instant::ZERO }
     }
 
-    /// Returns the sender's previous advert.
+    /// Stores an advert, and returns the sender's previous one.
     pub(super) fn insert(&mut self, now: Instant, advert: Advert) -> Option<Advert> {
         self.heard_at = now;
         let node = advert.from.node;
@@ -74,6 +76,7 @@ impl Peers {
         self.adverts().map(|peer| peer.from.node).collect()
     }
 
+    /// The machines to send adverts to: the peers that are heard here, and those that they hear.
     pub(super) fn list_listeners(&self) -> BTreeSet<IpAddr> {
         let indirect = self.adverts().flat_map(|peer| peer.hears.iter().copied().take(MAX_PEERS));
         indirect.chain(self.list_heard()).filter(|node| *node != self.own).collect()
@@ -119,7 +122,7 @@ impl Peers {
         self.holder().is_none() && self.adverts().any(|peer| peer.successor == Some(self.own))
     }
 
-    /// Whether this machine is among those that check the holder.
+    /// Whether this machine tests connections to the holder. Those with the lowest node addresses do.
     pub(super) fn is_judge(&self) -> bool {
         self.partners().filter(|peer| !peer.holds && peer.from.node < self.own).count() < JUDGE_COUNT
     }
@@ -134,7 +137,7 @@ impl Peers {
         self.all.iter().map(|peer| &peer.advert)
     }
 
-    /// A peer that hears nobody may not hear clients either, so its adverts prove no working holder.
+    /// The peers that hear anybody. One that hears nobody may not hear clients either, so it is no working holder.
     fn hearing(&self) -> impl Iterator<Item = &Peer> {
         self.all.iter().filter(|peer| !peer.advert.hears.is_empty())
     }

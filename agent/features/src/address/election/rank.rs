@@ -1,11 +1,12 @@
-//! Ranks a machine by what it offers to the clients of the address.
+//! Computes a machine's priority in the election for the floating address (a virtual IP), from what it can offer
+//! to the clients of that address.
 
 use std::time::Duration;
 
 use muster_core::types::Instant;
 use serde::{Deserialize, Serialize};
 
-/// How long a holder keeps the rank of a working API. This outlasts most elections of etcd.
+/// How long a holder keeps its rank after its API has failed. This outlasts most leader elections of etcd.
 const API_GRACE: Duration = Duration::from_secs(8);
 /// How long a machine on which the address was unreachable ranks last. Each further failure doubles that.
 const FIRST_DEMOTION: Duration = Duration::from_secs(60);
@@ -14,7 +15,7 @@ const MAX_DEMOTION: Duration = Duration::from_secs(16 * 60);
 /// A machine's fitness to hold the address, with the most important fact first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Fitness {
-    /// Whether it is a balancer that reaches an API.
+    /// Whether the machine is a load balancer that reaches an API server.
     pub balances: bool,
     /// Whether its web ports work. `None` while that is changing.
     pub is_web_open: Option<bool>,
@@ -58,7 +59,7 @@ impl Ranking {
         self.fitness = fitness;
     }
 
-    /// Records whether the others reach the address on this machine.
+    /// Records whether the others reach the address on this machine. If not, the machine is demoted, with backoff.
     pub(super) fn judge(&mut self, now: Instant, is_reached: Option<bool>) {
         let Some(is_reached) = is_reached else { return };
         if is_reached {
@@ -69,12 +70,13 @@ impl Ranking {
         self.demoted_until = now + self.demotion;
     }
 
+    /// This machine's rank as a candidate, which counts only the facts that are certain now.
     pub(super) fn proven(&self, now: Instant) -> Option<Rank> {
         Some(self.rank(now, self.fitness?))
     }
 
-    /// A holder gets the benefit of the doubt, and a candidate does not. So the address does not follow whichever
-    /// machine notices a change first.
+    /// This machine's rank as the holder, which gets the benefit of the doubt about its web ports and its API.
+    /// Otherwise the address would move just because the holder noticed a change before the others.
     pub(super) fn as_holder(&self, now: Instant) -> Option<Rank> {
         let fitness = self.fitness?;
         let is_web_open = Some(fitness.is_web_open != Some(false));

@@ -1,4 +1,6 @@
-//! Machines and a client on a managed switch, in virtual time. Kernels, the client and the switch cache MAC addresses.
+//! A simulated network for testing the election of the floating address (a virtual IP): machines and one client on
+//! a managed switch, in virtual time. Kernels, the client and the switch all cache MAC addresses. A machine's
+//! index is the last byte of its MAC address, so `mac[5]` finds the machine.
 
 use std::collections::VecDeque;
 
@@ -13,7 +15,7 @@ pub const SERVING: Fitness =
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arp {
     Floods,
-    /// The switch answers from a cache that never ages. Only it and the client get announcements.
+    /// ARP suppression: the switch answers from a cache that never ages. Only it and the client get announcements.
     Suppresses,
     /// The router answers every probe, too.
     Proxies,
@@ -49,12 +51,14 @@ pub struct Machine {
     last_round: Instant,
     inbox: Vec<Heard>,
     answer: Option<(Instant, Answer)>,
+    /// The machine that this kernel's ARP cache has for the floating address.
     pub cache: Option<usize>,
     looked_up_at: Instant,
     /// When it sent ARP in the last second.
     frames: VecDeque<Instant>,
 }
 
+/// The measurements of one run.
 #[derive(Debug, Default)]
 pub struct Watched {
     /// How long the client got no answer.
@@ -70,7 +74,7 @@ pub struct Switch {
     pub machines: Vec<Machine>,
     /// The machine to which the client sends. It changes only with an announcement.
     pub announced: Option<usize>,
-    /// Every advert with a multiple of this number is lost.
+    /// Every n-th advert (election message) is lost.
     pub loses_every: usize,
     pub arp: Arp,
     adverts: usize,
@@ -83,7 +87,7 @@ pub fn identity(index: usize) -> Identity {
 }
 
 impl Switch {
-    /// The first machine holds the address.
+    /// Starts `count` machines, and runs until the first one holds the address.
     pub fn new(arp: Arp, count: usize) -> Self {
         let mut switch = Self {
             machines: (0..count).map(|_| Machine { fitness: SERVING, ..Machine::default() }).collect(),
@@ -209,6 +213,7 @@ impl Switch {
         self.passes_arp(from, to) && [from, to].iter().all(|end| self.machines[*end].port != Port::OnlyArp)
     }
 
+    /// Records that a machine has sent `count` ARP frames, and updates the peak rate.
     fn count(&mut self, index: usize, count: usize) {
         let frames = &mut self.machines[index].frames;
         frames.retain(|at| self.now < *at + SECOND);
@@ -251,7 +256,7 @@ impl Switch {
         self.ask(from);
     }
 
-    /// Returns the machine that the first answer names.
+    /// Sends an ARP request for the floating address, and returns the machine that the first answer names.
     fn ask(&mut self, from: usize) -> Option<usize> {
         self.count(from, 1);
         let mut named = Vec::new();

@@ -1,4 +1,7 @@
-//! The rules by which a machine changes its state in the election.
+//! The state machine of the VRRP-like election for the floating address (a virtual IP). Machines exchange adverts
+//! (messages with their state and rank). A "partner" is a peer with which adverts pass in both directions, and a
+//! "rival" is a machine outside the election that has the address, too. "Delegated" means that Keepalived adds and
+//! removes the address for Muster.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,6 +14,8 @@ use super::{
 };
 
 impl Election {
+    /// The next state. `is_held` says whether the address is on the interface now, and `self.is_held` whether it
+    /// was there at the end of the last round.
     pub(super) fn next_state(&mut self, is_held: bool) -> State {
         let now = self.now;
         let partners = self.peers.partners().count();
@@ -28,7 +33,8 @@ impl Election {
             }
             State::Isolated => State::Isolated,
             State::Initialize { until } if now < until => self.state,
-            // When a split ends, the rival may be a holder that has died, and that only a switch's cache still names.
+            // Deferring ends early if partners return, because after a partition the rival may be a holder that
+            // has died, and that only a switch's cache still names.
             State::Deferring { since, partners: fewest }
                 if now < since + self.deferral() && partners <= fewest && self.has_silent_rival() =>
             {
@@ -36,7 +42,7 @@ impl Election {
             }
 
             _ if !self.competes() || !self.is_vacant() => State::Backup,
-            // A machine that has only just started does not prolong the wait: it listens first.
+            // The wait can only shrink, because a machine that has just started listens before it competes.
             State::Waiting { since, skew } => self.await_turn(since, skew.min(self.skew())),
             State::Probing { since } => self.finish_probe(since),
             State::Initialize { .. } | State::Backup | State::Active | State::Deferring { .. } => {
@@ -49,8 +55,9 @@ impl Election {
         self.conditions.lacks_carrier && self.conditions.has_peers
     }
 
+    /// How long to wait before taking a free address: one `SKEW_TIME` for each candidate that comes first.
     pub(super) fn skew(&self) -> Duration {
-        // A machine that has just come listens first, so the others do not wait for it.
+        // A machine that has just joined listens first, so the others do not wait for it.
         let order = |one: &Advert| (!one.was_alone, one.order_as_candidate());
         let own = order(&self.advert());
         SKEW_TIME * self.peers.candidates().filter(|peer| order(peer) > own).count() as u32
@@ -68,13 +75,14 @@ impl Election {
         if self.conditions.holder_may_be_member { MEMBER_DEFERRAL } else { STRANGER_DEFERRAL }
     }
 
-    /// Whether a rival answers ARP, but no connection.
+    /// Whether a rival answers ARP, but does not answer connections.
     fn has_silent_rival(&self) -> bool {
         let answers = self.now < self.neighbours.rival_heard_at() + DOWN_INTERVAL + ADVERT_INTERVAL;
         answers && self.neighbours.rival().is_some() && self.monitor.holder(self.now).is_none()
     }
 
-    /// Keepalived needs seconds to add the address, so it does that before a worse holder removes it.
+    /// Whether to take the address before a lower-ranked holder releases it, as Keepalived needs seconds to add
+    /// it.
     fn preempts(&self) -> bool {
         let own = self.ranking.proven(self.now);
         self.own.is_delegated && self.peers.holder().is_some_and(|holder| holder.advert.rank < own)
@@ -98,7 +106,8 @@ impl Election {
         if self.receives() || !self.conditions.has_peers { State::Active } else { State::Isolated }
     }
 
-    /// If everything fell silent together with the holder, or with the last other machine, the fault is here.
+    /// Whether this machine's link works: it has received something just now, or well after the holder and the
+    /// peers fell silent. If everything fell silent at once, the fault is probably here.
     fn receives(&self) -> bool {
         let Some(received_at) = self.received_at else { return false };
         let holder_left_at = self.monitor.silent_since().max(self.neighbours.rival_heard_at());
@@ -125,6 +134,7 @@ impl Election {
         }
     }
 
+    /// Waits for `to` to take the released address. If it does not, this machine drops it and may take it back.
     fn await_successor(&mut self, to: IpAddr) -> State {
         if self.peers.holder().is_some() {
             return State::Backup;
