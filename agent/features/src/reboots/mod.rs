@@ -8,7 +8,7 @@
 //! healer:  lifts order and cordon
 //! ```
 //!
-//! The order, an annotation on the Node, acts as the lock. It outlasts every crash, so a machine that does not
+//! The order, a label on the Node, acts as the lock. It outlasts every crash, so a machine that does not
 //! come back stops all other reboots. A machine that cannot be drained gets no order: the healer uncordons it, and
 //! retries later.
 
