@@ -17,7 +17,7 @@ pub struct Measured {
     /// slowest.
     pub fdatasync_p99_micros: u64,
     pub fdatasync_median_micros: u64,
-    /// The number of writes within the time.
+    /// How many writes were timed. It is below `WRITE_COUNT` if the time limit ran out.
     pub writes: u32,
     pub memory_mib: u64,
     pub cores: u32,
@@ -86,8 +86,8 @@ fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted.get(rank - 1).copied().unwrap_or(0)
 }
 
-/// The class of a machine, 0 to 3, more is better: the worst of its three classes. Coarse, so that noise does
-/// not decide.
+/// A machine's fitness as a server, from 0 to 3 (best): the lowest of its classes for disk, memory and cores. The
+/// classes are coarse, so that measurement noise does not decide which machines become servers.
 ///
 /// | class | fdatasync P99 | memory | cores |
 /// |---|---|---|---|

@@ -1,5 +1,6 @@
-//! The difference between the host and the table, as steps with reasons. Pure: the same facts give the same
-//! plan.
+//! Compares a host with the table of requirements, `ROWS`, in which each row is one thing that k3s or Muster
+//! needs, such as a kernel module or a free port. The resulting plan has steps for what Muster can fix, and
+//! findings for what a person must fix. Pure: the same facts give the same plan.
 //!
 //! Steps depend only on known facts: if a fact becomes unknown, no step is added. A row that cannot be judged
 //! is reported as unknown, and blocks the same as a missing one.
@@ -77,11 +78,11 @@ pub struct HostWanted {
     pub gossip_port: Option<u16>,
     /// Whether the node address is configured, so that no default route is needed to choose one.
     pub node_address_given: bool,
-    /// Why no address could be chosen, with advice; for the doctor.
+    /// Why no node address could be chosen, and what to do. Set only by `muster doctor`.
     pub no_address: Option<(String, &'static str)>,
-    /// The machine that wrongly has the floating address; for the doctor.
+    /// A message and advice if another machine wrongly has the floating address. Set only by `muster doctor`.
     pub foreign: Option<(String, &'static str)>,
-    /// Whether the cluster is older than fast failover, and nobody has chosen.
+    /// Whether fast failover is off only because the cluster predates it.
     pub lacks_fast_failover: bool,
     /// Why this member reserves no memory; for the doctor.
     pub missing_reserve: Option<MissingReserve>,
@@ -89,7 +90,7 @@ pub struct HostWanted {
     pub shutdown_period: Duration,
     /// Whether Muster reboots this machine when its system asks for that.
     pub reboots_in_turn: bool,
-    /// Data that was moved aside, if it is large; for the doctor.
+    /// The size of the k3s data that was moved aside, if it is large. Set only by `muster doctor`.
     pub aside: Option<String>,
     /// Where k3s keeps its data; none for the usual place.
     pub data_dir: Option<PathBuf>,
@@ -104,7 +105,7 @@ pub struct HostWanted {
     pub options: K3sOptions,
     /// Whether both Traefik and ServiceLB are enabled.
     pub has_ingress: bool,
-    /// The files that a server would read, and that this machine lacks.
+    /// The files that the servers' flags name and this machine lacks.
     pub lacking_files: Vec<String>,
     pub limits: Limits,
     pub interface: Option<String>,
@@ -152,7 +153,7 @@ impl HostWanted {
         let mut skip = settings.host.skip.clone();
         let options = K3sOptions::read(settings, k3s, &paths);
         let kubelets = read_kubelets(settings, k3s, &paths);
-        // These rows are met if the kubelet of every role does without them.
+        // Skip two rows if the kubelet is configured, in every role, not to need them.
         if kubelets.iter().all(|kubelet| kubelet.fields["failCgroupV1"] == false) {
             skip.insert("cgroup.version".to_owned());
         }
@@ -160,10 +161,10 @@ impl HostWanted {
             skip.insert("kmsg".to_owned());
         }
         let shutdown_periods = kubelets.iter().map(|kubelet| shutdown::total_period(kubelet, GRACE));
-        // The servers' flag switches it on for workers, too.
+        // A server's `embedded-registry` flag turns the registry on for workers, too.
         let has_registry = options.is_set("embedded-registry")
             || k3s.server_config.get("embedded-registry").is_some_and(|value| !is_false(value));
-        // The mode needs its module.
+        // WireGuard and IPVS each need their module.
         let mut modules = settings.host.modules.clone();
         if settings.k3s.flannel_backend == "wireguard-native" {
             modules.insert("wireguard".to_owned());
@@ -348,13 +349,13 @@ impl RowResult {
         Self { verdict, ..Self::ok(&detail) }.also(verdict, detail, next)
     }
 
-    /// Adds a finding to the verdict.
+    /// Adds a further finding, and leaves the row's verdict as it is.
     fn also(mut self, verdict: HostVerdict, detail: impl Into<String>, next: impl Into<String>) -> Self {
         self.findings.push((verdict, detail.into(), next.into()));
         self
     }
 
-    /// Removes the effect on the node's role.
+    /// Makes the findings mere warnings, which do not keep the machine from running k3s in any role.
     fn harmless(mut self) -> Self {
         self.blocks = false;
         self
@@ -387,12 +388,12 @@ pub fn plan(facts: &HostFacts, wanted: &HostWanted) -> HostPlan {
             ),
         });
     }
-    let asked = |row: &&Row| {
+    let applies_here = |row: &&Row| {
         let balances =
             row.need == Need::Muster || matches!(row.kind, RowKind::Firewall | RowKind::Package(_));
         row.applies.to(wanted.role) && wanted.asks(row) && (balances || !wanted.balances)
     };
-    for row in ROWS.iter().filter(asked) {
+    for row in ROWS.iter().filter(applies_here) {
         let is_skipped = wanted.skip.contains(row.name);
         let judged = if is_skipped { Some(judge_skipped(row, facts)) } else { judge(row, facts, wanted) };
         if let Some(judged) = judged {
@@ -437,8 +438,9 @@ fn state(row: &Row, verdict: HostVerdict, planned: bool, detail: String) -> RowS
 fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &HostWanted) {
     let rule = format!("host.{}", row.name);
     let planned = !judged.steps.is_empty();
-    // On a member this finding stops nothing, because without its agent nobody would heal the cluster.
-    let stops =
+    // Once k3s runs here, a finding that would block everything blocks nothing, because a stopped Muster could not
+    // heal the cluster.
+    let effective_blocks =
         |blocks| if wanted.k3s_runs && blocks == Blocks::Everything { Blocks::Nothing } else { blocks };
     for (verdict, detail, next) in judged.findings {
         let next =
@@ -447,7 +449,7 @@ fn add_row(plan: &mut HostPlan, row: &'static Row, judged: RowResult, wanted: &H
             row: row.name.into(),
             level: row.level,
             verdict,
-            blocks: if judged.blocks { stops(row.blocks) } else { Blocks::Nothing },
+            blocks: if judged.blocks { effective_blocks(row.blocks) } else { Blocks::Nothing },
             why: Why::named(rule.clone(), detail, next),
         });
     }

@@ -1,5 +1,5 @@
-//! Reads the facts for the rows. It changes nothing and starts no process. On a running machine it takes a
-//! few milliseconds.
+//! Reads the facts about a host that `plan` compares with k3s's requirements. It changes nothing and starts no
+//! process. On a running machine it takes a few milliseconds.
 
 mod live;
 mod services;
@@ -24,7 +24,7 @@ use crate::{
     SysctlFile, Tree, ZramConfig,
 };
 
-/// Reads a tree as a machine or as an image: a captured machine has its `/proc` in the tree.
+/// Reads the facts under `tree`, as those of a running machine or of an OS image, as `scope` says.
 pub fn probe_as(tree: &Tree, scope: Scope) -> HostFacts {
     collect(tree, scope, None)
 }
@@ -51,9 +51,9 @@ pub(super) fn probe_again(tree: &Tree, scope: Scope, before: &HostFacts) -> Host
     collect(tree, scope, before.live.as_ref().map(|live| live.listeners.clone()))
 }
 
-fn collect(tree: &Tree, scope: Scope, heard: Option<Known<Vec<Listener>>>) -> HostFacts {
+fn collect(tree: &Tree, scope: Scope, known_listeners: Option<Known<Vec<Listener>>>) -> HostFacts {
     let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-    let live = (scope == Scope::Live).then(|| live::live(tree, heard));
+    let live = (scope == Scope::Live).then(|| live::live(tree, known_listeners));
     HostFacts { owner, files: files(tree, scope), live, examined: None }
 }
 
@@ -74,7 +74,7 @@ const UNIT_DIRECTORIES: [&str; 8] = [
 const SWAP_SERVICES: [&str; 4] =
     ["dphys-swapfile.service", "swapspace.service", "zram-config.service", "zramswap.service"];
 
-/// k3s takes the first `iptables` on the path of its service.
+/// The name of the program that `iptables` links to, for the first `iptables` on the path of k3s's service.
 fn iptables_program(tree: &Tree) -> Known<String> {
     let places = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin"];
     let found =
@@ -196,7 +196,7 @@ fn units(tree: &Tree, scope: Scope, enabled: &Known<BTreeSet<String>>) -> Known<
     Known::Yes(units)
 }
 
-/// The zram generator's files that take effect: the first main file, and of each drop-in's name the first.
+/// The zram generator's configuration files that take effect: of each name, the one in the first directory.
 fn zram(tree: &Tree, scope: Scope) -> Known<Vec<ZramConfig>> {
     const BASE: &str = "zram-generator.conf";
     let bases = ["/etc/systemd", "/run/systemd", "/usr/local/lib/systemd", "/usr/lib/systemd"];
@@ -250,7 +250,8 @@ fn module_files(tree: &Tree, scope: Scope) -> (Known<BTreeSet<String>>, Known<BT
     (common("modules.builtin"), loadable)
 }
 
-/// The file below `/etc` that sets logind's bound, but for Muster's and the one that the kubelet writes where the bound is too small.
+/// The operator's own file that sets logind's `InhibitDelayMaxSec`, if any. Muster's drop-in and the kubelet's do
+/// not count.
 fn logind_own(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/systemd/logind.conf.d";
     let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
@@ -265,7 +266,7 @@ fn logind_own(tree: &Tree) -> Known<String> {
     Known::Absent
 }
 
-/// The last line that sets it wins.
+/// The apt file that makes unattended-upgrades reboot by itself, if any. The last line with that setting wins.
 fn automatic_reboot(tree: &Tree) -> Known<String> {
     const DIRECTORY: &str = "/etc/apt/apt.conf.d";
     let names = try_known!(tree.names(DIRECTORY)).unwrap_or_default();
@@ -285,7 +286,8 @@ fn automatic_reboot(tree: &Tree) -> Known<String> {
     found
 }
 
-/// The last line that sets it wins, and `/etc/sudoers` ends by including the directory.
+/// The sudoers file whose `secure_path` lacks `/usr/local/bin`, if any. The last line with that setting wins, and
+/// `/etc/sudoers.d` is read after `/etc/sudoers`.
 fn sudo_path_file(tree: &Tree) -> Known<String> {
     let names = try_known!(tree.names("/etc/sudoers.d")).unwrap_or_default();
     let included =
@@ -318,12 +320,12 @@ fn sysctl_others(tree: &Tree, scope: Scope) -> Known<Vec<SysctlFile>> {
         }
     }
     let mut files = sysctl::in_order(files);
-    // systemd leaves this file alone; Debian links to it from sysctl.d.
+    // Only OpenRC reads this file itself. systemd does not, though Debian links to it from sysctl.d.
     if is_openrc(tree)
         && let Known::Yes(text) = tree.text("/etc/sysctl.conf")
     {
         let sets = sysctl::parse_file(&text);
-        // The name sorts it after all other files, or before them.
+        // Give it a name that sorts it first or last: an empty name means last.
         let (at, name) = if read_first(tree) { (0, "0".to_owned()) } else { (files.len(), String::new()) };
         files.insert(at, SysctlFile { path: "/etc/sysctl.conf".into(), name, sets });
     }

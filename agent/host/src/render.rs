@@ -1,4 +1,5 @@
-//! Makes the text of files from values.
+//! Renders the files with which Muster prepares a host: fstab, modules, sysctls, NetworkManager, logind and
+//! firewalld.
 
 use muster_core::profile::Protocol;
 
@@ -29,9 +30,8 @@ pub fn modules_file<'a>(modules: impl IntoIterator<Item = &'a str>) -> String {
     format!("{HEAD}{lines}")
 }
 
-/// A sysctl.d(5) file in the only form that every reader accepts. busybox does not support the leading dash
-/// that tolerates a missing key, and OpenRC's script passes it the line's first word. So the file may contain
-/// only keys that exist when it is read.
+/// A sysctl.d(5) file in the plain form that every reader accepts. It may contain only keys that exist at boot,
+/// because the leading dash that tolerates a missing key does not work with busybox or OpenRC.
 pub fn sysctl_file<'a>(values: impl IntoIterator<Item = (&'a str, String)>) -> String {
     let lines: String = values.into_iter().map(|(key, value)| format!("{key}={value}\n")).collect();
     format!("{HEAD}{lines}")

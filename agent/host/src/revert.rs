@@ -1,5 +1,5 @@
-//! Undoes exactly Muster's changes, by reading the journal backwards. Anything that somebody else has changed
-//! since is reported and left alone.
+//! Undoes Muster's changes to the host. Each change is recorded in a journal file, which is read backwards here.
+//! Anything that somebody else has changed since is reported and left alone.
 
 use muster_core::profile::{Level, METADATA_ROW, row};
 use muster_core::types::chain;
@@ -24,7 +24,8 @@ pub async fn revert<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, Host
         machine.unlock();
         reports = undone?;
     }
-    // The gate adds these rules, too, so they are not in the journal.
+    // The rules that block the metadata service are not in the journal, because the check before each start of k3s
+    // also adds them. So remove them if they are there.
     if read_metadata_block(machine.tree()).yes().is_some_and(|block| *block != MetadataBlock::Missing) {
         reports.push(StepReport {
             row: METADATA_ROW.into(),
@@ -69,7 +70,7 @@ async fn locked<M: Machine>(machine: &mut M) -> Result<Vec<StepReport>, HostErro
 }
 
 async fn take_back<M: Machine>(machine: &mut M, change: &Change) -> StepOutcome {
-    // Remove the leftovers of an apply that died, or of an earlier revert.
+    // First remove temporary files that an interrupted apply or revert left next to the file.
     if let Change::File { path, .. } = change
         && let Err(error) = machine.sweep(path)
     {

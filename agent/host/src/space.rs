@@ -33,7 +33,7 @@ fn largest(data_dir: &Path, elsewhere: &[PathBuf]) -> Vec<String> {
         fs::known_metadata(path).assume_absent("it is only shown").map(|metadata| metadata.dev())
     };
     let Some(disk) = device(data_dir) else { return Vec::new() };
-    // Data that was moved aside is next to it: `k3s-discarded-1`, `k3s-recovery-2`.
+    // Also count k3s data that Muster moved aside, such as `k3s-discarded-1` next to the data directory.
     let beside = data_dir.parent().unwrap_or(Path::new("/"));
     let own = format!("{}-", data_dir.file_name().unwrap_or_default().to_string_lossy());
     let names = fs::known_names(beside).assume_absent("it is only shown").unwrap_or_default();

@@ -1,4 +1,5 @@
-//! A rooted file tree: the whole machine, or a mounted image that no link may lead out of.
+//! Reads and writes a host's files by their absolute paths, under a root: `/` for this machine, or a mounted OS
+//! image. In an image, no symbolic link may lead outside the root.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -39,7 +40,7 @@ impl Tree {
             match ancestor.canonicalize() {
                 Ok(real) if real.starts_with(&root) => return Ok(inner),
                 Ok(_) => return Err(HostError::Outside { path: inner }),
-                // Nothing there, or a broken link: then there must not be a link either.
+                // A missing directory is fine, but a dangling link is refused, because it may point outside.
                 Err(error) if error.kind() == ErrorKind::NotFound => {
                     if !fs::known_there(ancestor).is_absent() {
                         return Err(HostError::Outside { path: inner });
@@ -136,7 +137,7 @@ impl Tree {
         Known::Absent
     }
 
-    /// The real path, if it exists.
+    /// Resolves a path, and fails if it leads outside the root. `None` if it does not exist in an image.
     fn inside(&self, path: &str) -> Result<Option<PathBuf>, HostError> {
         let inner = self.root.join(path.trim_start_matches('/'));
         if self.root == Path::new("/") {

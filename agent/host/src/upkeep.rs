@@ -1,5 +1,6 @@
-//! Checks repeatedly that the host still has what a running k3s needs. A hardening script, a restart of the
-//! network or a person may change it at any time, and k3s sets it only at its start.
+//! Checks repeatedly that the host still has the settings that a running k3s needs, and repairs them. A hardening
+//! script, a restart of the network or a person may change them at any time, and k3s sets them only at its start.
+//! A "row" is one such requirement, by its name in `ROWS`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,11 +22,12 @@ const REPORT_DURATION: Duration = Duration::from_secs(3_600);
 /// The pause before a failed repair is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(600);
 
+/// The result of one check.
 #[derive(Debug, Default)]
 pub struct Checked {
     /// Rows that were not in the state that k3s needs.
     off: BTreeSet<&'static str>,
-    /// The same for rows that were skipped.
+    /// Rows that are still wrong, but were left alone because their last repair failed a short time ago.
     still_off: BTreeSet<&'static str>,
     reports: Vec<StepReport>,
 }
@@ -52,7 +54,7 @@ struct Repaired {
 }
 
 impl Upkeep {
-    /// Rows that are skipped for now, because they could not be set.
+    /// The rows whose repair failed within `RETRY_DELAY`, and is not tried again yet.
     pub fn resting(&self, now: Instant) -> BTreeSet<&'static str> {
         let rests = |repaired: &Repaired| repaired.failed.is_some() && now - repaired.last < RETRY_DELAY;
         self.repaired.iter().filter(|(_, repaired)| rests(repaired)).map(|(row, _)| *row).collect()
@@ -90,7 +92,7 @@ impl Upkeep {
 fn fault(of: &Row, repaired: &Repaired) -> Option<Why> {
     let (row, subject) = (of.name, subject(of));
     let detail = match &repaired.failed {
-        // Swap on a container's host is not this machine's fault.
+        // Do not report a failure for a mere recommendation, such as swap that belongs to a container's host.
         Some(_) if of.level == Level::Recommended => return None,
         Some(cause) => format!("{subject} is not as k3s needs it, and Muster could not set it: {cause}"),
         None => {
@@ -130,7 +132,7 @@ pub async fn repair<M: Machine>(
     let facts = probe_with(machine.tree(), machine.scope(), wanted.data_dir.as_deref());
     let mut judged = plan(&facts, wanted);
     judged.steps.retain(|step| off.contains(step.row));
-    // Somebody fixed it in the meantime.
+    // Drop the rows that somebody has fixed in the meantime.
     off.retain(|name| {
         judged.rows.iter().any(|row| row.row == *name && row.verdict != super::HostVerdict::Ok)
     });

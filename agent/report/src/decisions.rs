@@ -9,8 +9,8 @@
 //! that was changed, removed or inserted is found by [`chain::walk`]. Missing lines at the end are not found.
 //! There is no signature: anyone who can write the file can rewrite all of it.
 //!
-//! Remedies and refusals are synced before the step. Other lines reach the disk when the system writes them.
-//! Promises and votes are safe in the ledger, which is always synced.
+//! Repairs and refusals are synced to the disk before the step is taken. Other lines are not, because the votes
+//! that they describe are safe in the ledger (Muster's state file), which is always synced.
 
 pub mod chain;
 pub mod derive;
@@ -81,7 +81,7 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     pub kind: Kind,
-    /// The subject: a node, a ballot, an era.
+    /// What the decision is about, such as a node's name.
     #[serde(default)]
     pub subject: String,
     /// The stable name of the rule.

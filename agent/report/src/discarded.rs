@@ -1,4 +1,4 @@
-//! Data that was moved aside and is still on this machine.
+//! Finds the k3s data that Muster has moved aside instead of deleting it, in directories named `discarded-N`.
 
 use std::path::{Path, PathBuf};
 
@@ -21,8 +21,8 @@ pub struct DiscardedDir {
     pub newest: bool,
 }
 
-/// Everything that was moved aside from a data directory of k3s: next to it, in it where it is a file system
-/// of its own, and in that of the database or of containerd. The oldest first.
+/// All such directories for this data directory, the oldest first at each place. They lie next to it, or inside it
+/// where the data is on a file system of its own.
 pub fn list(data: &Path) -> Result<Vec<DiscardedDir>, Unread> {
     Ok(find(data)?.into_iter().map(|aside| DiscardedDir { bytes: size(&aside.path), ..aside }).collect())
 }

@@ -1,4 +1,4 @@
-//! The Kubernetes Events that a tick produces, and the queue that limits them. Pure.
+//! Derives Kubernetes Events from what each tick of the main loop did, and queues them with a rate limit. Pure.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct Event {
     pub unix: i64,
 }
 
-/// The reason of a remedy's Event. Routine and preparatory steps get none.
+/// The Event's `reason` for a remedy (a healing step). Routine and preparatory steps get no Event.
 fn reason(remedy: &Remedy) -> Option<&'static str> {
     Some(match remedy {
         Remedy::Remove { .. } | Remedy::RemoveMember { .. } => "ServerRemoved",
@@ -58,7 +58,7 @@ impl EventQueue {
         for (act, outcome) in &report.done {
             let is_done = *outcome == Outcome::Done;
             found.extend(match act {
-                // A drain runs in the background, and is the beginning of its remedy.
+                // `Begun` counts too, because a remedy that starts with a drain goes on in the background.
                 Act::Heal { remedy, why } if is_done || *outcome == Outcome::Begun => reason(remedy)
                     .map(|reason| (remedy.subject().0, reason, format!("{}; {}", why.detail, why.next))),
                 Act::Restore { backup, .. } if is_done || *outcome == Outcome::Begun => {
@@ -119,12 +119,14 @@ impl EventQueue {
 
     fn push(&mut self, now: Instant, event: Event) {
         self.recent.retain(|(at, ..)| now - *at < HOUR);
-        // A remedy that lasts is repeated at every tick, with a text that counts seconds.
-        let words = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
+        // A long remedy is reported at every tick with a new count of seconds, so ignore digits when looking for a
+        // recent duplicate.
+        let without_digits = |event: &Event| event.message.replace(|c: char| c.is_ascii_digit(), "");
         let is_same = |other: &Event| {
             (&other.node, other.reason) == (&event.node, event.reason)
                 && (other.message == event.message
-                    || event.unix.abs_diff(other.unix) < 120 && words(other) == words(&event))
+                    || event.unix.abs_diff(other.unix) < 120
+                        && without_digits(other) == without_digits(&event))
         };
         if self.recent.len() < MOST_PER_HOUR && !self.recent.iter().any(|(_, other, _)| is_same(other)) {
             self.recent.push_back((now, event, false));

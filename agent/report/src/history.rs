@@ -1,5 +1,5 @@
-//! What happened to the cluster, in plain words. Each machine derives it from the changes of its own status,
-//! so nothing is sent for it, and a machine lacks the time in which it was off. Pure.
+//! Derives the cluster's event log ("b replaced a as a server") by comparing each status of this machine with the
+//! one before. Nothing is gossiped for it, so the log has a gap for the time in which this machine was off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,15 +17,16 @@ use super::decisions::{Decision, Kind};
 pub const SHOWN: usize = 6;
 /// A shorter silence, in seconds, is no event: a restart of Muster takes about as long.
 const SHORT_SILENCE: u64 = 20;
-/// After a longer gap, in seconds, an event from the last run would get a wrong time.
+/// If Muster was down for more seconds than this, its last status is too old to compare with.
 const LONGEST_RESTART: u64 = 60;
 /// Within this many seconds of its start, Muster learns of the machines that were already silent.
 const FIRST_GOSSIP: u64 = 5;
-/// Each event adds its cost to a debt, which time pays off. Machines that flap so cannot fill the log.
-const COST: Duration = Duration::from_secs(600);
-/// The debt, in events, at which those of agents are left out, and at which all are.
-const MOST_OF_AGENTS: u32 = 40;
-const MOST: u32 = 80;
+/// The rate limit, a leaky bucket: one event drains from it in this time. So flapping machines cannot fill the
+/// log.
+const DRAIN_TIME: Duration = Duration::from_secs(600);
+/// The bucket's capacity for events about agents, and for all events.
+const AGENT_EVENT_BURST: u32 = 40;
+const EVENT_BURST: u32 = 80;
 
 pub fn event_of(entry: &Entry) -> StatusEvent {
     StatusEvent { unix: entry.unix_ms.div_euclid(1_000), text: entry.decision.detail.clone() }
@@ -48,9 +49,9 @@ pub fn section(status: &Status, width: usize) -> String {
 struct Machine {
     /// The role in which it last served.
     role: Option<Role>,
-    /// Whether it was seen on its way into the cluster. Without that, it may only have been heard late.
+    /// Whether it was seen joining. Otherwise it may be an old member that this machine has only just heard of.
     joins: bool,
-    /// Whether its silence is an event.
+    /// Whether its silence has been logged.
     silent: bool,
     /// Whether another server has taken its place.
     replaced: bool,
@@ -70,13 +71,13 @@ impl Machine {
         if now.has_left() || went_while_leaving {
             found.extend(std::mem::take(self).role.map(|_| ("left", "left the cluster".to_owned())));
         } else if !now.live {
-            let lasts = has_lasting_silence(now, status);
-            if self.role.is_none() && lasts && now.role == Role::Server && now.phase == Phase::Serving {
-                // It has been off since before this agent started, and nobody knows since when.
+            let is_lasting = has_lasting_silence(now, status);
+            if self.role.is_none() && is_lasting && now.role == Role::Server && now.phase == Phase::Serving {
+                // It was already off when Muster started, so the time is unknown and no event is logged.
                 (self.role, self.silent) = (Some(Role::Server), true);
             }
             if self.role.is_some()
-                && lasts
+                && is_lasting
                 && now.why != Rule::Leaving
                 && !std::mem::replace(&mut self.silent, true)
             {
@@ -135,7 +136,7 @@ pub struct History {
     /// The machine that has begun to restore a lost cluster.
     restorer: Option<String>,
     lacks_quorum: bool,
-    debt_ends: Instant,
+    bucket_empty_at: Instant,
 }
 
 impl History {
@@ -161,7 +162,7 @@ impl History {
 
     /// The events since the last status.
     pub fn observe(&mut self, now: Instant, status: &Status) -> Vec<Decision> {
-        let mut found = self.of_cluster(status);
+        let mut found = self.find_cluster_events(status);
         // Machines with the same change share a line.
         let mut changes: BTreeMap<(bool, Change), Vec<&str>> = BTreeMap::new();
         let (own, machines) = (status.own(), by_name(status));
@@ -176,7 +177,7 @@ impl History {
                 changes.entry((machine.role != Role::Server, change)).or_default().push(&machine.name);
             }
         }
-        let mut of_agents = Vec::new();
+        let mut agent_events = Vec::new();
         for ((is_agent, (rule, words)), names) in changes {
             let (who, adds_server) = (listed(&names), !is_agent && matches!(rule, "joined" | "role-changed"));
             let words = match names.len() {
@@ -194,7 +195,7 @@ impl History {
                     counted(spares, "spare")
                 ),
             };
-            if is_agent { &mut of_agents } else { &mut found }.push(Decision::new(
+            if is_agent { &mut agent_events } else { &mut found }.push(Decision::new(
                 Kind::Cluster,
                 who,
                 rule,
@@ -213,12 +214,12 @@ impl History {
             let awaits_successor = |one: &Machine| is_server(one) && !one.replaced;
             self.machines.retain(|name, one| listed.contains(&**name) || awaits_successor(one));
         }
-        found.retain(|_| self.can_afford(now, MOST));
-        found.extend(of_agents.into_iter().filter(|_| self.can_afford(now, MOST_OF_AGENTS)));
+        found.retain(|_| self.passes_rate_limit(now, EVENT_BURST));
+        found.extend(agent_events.into_iter().filter(|_| self.passes_rate_limit(now, AGENT_EVENT_BURST)));
         found
     }
 
-    fn of_cluster(&mut self, status: &Status) -> Vec<Decision> {
+    fn find_cluster_events(&mut self, status: &Status) -> Vec<Decision> {
         let mut found = Vec::new();
         let mut note = |subject: &str, rule: &str, text: String| {
             found.push(Decision::new(Kind::Cluster, subject, rule, text))
@@ -276,7 +277,7 @@ impl History {
                 let cause = if is_silent { " did not answer, and" } else { "" };
                 note(name, "server-removed", format!("{name}{cause} was removed from the servers"));
                 if is_silent {
-                    // It may have been off since before this agent started.
+                    // It may have been off since before Muster started.
                     let machine = self.machines.entry(name.clone()).or_default();
                     (machine.role, machine.silent) = (Some(Role::Server), true);
                 }
@@ -285,7 +286,7 @@ impl History {
         found
     }
 
-    /// The servers, at most this many, that are gone and had no successor yet.
+    /// Marks up to `most` lost servers as replaced, and returns their names.
     fn replaced(&mut self, most: usize, machines: &[&StatusPeer], status: &Status) -> Vec<String> {
         let is_gone = |name: &String| {
             !status.k3s.voters.contains_key(name) && !machines.iter().any(|one| one.live && one.name == *name)
@@ -300,12 +301,12 @@ impl History {
         .collect()
     }
 
-    fn can_afford(&mut self, now: Instant, most: u32) -> bool {
-        let can = self.debt_ends - now < COST * most;
-        if can {
-            self.debt_ends = self.debt_ends.max(now) + COST;
+    fn passes_rate_limit(&mut self, now: Instant, most: u32) -> bool {
+        let has_room = self.bucket_empty_at - now < DRAIN_TIME * most;
+        if has_room {
+            self.bucket_empty_at = self.bucket_empty_at.max(now) + DRAIN_TIME;
         }
-        can
+        has_room
     }
 }
 

@@ -5,7 +5,7 @@ use tracing::Level;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
-/// People name a part of Muster as a module of the program, whichever crate it is in.
+/// Maps the module names that people write in `MUSTER_LOG` to the crates that hold those modules.
 const CRATES: [(&str, &str); 11] = [
     ("muster::report", "muster_report"),
     ("muster::gossip", "muster_gossip"),
@@ -27,13 +27,13 @@ pub fn begin() {
         .with_writer(std::io::stderr)
         .without_time()
         .with_target(false)
-        // Standard error may be closed. That must not end the agent.
+        // Ignore write errors, because Muster must keep running if standard error is closed.
         .log_internal_errors(false);
     let levels = levels(std::env::var("MUSTER_LOG").ok().as_deref());
     let _ = tracing_subscriber::registry().with(levels).with(lines).try_init();
 }
 
-/// `Targets` and not `EnvFilter`, because the agent has no spans to filter by.
+/// Parses the log levels, or returns the defaults. `Targets` suffices, because Muster has no spans to filter by.
 fn levels(wanted: Option<&str>) -> Targets {
     let parse = |text: &str| {
         let text = CRATES.iter().fold(text.to_owned(), |text, (module, target)| text.replace(module, target));

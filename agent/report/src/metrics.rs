@@ -206,7 +206,7 @@ impl MetricsText {
         let _ = writeln!(self.0, "{name} {value}");
     }
 
-    /// An unknown value is left out: an absent series is neither yes nor no.
+    /// Writes a gauge, or nothing if its value is unknown.
     fn known(&mut self, name: &str, help: &str, value: Option<impl Display>) {
         if let Some(value) = value {
             self.gauge(name, help, value);

@@ -24,7 +24,8 @@ use super::decisions::chain::Entry;
 const STYLE: &str = include_str!("page/style.css");
 /// The page reloads after this many seconds.
 const RELOAD_SECONDS: u64 = 10;
-/// An agent writes its status every few seconds. If it is older than this, in seconds, the agent hangs.
+/// Muster writes its status every few seconds, so it counts as hanging if the status is older than this, in
+/// seconds.
 const OLD: i64 = 30;
 /// How far back the changes go.
 const HOUR: i64 = 3_600;
@@ -40,7 +41,7 @@ pub fn policy() -> String {
     )
 }
 
-/// The state of the cluster, in three levels.
+/// The state of the cluster: healthy, being fixed by Muster, or in need of a person.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HealthLevel {
     Healthy,
@@ -68,7 +69,7 @@ impl HealthLevel {
     }
 }
 
-/// The page at a wall clock, in seconds since 1970. The decisions are in their order, the newest last.
+/// Renders the page. `now` is Unix time in seconds, and the decisions are sorted with the newest last.
 pub fn page(status: &Status, findings: &[Finding], decisions: &[Entry], now: i64) -> String {
     let age = now.saturating_sub(status.written_unix);
     let (class, sign, word, colour) = HealthLevel::of(status, findings, age).shown();
@@ -173,7 +174,7 @@ fn what_to_do(findings: &[Finding]) -> Markup {
     }
 }
 
-/// The voters: on a server from its ledger, on an agent from the servers' claims.
+/// The section on etcd's voting members: those that this machine has on record, and peers that say they vote.
 fn voters(status: &Status) -> Markup {
     let own = &status.node.name;
     let mut all = Vec::new();
@@ -253,7 +254,7 @@ fn this_machine(status: &Status) -> Markup {
         Role::Undecided | Role::Unknown => "no role yet",
     };
     let address = node.address.map_or_else(|| "address not known".to_owned(), |address| address.to_string());
-    // If the machine does not serve, its first reason is among the findings.
+    // Show the first reason only if the machine is not serving, and without its advice, which the findings have.
     let (heading, first) =
         if status.phase == Phase::Serving { ("Is doing", None) } else { ("Waits for", status.why.first()) };
     let others = status.why.iter().skip(1).map(|why| (why, &*why.next));
@@ -287,14 +288,14 @@ fn changes(status: &Status, decisions: &[Entry], now: i64) -> Markup {
         section.changes {
             h2 { "Changed in the last hour" }
             @if newest.is_empty() {
-                // Without an open log there is no hash.
+                // An empty `head` means that the decision log could not be opened.
                 p.lead { @if status.decisions.head.is_empty() { "Not known" } @else { "Nothing" } }
             }
             (listed("log", &newest[..newest.len().min(MAX_CHANGES)], MAX_CHANGES, "", |entry| html! {
                 @let decision = &entry.decision;
                 time { (clock(entry.unix_ms.div_euclid(1_000))) }
                 div {
-                    // Many sentences begin with the name of the subject.
+                    // Show the subject only if the sentence does not begin with it.
                     b { @if !decision.detail.starts_with(&decision.subject) { (name(&decision.subject)) } }
                     " " (sentence(&decision.detail)) " " code { (name(&decision.rule)) }
                 }
@@ -354,7 +355,7 @@ fn backup(status: &Status, now: i64) -> Markup {
     }
 }
 
-/// A list with at most so many items, and where the others are.
+/// A list of at most `most` items. If there are more, it names the command `rest` that shows them all.
 fn listed<T>(class: &str, items: &[T], most: usize, rest: &str, item: impl Fn(&T) -> Markup) -> Markup {
     html! {
         @if !items.is_empty() {

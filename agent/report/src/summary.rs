@@ -108,20 +108,21 @@ fn facts(status: &Status, machines: &[StatusPeer]) -> Vec<String> {
         .collect()
 }
 
-/// The findings, and the reasons of this machine that no finding covers.
+/// The problems to show: the cluster's findings, plus this machine's own reasons where no finding says the same.
 fn problems(status: &Status) -> Vec<Finding> {
     let mut found = findings(status, &FindingContext { now_unix: status.written_unix, ..Default::default() });
     if awaited_founders(status).is_some() {
         found.retain(|finding| Some(&finding.why) != status.why.first());
     }
-    // A lost quorum names the silent servers, and explains why no Node is Ready.
+    // A lost quorum already names the silent servers and explains why no Node is Ready, so drop those findings.
     if found.iter().any(|finding| finding.why.rule == Rule::QuorumLost) {
         found.retain(|finding| !finding.why.is_any(&[Rule::ServerSilent, Rule::NodeNotReady]));
     }
     for why in status.why.iter().skip(usize::from(status.phase != Phase::Serving)) {
         let same = |finding: &Finding| is_about(why, &finding.why) || is_same_problem(why, &finding.why);
         match found.iter().position(same).map(|at| &mut found[at]) {
-            // Only the healer knows why a replacement is overdue.
+            // Once the grace period is over, take this machine's advice, which says why the replacement has not
+            // happened.
             Some(same)
                 if same.fixed_by == FixedBy::Muster
                     && same.since_seconds > Some(status.wanted.grace_seconds) =>
@@ -136,7 +137,7 @@ fn problems(status: &Status) -> Vec<Finding> {
     found
 }
 
-/// Two machines can have a problem of the same rule.
+/// Whether two reports have the same rule, and are not about different machines.
 fn is_same_problem(one: &Why, other: &Why) -> bool {
     let machines = one.machine.as_ref().zip(other.machine.as_ref());
 
@@ -145,7 +146,7 @@ fn is_same_problem(one: &Why, other: &Why) -> bool {
 
 fn entry(status: &Status, problem: &Finding, width: usize) -> String {
     let Finding { why, since_seconds, fixed_by } = problem;
-    // The first reason has the duration of the phase, and its text may name another one.
+    // The first reason's duration is that of the phase, so name the phase: the text may mention another duration.
     let phase = if status.why.first() == Some(why) { format!("{} ", status.phase) } else { String::new() };
     let since = since_seconds.filter(|seconds| *seconds > 0);
     let since = since.map(|seconds| format!(" ({phase}for {})", span(seconds))).unwrap_or_default();

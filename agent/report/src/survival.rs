@@ -1,4 +1,5 @@
-//! What the cluster would survive. A healthy cluster may still have no spare, and no copy of its data elsewhere.
+//! The status lines on what the cluster would survive: how many servers may fail, whether there is a spare (an
+//! agent that can replace a server), and whether its data has a copy elsewhere.
 
 use muster_core::decide::heal::quorum::majority;
 use muster_core::gossip::Role;
@@ -7,7 +8,7 @@ use muster_core::types::{Phase, brief, counted};
 
 const MOST_NAMED_VOLUMES: usize = 3;
 
-/// Only a server that serves knows the voters, the spares and the volumes.
+/// The lines, or none unless this machine is a working server, because only those know the facts.
 pub(super) fn survival_lines(status: &Status) -> Vec<String> {
     let serves = status.node.role == Role::Server && status.phase == Phase::Serving;
     if !serves || status.only_watches() || status.awaits_servers() {
@@ -16,7 +17,7 @@ pub(super) fn survival_lines(status: &Status) -> Vec<String> {
 
     let mut parts =
         vec![count_or_none(count_tolerated_failures(status), "server failure"), describe_spares(status)];
-    // A backup has no data of an external database, which has its own line.
+    // Muster's backups do not cover an external database, which has its own line in the status.
     if status.vitals.datastore.is_none() {
         parts.extend(describe_backups(status).map(str::to_owned));
     }
@@ -51,7 +52,7 @@ fn describe_spares(status: &Status) -> String {
     }
 }
 
-/// Muster cannot know where a file from `muster backup save` is kept.
+/// Only a backup in the bucket counts as off-site, because Muster cannot know where a saved file is kept.
 fn describe_backups(status: &Status) -> [&'static str; 2] {
     let backup = status.backup.as_ref();
     let is_off_site = backup.is_some_and(|backup| backup.stored);

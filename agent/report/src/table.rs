@@ -1,4 +1,4 @@
-//! The long form of the status, and the reasons of this machine.
+//! Renders the long form of `muster status`, and the text of `muster why`: the reasons for this machine's state.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -47,7 +47,7 @@ pub fn status_table(status: &Status) -> String {
             if peer.address.is_unspecified() { "-".to_owned() } else { peer.address.to_string() },
             peer.role_word().to_owned(),
             phase,
-            // The last report of a silent node may be outdated.
+            // Show no flags for a silent node, because its last report may be outdated.
             yes_or_no(peer.voter.filter(|_| peer.live), "-").to_owned(),
             yes_or_no(peer.ready.filter(|_| peer.live), "-").to_owned(),
             if peer.pool.is_empty() { "-".to_owned() } else { brief(&peer.pool) },
@@ -150,7 +150,7 @@ pub(super) fn backup_line(status: &Status) -> Option<String> {
     let backup = status.backup.as_ref()?;
     let store = if backup.stored { ", and in the bucket" } else { "" };
     let (what, drill) = match backup.drilled_unix {
-        // Only files, because the database has the cluster.
+        // With an external database, Muster backs up only files.
         _ if status.vitals.datastore.is_some() => ("last backup of the configuration", String::new()),
         Some(at) => ("last backup", format!("; tested {} ago", ago(status, at))),
         None => ("last backup", "; not tested yet".to_owned()),
@@ -163,8 +163,8 @@ pub fn why_text(status: &Status) -> String {
     reasons(status, &status.why.iter().collect::<Vec<_>>(), &findings::silent(status))
 }
 
-/// The reasons with one entry for each silent server. The healer's own entry counts from its verdict, and
-/// would show a second duration.
+/// The reasons, with only one entry for each silent server. This machine's healing may report the same server with
+/// a different duration, so the two entries are merged.
 fn merged_reasons(status: &Status) -> String {
     let mut silent = findings::silent(status);
     let found = findings::findings(status, &FindingContext::default());
@@ -181,8 +181,8 @@ fn merged_reasons(status: &Status) -> String {
     reasons(status, &own, &silent)
 }
 
-/// Whether a reason of the healer is about the server that a finding reports as silent. A reason that names no
-/// machine fits any.
+/// Whether a reason from this machine's healing is about the server that a finding reports as silent. A reason
+/// that names no machine fits any.
 pub(super) fn is_about(healer: &Why, finding: &Why) -> bool {
     healer.is_any(&[Rule::ServerSilent, Rule::NoSpare])
         && finding.is_any(&[Rule::ServerSilent, Rule::Rebooting])
@@ -194,7 +194,7 @@ fn reasons(status: &Status, own: &[&Why], silent: &[Why]) -> String {
     let others: Vec<&Why> = silent.iter().chain(&status.host).chain(&status.notes).collect();
     for why in own {
         let _ = writeln!(text, "  {}: {}", why.rule, why.detail);
-        // "nothing to do" must not appear above a problem.
+        // The advice of `Serving` is "nothing to do", which would mislead next to a problem.
         let misleads = why.rule == Rule::Serving && own.len() + others.len() > 1;
         if !why.next.is_empty() && !misleads {
             let _ = writeln!(text, "      next: {}", why.next);

@@ -1,4 +1,4 @@
-//! The pages and the source files, for tests that compare them.
+//! Helpers for the tests that compare the manual's pages with the source code.
 
 use std::path::{Path, PathBuf};
 

@@ -32,7 +32,8 @@ pub fn fit(text: &str, width: usize) -> String {
     text.split_inclusive('\n').map(line).collect()
 }
 
-/// A command reaches to the end of its clause. One that is longer than a line is broken like other text.
+/// Replaces the spaces in each command with `GLUE`, so that it is not wrapped. A command reaches to the end of its
+/// clause. One that is longer than `room` is left to be wrapped.
 fn glue_commands(text: &str, room: usize) -> String {
     let clause = |clause: &str| {
         let starts_word = |at: &usize| clause[..*at].chars().next_back().is_none_or(|before| before == ' ');

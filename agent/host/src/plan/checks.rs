@@ -1,4 +1,5 @@
-//! Rows that are checked and never changed.
+//! Judges the host requirements (rows of the table) that Muster only checks and never fixes itself. A function
+//! returns `None` if its row does not apply to this machine.
 
 use std::path::Path;
 
@@ -22,7 +23,8 @@ const USUAL_DATA_DIR: &str = "/var/lib/rancher/k3s";
 const CONTROLLERS: [&str; 4] = ["cpu", "cpuset", "memory", "pids"];
 
 pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
-    // An image has no live facts, and so none of the rows that need them.
+    // `live` is `None` when an OS image is prepared, so each `live?` leaves out a row that needs a running
+    // machine.
     let (files, live) = (&facts.files, facts.live.as_ref());
     let reported = |(detail, next): &(String, &str)| RowResult::missing(detail, *next);
     let memory = |live: &LiveFacts, least| {
@@ -79,7 +81,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
             )
         }),
         Check::Iptables => Some(modules::iptables(files, live?, wanted)),
-        // If another k3s holds several ports, that is reported once.
+        // Skip the ports if a k3s runs here: they are either Muster's own, or the row `other-k3s` reports them all
+        // at once.
         Check::Port(..) if wanted.k3s_runs || live?.k3s.yes().is_some() => None,
         Check::Port(protocol, port) => Some(free(protocol, port, live?, wanted)),
         Check::ShadowedPorts => shadowed_ports::judge(live?, wanted),
@@ -105,7 +108,8 @@ pub(super) fn judge(check: Check, facts: &HostFacts, wanted: &HostWanted) -> Opt
     }
 }
 
-/// A row about an identifier that must be unique. The agent sees the other machines, so its result counts.
+/// For an identifier that must be unique: a duplicate that the running Muster has seen on a peer overrides the
+/// local result.
 fn unique(judged: Option<RowResult>, rule: Rule, wanted: &HostWanted) -> Option<RowResult> {
     match wanted.shared.iter().find(|why| why.rule == rule) {
         Some(why) => Some(RowResult::missing(why.detail.clone(), why.next.clone())),
@@ -134,7 +138,7 @@ fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     let place = wanted.data_dir.as_deref().unwrap_or(Path::new(USUAL_DATA_DIR)).display();
     let Some(mount) = try_fact!(live.noexec) else { return RowResult::ok("k3s can run its binaries") };
     let remount = format!("mount {mount} without noexec (/etc/fstab)");
-    // A member's data stays where it is.
+    // Do not suggest another data directory once k3s runs, because its data cannot move.
     let next = match wanted.k3s_runs {
         true => remount,
         false => {
@@ -147,7 +151,8 @@ fn executable(live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     )
 }
 
-/// A member's program stays where it is.
+/// Checks that there is a writable place for the k3s binary, if `/usr/local/bin` is read-only and k3s does not run
+/// yet.
 fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let (directory, writable) = live.programs.yes().filter(|_| !wanted.k3s_runs)?;
     Some(if *writable {
@@ -158,7 +163,7 @@ fn programs(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     })
 }
 
-/// A machine has kernel messages. A container has them only if its host provides them.
+/// Checks that a container has `/dev/kmsg`, which the kubelet needs. A real machine always has it.
 fn kernel_messages(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     if live.container.is_absent() || wanted.k3s_runs {
         return None;
@@ -306,6 +311,8 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
     }
 }
 
+/// Checks interfaces that learn their IPv6 default route from router advertisements. They lose it when forwarding
+/// is switched on, unless `accept_ra` is 2.
 fn advertisements(live: &LiveFacts) -> Option<RowResult> {
     let learned = try_fact!(live.advertised).filter(|learned| !learned.is_empty())?;
     Some(match learned.iter().find(|(_, accept)| accept.trim() != "2") {
@@ -322,13 +329,13 @@ fn advertisements(live: &LiveFacts) -> Option<RowResult> {
     })
 }
 
-/// The kernel takes the larger of two numbers: that of all interfaces, and the interface's own. 1 is strict,
-/// 2 is loose.
+/// Checks that reverse-path filtering is not strict. The kernel uses the larger of the `all` value and the
+/// interface's own; 1 is strict, and 2 is loose.
 fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let all = live.sysctls.get(LiveFacts::RP_FILTER)?;
     let named = machine::interface_name(live, wanted).map(|name| format!("net.ipv4.conf.{name}.rp_filter"));
     let own = machine::interface(live, wanted).and_then(|(_, link)| link.rp_filter.clone());
-    // Loose is the highest value.
+    // So a 2 in either place wins.
     if [all, &own].into_iter().any(|value| value.yes().is_some_and(|value| value == "2")) {
         return Some(RowResult::ok("loose"));
     }
@@ -350,12 +357,13 @@ fn reverse_path(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
 }
 
 fn name_servers(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    let takes_clouds = minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
+    let accepts_cloud_resolvers =
+        minor_and_patch(&wanted.k3s_version).is_some_and(|version| version >= (33, 4));
     let Some(files) = try_fact!(live.name_servers).filter(|files| !files.is_empty()) else {
         let next = "add /etc/resolv.conf, or set resolv-conf for k3s";
         return Some(RowResult::missing("there is no resolver file", next));
     };
-    Some(match files.iter().find(|(_, servers)| all_reach_pods(servers, takes_clouds)) {
+    Some(match files.iter().find(|(_, servers)| all_reach_pods(servers, accepts_cloud_resolvers)) {
         Some((path, _)) => RowResult::ok(path.clone()),
         None => {
             let servers: Vec<&str> =

@@ -10,12 +10,12 @@ use crate::facts::firewall::Firewall;
 use crate::ports::opens_node_port;
 use crate::{FIREWALLD_FILES, HostFacts, OpenPorts, render};
 
-/// There is no row if no firewall starts, unless the settings ask to open one.
+/// Judges the host's firewall. `None` if no firewall is enabled, unless the settings ask to open one.
 pub(super) fn judge(facts: &HostFacts, wanted: &HostWanted) -> Option<RowResult> {
     let files = &facts.files;
     let firewalld = try_fact!(files.enabled).is_some_and(|enabled| enabled.contains("firewalld.service"));
     let ufw = try_fact!(files.ufw).is_some();
-    // An image has no addresses, so its machines open these ports when they boot.
+    // The nodes' addresses are unknown in an OS image, so the ports that only nodes may reach are opened at boot.
     let live = facts.live.as_ref().filter(|_| wanted.opening.is_some());
     let nodes = match live.map(|live| node_networks::list(live, wanted)).transpose() {
         Ok(nodes) => nodes.unwrap_or_default(),
@@ -69,6 +69,7 @@ fn merged(parts: impl Iterator<Item = RowResult>) -> RowResult {
     judged
 }
 
+/// Plans the ufw rules that are missing. Once none is, plans to delete Muster's outdated ones.
 fn with_ufw(facts: &HostFacts, rules: &[String]) -> RowResult {
     let there = try_fact!(facts.files.ufw_rules);
     let lacking: Vec<&String> =
@@ -87,7 +88,7 @@ fn with_ufw(facts: &HostFacts, rules: &[String]) -> RowResult {
     RowResult::with_steps(format!("ufw lacks {words}"), steps)
 }
 
-/// Deletes Muster's rules that open VXLAN or etcd to others than the nodes. This waits until the nodes' rules are there.
+/// Plans to delete Muster's own ufw rules that open VXLAN or etcd to others than the current nodes.
 fn without_surplus(facts: &HostFacts, rules: &[String]) -> RowResult {
     let own = try_fact!(facts.files.ufw_own_rules).filter(|_| facts.live.is_some());
     let surplus = own.into_iter().flatten().filter(|rule| opens_node_port(rule) && !rules.contains(rule));

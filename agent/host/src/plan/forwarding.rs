@@ -1,5 +1,7 @@
-//! Forwarding has one switch for all interfaces, one for each, and one for new interfaces. A packet is
-//! forwarded if the switch of its incoming interface is on. The switch for all sets every other one, but only
+//! Finds the sysctls that leave IP forwarding off where k3s needs it.
+//!
+//! Forwarding has one switch for all interfaces, one for each, and a default for new ones. A packet is forwarded
+//! if the switch of its incoming interface is on. Writing the switch for all also sets every other one, but only
 //! when its own value changes.
 
 use std::collections::BTreeMap;
@@ -36,19 +38,20 @@ pub(crate) fn closed_among(
     let off = |(path, value): &(&String, &String)| {
         *value == "0" && interface_of(path, family(key)).is_some_and(counts)
     };
-    // A dot in the name of an interface keeps the slashes.
+    // Write the key with dots, unless the interface's name contains one, as in `eth0.100`.
     let dotted = |path: &String| if path.contains('.') { path.clone() } else { path.replace('/', ".") };
     switches.iter().filter(off).map(|(path, _)| dotted(path)).collect()
 }
 
-/// The line that leaves forwarding off at boot, Muster's own file included: its place and its value.
+/// Replays the sysctl files in boot order, with Muster's own at its place. Returns the file, line and key that
+/// leave forwarding off in the end, if any do.
 pub(super) fn off_at_boot<'a>(
     key: &str,
     others: &'a [SysctlFile],
 ) -> Option<(&'a SysctlFile, usize, &'a str)> {
     let family = family(key);
     let our_name = SYSCTL_FILE.rsplit('/').next().unwrap_or_default();
-    // Files without a name of this kind are read last.
+    // A file with an empty name is read last.
     let later = |file: &SysctlFile| file.name.as_str() > our_name || file.name.is_empty();
     let ours = others.iter().position(later).unwrap_or(others.len());
     let mut all = None;

@@ -1,4 +1,5 @@
-//! Modules, sysctls and the files that persist them.
+//! Plans the kernel modules and sysctls that k3s needs, and the files that restore them at boot. A module's
+//! "effect" is a sign that its feature is available, whether it is loaded or built in.
 
 use std::path::Path;
 
@@ -27,7 +28,7 @@ pub(super) fn module(name: &'static str, files: &FileFacts, live: &LiveFacts) ->
     ))
 }
 
-/// A module without effect: plans to load it, unless the kernel has no such module.
+/// For a module whose feature is not available: plans to load it, unless the kernel has no such module.
 fn to_load(name: &'static str, files: &FileFacts) -> RowResult {
     match (&files.loadable, &files.builtin) {
         (Known::Unknown(unread), _) | (Known::Yes(_), Known::Unknown(unread)) => RowResult::unknown(unread),
@@ -40,7 +41,7 @@ fn to_load(name: &'static str, files: &FileFacts) -> RowResult {
     }
 }
 
-/// The list of modules to load at boot: those of the table that are not built in.
+/// Plans the file of modules to load at boot: the required ones that are not built in.
 pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
     let before = try_fact!(facts.files.modules_file);
     let in_file = |name: &str| {
@@ -56,7 +57,7 @@ pub(super) fn keep_modules(facts: &HostFacts, wanted: &HostWanted) -> RowResult 
             Known::Absent => keep.push(name),
             Known::Unknown(what) => {
                 unread = Some(what);
-                // The line stays as it is, because the state is unknown.
+                // It is unknown whether the module is built in, so keep its line if the file has one.
                 if in_file(name) {
                     keep.push(name);
                 }
@@ -73,11 +74,12 @@ fn built_in(name: &str, facts: &HostFacts) -> Known<()> {
         true => Known::Yes(()),
         false => Known::Absent,
     });
-    // An image without a kernel runs under an unknown one. Naming the module does no harm.
+    // The kernel's list settles it if it names the module. An OS image has nothing else to go by, and loading a
+    // built-in module at boot does no harm.
     let Some(live) = facts.live.as_ref().filter(|_| listed.yes().is_none()) else { return listed };
     match (live.effects.get(name), &live.loaded) {
         (Some(Known::Yes(())), Known::Yes(loaded)) if loaded.contains(name) => Known::Absent,
-        // The effect is there, but no such module is loaded.
+        // The feature works although no such module is loaded, so it is built in.
         (Some(Known::Yes(())), Known::Yes(_) | Known::Absent) => Known::Yes(()),
         (Some(Known::Absent), _) => listed,
         (Some(Known::Unknown(unread)), _) | (Some(Known::Yes(())), Known::Unknown(unread)) => {
@@ -145,7 +147,7 @@ pub(super) fn sysctl(
     Some(set(detail, vec![HostAct::SetSysctl { key: key.to_owned(), before: value, after }], live))
 }
 
-/// The switch for all interfaces is on. Also checks those of the interfaces that receive k3s's packets.
+/// Checks forwarding on each interface that receives k3s's packets. Called once the global switch is on.
 fn interfaces(key: &'static str, value: &str, live: &LiveFacts, wanted: &HostWanted) -> RowResult {
     if let Known::Unknown(unread) = &live.forwarding {
         return RowResult::unknown(unread);
@@ -193,7 +195,7 @@ fn describe_wanted(wanted_value: SysctlValue) -> String {
     }
 }
 
-/// The module that makes a key, with its row.
+/// The row and the name of the module that provides this sysctl.
 fn module_of(key: &str) -> Option<(&'static str, &'static str)> {
     match key {
         _ if key.starts_with("net.bridge.") => Some(("module.br_netfilter", "br_netfilter")),
@@ -213,7 +215,7 @@ fn brought_by_module(key: &str, live: &LiveFacts, wanted: &HostWanted) -> bool {
 /// Keys that the kernel lets only the machine's own network namespace set.
 const OUTSIDE_ONLY: [&str; 1] = ["net.netfilter.nf_conntrack_max"];
 
-/// Our sysctl file, and later files that undo it.
+/// Plans Muster's sysctl file, and reports later files that override its values at boot.
 pub(super) fn keep_sysctls(facts: &HostFacts, wanted: &HostWanted) -> RowResult {
     let before = try_fact!(facts.files.sysctl_file);
     let others = try_fact!(facts.files.sysctl_others).map_or(&[][..], Vec::as_slice);
@@ -262,7 +264,7 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
         return Known::Yes(());
     };
     if key == IPV6_FORWARDING && try_known!(learned_route(live)).is_some() {
-        // The key will not exist at the next boot either.
+        // Leave IPv6 forwarding out of the file, because it would drop the learned default route at boot.
         return Known::Absent;
     }
     match live.sysctls.get(key) {
@@ -282,8 +284,9 @@ fn kept_key(key: &'static str, facts: &HostFacts, wanted: &HostWanted) -> Known<
     }
 }
 
-/// Whether a value is large enough without Muster. A key that is in Muster's file stays there. A live value
-/// that equals the wished one may come from an interrupted run of Muster.
+/// Whether a minimum is met without Muster, so that its file needs no line for it. A line that is already there
+/// stays. A live value exactly at the minimum does not count, because an interrupted run of Muster may have set
+/// it.
 fn enough_already(
     key: &str,
     least: u64,

@@ -1,4 +1,5 @@
-//! The machine's identifiers, its interface, and the limits of its first process.
+//! Judges host requirements about the machine itself: its identifiers, network interface, limits, shutdown and
+//! packages. A function returns `None` if its requirement does not apply.
 
 use std::time::Duration;
 
@@ -40,8 +41,8 @@ pub(super) fn machine_id(facts: &HostFacts) -> Option<RowResult> {
     })
 }
 
-/// logind delays a shutdown until the pods have ended. No row without logind. A limit that a person set
-/// counts.
+/// Plans the drop-in that lets logind delay a shutdown until the pods have ended. If the operator has set that
+/// limit in another file, it is left alone.
 pub(super) fn logind(facts: &HostFacts, period: Duration) -> Option<RowResult> {
     let files = &facts.files;
     try_fact!(files.logind)?;
@@ -69,7 +70,7 @@ pub(super) fn automatic_reboot(facts: &HostFacts, wanted: &HostWanted) -> Option
     ))
 }
 
-/// Only root can read sudo's files, and others need no row that says so.
+/// Warns if sudo's `secure_path` hides Muster. Says nothing if sudo's files cannot be read, as without root.
 pub(super) fn sudo_path(facts: &HostFacts) -> Option<RowResult> {
     let path = facts.files.sudo_path_file.yes()?;
     Some(RowResult::missing(
@@ -113,7 +114,7 @@ pub(super) fn interface_name<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) ->
     wanted.interface.as_ref().or_else(|| routes.into_iter().find_map(Known::yes)).map(String::as_str)
 }
 
-/// That interface, with its properties.
+/// The node's interface, as `interface_name` chooses it, with its properties.
 pub(super) fn interface<'a>(live: &'a LiveFacts, wanted: &'a HostWanted) -> Known<(&'a str, &'a Link)> {
     let Some(name) = interface_name(live, wanted) else { return Known::Absent };
     try_yes!(live.links.as_ref()).get(name).map_or(Known::Absent, |link| Known::Yes((name, link)))
@@ -135,7 +136,8 @@ pub(super) fn hardware_address(live: &LiveFacts, wanted: &HostWanted) -> Option<
     let first = link.mac.split(':').next().and_then(|part| u8::from_str_radix(part, 16).ok());
     let zero = link.mac.bytes().all(|byte| matches!(byte, b'0' | b':'));
     Some(match first {
-        // A tunnel has no address of that kind.
+        // A tunnel has no MAC address. Otherwise it must be neither zero nor multicast (the lowest bit of the
+        // first byte).
         None => return None,
         Some(first) if zero || first & 1 == 1 => RowResult::missing(
             format!("{name} has the hardware address {}, which no card may have", link.mac),
@@ -158,7 +160,7 @@ pub(super) fn open_files(live: &LiveFacts) -> Option<RowResult> {
     })
 }
 
-/// A package on request. Its effect counts.
+/// Plans to install an optional package, unless what it provides is already there.
 pub(super) fn package(package: Package, facts: &HostFacts) -> RowResult {
     if try_fact!(*facts.files.packages.get(&package).unwrap_or(&Known::Absent)).is_some() {
         return RowResult::ok("installed");

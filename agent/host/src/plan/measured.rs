@@ -7,8 +7,8 @@ use muster_core::types::{Known, Why};
 use super::{HostVerdict, HostWanted, RowResult};
 use crate::{CertificateSeen, Examined, LiveFacts, PEER_PORTS, PathSeen, PeerAnswer, PortAnswer};
 
-/// At its start k3s renews certificates that expire within 120 days (90 in older releases). So less than this
-/// remains only if k3s has not restarted for most of a year.
+/// A certificate with fewer days left is reported. k3s renews those within 120 days of expiry (90 in older
+/// releases) when it starts, so this happens only if it has not restarted for most of a year.
 const RENEW_DAYS: i64 = 30;
 const SECONDS_PER_DAY: i64 = 86_400;
 
@@ -104,8 +104,8 @@ fn certificates(seen: &Known<Vec<CertificateSeen>>, clock: &Known<i64>) -> Optio
     Some(RowResult::ok(format!("{} of them; the first expires in {days} days", seen.len())))
 }
 
-/// The result for one port. A single silent peer may be switched off. If none answers, this machine or the
-/// network is the cause.
+/// Judges whether the peers are reachable on one port, or on all other ports for `None`. A single silent peer is
+/// only a warning, because it may be switched off. If none answers, this machine or the network is at fault.
 fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     let asked: Vec<&PeerAnswer> = answers
         .iter()
@@ -140,15 +140,15 @@ fn peers(port: Option<u16>, answers: &[PeerAnswer]) -> Option<RowResult> {
     })
 }
 
-/// The largest packets that get to the peers. Flannel derives the packet size of pods from the interface, not
-/// from the path.
+/// Judges the path MTU to each peer. A path narrower than the interface breaks pod traffic, because flannel
+/// derives the pods' MTU from the interface.
 fn paths(seen: &[PathSeen]) -> Option<RowResult> {
-    let mut well = Vec::new();
+    let mut passed = Vec::new();
     let mut judged: Vec<(HostVerdict, String, String)> = Vec::new();
     for one in seen {
         match check_path_mtu(one) {
             Known::Absent => {}
-            Known::Yes(Ok(description)) => well.push(description),
+            Known::Yes(Ok(description)) => passed.push(description),
             Known::Yes(Err(why)) => judged.push((HostVerdict::Missing, why.detail.into(), why.next.into())),
             Known::Unknown(unread) => {
                 let next = "let it answer on a closed UDP port (ICMP port unreachable), or compare the \
@@ -159,8 +159,8 @@ fn paths(seen: &[PathSeen]) -> Option<RowResult> {
     }
     let worst = judged.iter().map(|(verdict, ..)| *verdict).find(|verdict| *verdict == HostVerdict::Missing);
     let detail = match judged.first() {
-        None if well.is_empty() => return None,
-        None => well.join("; "),
+        None if passed.is_empty() => return None,
+        None => passed.join("; "),
         Some((_, detail, _)) => detail.clone(),
     };
     let verdict = worst.or_else(|| judged.first().map(|(verdict, ..)| *verdict)).unwrap_or(HostVerdict::Ok);
@@ -171,7 +171,7 @@ fn check_path_mtu(PathSeen { peer, mtu }: &PathSeen) -> Known<WithinLimit> {
     mtu.bytes.clone().map(|bytes| path_mtu(peer, bytes, mtu.own.unwrap_or(bytes), mtu.silent))
 }
 
-/// The problem of the path to a peer, for a running agent; none if there is none, or if it is unknown.
+/// The warning for a path whose MTU is too small. `None` if it is large enough or unknown.
 pub fn narrow(seen: &PathSeen) -> Option<Why> {
     check_path_mtu(seen).assume_absent("an unknown measurement misses no limit")?.err()
 }

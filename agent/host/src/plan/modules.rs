@@ -8,7 +8,7 @@ use muster_core::types::Known;
 use super::{HostVerdict, HostWanted, RowResult};
 use crate::{FileFacts, LiveFacts};
 
-/// The rules need one module of each group. k3s's iptables works through nf_tables, or with the old tables.
+/// k3s's iptables rules need one module of each group; the first group is the nf_tables or the legacy backend.
 const IPTABLES_MODULES: [&[&str]; 4] =
     [&["nft_compat", "ip_tables"], &["xt_comment"], &["xt_conntrack"], &["br_netfilter"]];
 
@@ -27,7 +27,8 @@ pub(super) fn vxlan(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted) ->
         None => judge_unlisted("vxlan", files, live, next),
     };
 
-    // Without the list of built-in modules, or with other settings for flannel, k3s may still run.
+    // Only warn if the list of built-in modules is missing or flannel is configured otherwise, because k3s may
+    // then still run.
     let is_certain = !files.builtin.is_absent()
         && !wanted.options.is_set("flannel-conf")
         && !wanted.options.is_set("flannel-backend");
@@ -53,7 +54,8 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
         return RowResult::ok("this kernel has the modules");
     };
 
-    // A container's module files may be those of another kernel, and another network plugin may need no iptables.
+    // Only warn if in doubt: a container's module files may be those of another kernel, and another network plugin
+    // may need no iptables.
     let is_certain = judged.verdict == HostVerdict::Missing
         && files.builtin.yes().is_some()
         && live.container.is_absent()
@@ -62,7 +64,8 @@ pub(super) fn iptables(files: &FileFacts, live: &LiveFacts, wanted: &HostWanted)
     if is_certain { judged } else { judged.harmless() }
 }
 
-/// The module that the host's iptables lacks, and the other variant. k3s's own iptables chooses by itself.
+/// If the kernel lacks the module for the host's variant of iptables, returns that module and the other variant.
+/// k3s's bundled iptables needs no check, because it chooses a variant by itself.
 fn find_unfit_variant(
     files: &FileFacts,
     wanted: &HostWanted,

@@ -15,7 +15,7 @@ use crate::LiveFacts;
 
 /// Name prefixes of the bridges that other container engines and hypervisors create.
 const FOREIGN_BRIDGES: [&str; 7] = ["docker", "br-", "podman", "nerdctl", "virbr", "lxdbr", "lxcbr"];
-/// Name prefixes of interfaces that network plugins create, which [`kind_of`] classifies as something else.
+/// Name prefixes of interfaces that network plugins create, but that [`kind_of`] does not recognise as such.
 const PLUGIN_INTERFACES: [&str; 4] = ["tunl", "vxlan.calico", "wireguard.cali", "weave"];
 /// Networks to suggest instead of one that is in use.
 const SPARE_POD_NETWORKS: [&str; 3] = ["10.52.0.0/16", "172.28.0.0/16", "fd52::/56"];
@@ -66,7 +66,8 @@ struct Used {
     network: IpNet,
 }
 
-/// The row `network.overlap`: addresses that k3s would make unreachable.
+/// Checks that the pod and service networks contain no address that this machine needs, because k3s would make it
+/// unreachable. For an existing cluster this is only a warning.
 pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let networks = &wanted.networks;
     if networks.services.is_empty() {
@@ -84,7 +85,7 @@ pub(super) fn overlap(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult
     })
 }
 
-/// The row `network.routes`: other routes into those networks. They may be deliberate, so they block nothing.
+/// Reports other routes into the pod and service networks. They may be deliberate, so they block nothing.
 pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     // Other network plugins create interfaces and routes of any name.
     if !has_flannel(wanted) {
@@ -106,7 +107,7 @@ pub(super) fn routes(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult>
     (!found.is_empty()).then(|| report(&found, wanted, "network.routes"))
 }
 
-/// The row `flannel-iface`: an interface that is named in k3s's options must have an address.
+/// Checks that the interface named in k3s's `flannel-iface` flag has an address.
 pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     // With `vpn-auth`, k3s creates the interface itself.
     if !has_flannel(wanted) || wanted.options.is_set("vpn-auth") || wanted.options.is_set("vpn-auth-file") {
@@ -130,7 +131,7 @@ pub(super) fn flannel_interface(live: &LiveFacts, wanted: &HostWanted) -> Option
         "bring that interface up, or correct flannel-iface in muster.toml or /etc/rancher/k3s/config.yaml and run \
          muster up. Without flannel-iface, flannel uses the interface of the node's address",
     );
-    // The machine can still take a role whose options are right.
+    // Only warn if the flag is right, or unset, for one of the roles that this machine may take.
     Some(if missing.iter().all(Option::is_some) { judged } else { judged.harmless() })
 }
 
@@ -178,14 +179,15 @@ fn essential(live: &LiveFacts, wanted: &HostWanted) -> Vec<Used> {
     used
 }
 
-/// One of the cluster's networks that holds something else.
+/// A pod or service network that contains an address or route of this machine.
 struct Conflict {
     detail: String,
     /// The assignment that moves the network, such as `cluster-cidr = "10.52.0.0/16"`.
     remedy: String,
 }
 
-/// A wider route, such as 10.0.0.0/8 over a VPN, is no conflict: the cluster's routes are more specific.
+/// Finds the pod and service networks that contain something in `used`. A wider route, such as 10.0.0.0/8 over a
+/// VPN, is no conflict, because the cluster's routes are more specific.
 fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Conflict> {
     // Without flannel, pods may take their addresses from the machines' network by design.
     let pods = if has_flannel(wanted) { wanted.networks.pods.as_slice() } else { &[] };
@@ -194,8 +196,8 @@ fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Confli
         ("pod", "cluster-cidr", pods, SPARE_POD_NETWORKS),
         ("service", "service-cidr", wanted.networks.services.as_slice(), SPARE_SERVICE_NETWORKS),
     ] {
-        let holds = |network: &IpNet| used.iter().any(|one| network.contains(&one.network));
-        let Some(network) = networks.iter().find(|network| holds(network)) else { continue };
+        let has_conflict = |network: &IpNet| used.iter().any(|one| network.contains(&one.network));
+        let Some(network) = networks.iter().find(|network| has_conflict(network)) else { continue };
         let mut inside: Vec<(&IpNet, &str)> = Vec::new();
         for one in used.iter().filter(|one| network.contains(&one.network)) {
             if inside.iter().all(|(other, _)| **other != one.network) {
@@ -203,7 +205,7 @@ fn conflicts(used: &[Used], live: &LiveFacts, wanted: &HostWanted) -> Vec<Confli
             }
         }
         let inside: Vec<&str> = inside.into_iter().map(|(_, what)| what).collect();
-        let replace = |old: &IpNet| match holds(old) {
+        let replace = |old: &IpNet| match has_conflict(old) {
             true => spare(*old, &spares, live, wanted).unwrap_or("A FREE NETWORK").to_owned(),
             false => old.to_string(),
         };

@@ -1,4 +1,4 @@
-//! Finds the addresses from which a firewall admits VXLAN and etcd.
+//! Lists the nodes' networks, to which a firewall should limit the ports of VXLAN and etcd.
 //!
 //! A private address stands for its subnet, so that the rules rarely change and a new machine is admitted at once. A
 //! public address stands only for itself, because its neighbours are strangers.
@@ -15,7 +15,8 @@ use muster_sys::edge::net::netif::Address;
 use super::HostWanted;
 use crate::LiveFacts;
 
-/// The other machines that the settings name, or that gossip has found. Gossip's port is open to everybody.
+/// The other machines that the settings name, or that gossip has found. Gossip can find a new machine before the
+/// rules admit it, because the gossip port is open to everybody.
 pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeSet<IpAddr> {
     let mut peers = settings.listed_founders.clone();
     for seed in &settings.seeds {
@@ -30,8 +31,10 @@ pub(super) fn list_peers(settings: &Settings, record: Option<&Record>) -> BTreeS
     peers
 }
 
+/// The subnets and single addresses that cover this machine and all known nodes.
 pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<String>, Unread> {
-    // Advice may name too few nodes, but a rule that admits one must not be deleted on a guess.
+    // If the peers cannot be read, mere advice can do without them. Changing the firewall cannot, because it would
+    // delete the rules that admit them.
     let peers = match wanted.peers.clone().into_result() {
         Err(unread) if wanted.open_firewall => return Err(unread),
         peers => peers.ok().flatten().unwrap_or_default(),
@@ -50,11 +53,13 @@ pub(super) fn list(live: &LiveFacts, wanted: &HostWanted) -> Result<BTreeSet<Str
     Ok(nodes.map(|ip| cover(ip, &own)).collect())
 }
 
+/// The source for a rule that admits `ip`: the address itself if it is public, or else its subnet.
 fn cover(ip: IpAddr, own: &[Address]) -> String {
     if is_public(ip) {
         return ip.to_string();
     }
-    // The size of a subnet is known only if this machine is in it. Google gives every machine a /32.
+    // A subnet's size is known only if this machine is in it; otherwise assume /24 or /64. Ignore a /32 of this
+    // machine, as Google Cloud assigns.
     let (usual, single) = if ip.is_ipv4() { (24, 32) } else { (64, 128) };
     let mut subnets =
         own.iter().filter(|one| one.prefix < single).map(|one| Cidr::around(one.ip, one.prefix));

@@ -1,4 +1,4 @@
-//! Rows for k3s's container runtime and for the pods' volumes.
+//! Checks the host's requirements for k3s's container runtime and for the pods' volumes.
 
 use muster_core::profile::Package;
 use muster_core::types::Known;
@@ -13,7 +13,7 @@ fn runs_own_containerd(wanted: &HostWanted) -> bool {
     !wanted.options.is_set("docker") && !wanted.options.is_set("container-runtime-endpoint")
 }
 
-/// There is no row without a template.
+/// Checks that a custom template for containerd's configuration works with this k3s. `None` if there is none.
 pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let template = match &live.containerd_template {
         _ if !runs_own_containerd(wanted) => return None,
@@ -53,7 +53,7 @@ pub(super) fn containerd_template(live: &LiveFacts, wanted: &HostWanted) -> Opti
     })
 }
 
-/// There is a row only if the file system cannot hold overlays. A member's k3s reports that itself.
+/// Reports a data directory on a file system that cannot hold overlayfs. Once k3s runs, it reports that itself.
 pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
     let uses_overlays =
         wanted.options.values("snapshotter").all(|name| name.is_none_or(|name| name == "overlayfs"));
@@ -70,11 +70,11 @@ pub(super) fn snapshotter(live: &LiveFacts, wanted: &HostWanted) -> Option<RowRe
         "mount a local disk at k3s's data directory, or set k3s.data-dir to one; or write snapshotter = \"native\" \
          under [k3s.server-config] and [k3s.agent-config] in muster.toml, which needs more space",
     );
-    // The root of a container is usually an overlay, even if a setup is only built or tried there.
+    // Only warn in a container, whose root is usually an overlay even if a setup is only built or tried there.
     Some(if mount.kind == "overlay" && !live.container.is_absent() { judged.harmless() } else { judged })
 }
 
-/// There is a row only if iSCSI was asked for and multipathd starts.
+/// Checks that multipathd will not claim iSCSI volumes. `None` unless iSCSI is wanted and multipathd is enabled.
 pub(super) fn multipath(files: &FileFacts, wanted: &HostWanted) -> Option<RowResult> {
     let enabled = files.enabled.yes()?;
     let starts = ["multipathd.service", "multipathd.socket"].iter().any(|unit| enabled.contains(*unit));

@@ -1,4 +1,5 @@
-//! Finds the programs whose port a pod takes. Packet rules do that, so nothing fails to bind.
+//! Finds a program on the host whose port a pod's `hostPort` takes over. That happens by NAT rules, so the program
+//! still binds the port and sees no error.
 
 use muster_core::profile::Protocol;
 use muster_core::types::Known;
@@ -17,7 +18,8 @@ pub(super) fn has_ingress(disabled: &[String], options: &K3sOptions) -> bool {
 }
 
 pub(super) fn judge(live: &LiveFacts, wanted: &HostWanted) -> Option<RowResult> {
-    // Once the ingress runs, its pods show which ports it has, and on which machines.
+    // Predict a conflict only while the ingress is yet to start. Afterwards its pods show which ports it really
+    // uses.
     let is_off = INGRESS.iter().any(|name| live.disabled_add_ons.contains(name));
     let is_new = !wanted.k3s_runs && live.k3s.yes().is_none();
     let ingress_is_coming = wanted.has_ingress && (is_off || is_new);

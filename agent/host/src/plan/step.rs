@@ -1,4 +1,4 @@
-//! The steps of a plan: values, so that they can be printed, compared and tested.
+//! The steps of a plan for preparing the host. They are plain values, so that they can be printed and tested.
 
 use std::fmt;
 

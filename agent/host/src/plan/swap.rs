@@ -1,5 +1,5 @@
-//! Turns swap off, now and at every later boot. Order: swapoff, fstab, reload units, mask units, reload
-//! units.
+//! Plans how to turn swap off, now and at every later boot. The order is: swapoff, edit fstab, reload systemd,
+//! mask the swap units, reload systemd.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ fn read<'a, T>(fact: &'a Known<T>, judged: &mut RowResult) -> Option<&'a T> {
     fact.yes()
 }
 
-/// Active swap. In a container it belongs to the machine outside, and Muster cannot turn it off.
+/// Plans to turn off the active swap. In a container it belongs to the host, so it is only reported.
 fn active(live: &LiveFacts, judged: &mut RowResult, details: &mut Vec<String>) {
     let Some(swaps) = read(&live.swaps, judged).filter(|swaps| !swaps.is_empty()) else { return };
     let paths: Vec<&str> = swaps.iter().map(|swap| swap.path.as_str()).collect();
@@ -123,7 +123,7 @@ fn masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -
     for config in read(&facts.files.zram, judged).into_iter().flatten() {
         let swaps = config.devices.iter().filter(|device| device.swap);
         names.extend(swaps.map(|device| swap_unit(&format!("/dev/{}", device.name))));
-        // A file that also makes mounted devices stays. Only the units of its swap devices are masked.
+        // Mask a whole zram file only if all its devices are swap. Otherwise only their units are masked, below.
         if !config.devices.is_empty() && config.devices.iter().all(|device| device.swap) {
             planned |= mask(&config.override_path, &config.in_etc, judged);
         }
@@ -152,8 +152,8 @@ fn masks(facts: &HostFacts, judged: &mut RowResult, details: &mut Vec<String>) -
 fn named_by_fstab(facts: &HostFacts) -> Vec<String> {
     let Some(FileState::File { content, .. }) = facts.files.fstab.yes() else { return Vec::new() };
     let unit = |line: &str| match fstab_line(line.strip_prefix(render::FSTAB_MARK).unwrap_or(line)) {
-        // If a name is not UTF-8, the unit's name differs from the text. systemd's own unit is found by its
-        // name.
+        // Skip a name that is not UTF-8, because the derived unit name would be wrong. The unit that systemd
+        // generated for it is masked anyway.
         FstabLine::Swap(spec) if !spec.contains(char::REPLACEMENT_CHARACTER) => {
             Some(swap_unit(&device_of(spec)))
         }

@@ -1,4 +1,5 @@
-//! The running kernel and this boot.
+//! Reads the facts of a running machine, mostly from `/proc` and `/sys`. Facts that need a system call are absent
+//! unless the tree's root is `/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -25,14 +26,13 @@ use crate::facts::template::ContainerdTemplate;
 use crate::facts::{kernel, network, swap, sysctl};
 use crate::{Cgroups, FileState, Listener, LiveFacts, Tree};
 
-pub(super) fn live(tree: &Tree, heard: Option<Known<Vec<Listener>>>) -> LiveFacts {
-    // Without `sock_diag` the kernel walks its whole table of sockets, which takes long. So this runs in
-    // parallel.
+pub(super) fn live(tree: &Tree, known_listeners: Option<Known<Vec<Listener>>>) -> LiveFacts {
+    // List the sockets on another thread, because that is slow on a kernel without `sock_diag`.
     std::thread::scope(|scope| {
-        let walk = heard.is_none().then(|| scope.spawn(|| listeners(tree)));
+        let walk = known_listeners.is_none().then(|| scope.spawn(|| listeners(tree)));
         let mut facts = all_but_listeners(tree);
-        facts.listeners = match (heard, walk.map(std::thread::ScopedJoinHandle::join)) {
-            (Some(heard), _) | (None, Some(Ok(heard))) => heard,
+        facts.listeners = match (known_listeners, walk.map(std::thread::ScopedJoinHandle::join)) {
+            (Some(known_listeners), _) | (None, Some(Ok(known_listeners))) => known_listeners,
             (None, _) => Known::unknown("/proc/net/tcp", "the look at it broke off"),
         };
         facts
@@ -115,7 +115,8 @@ fn cgroups(tree: &Tree) -> Known<Cgroups> {
         .or_else(|| tree.text("/proc/cgroups").map(|text| Cgroups::V1(kernel::parse_proc_cgroups(&text))))
 }
 
-/// The newer places come first: Raspberry Pi OS 12 leaves a note in the oldest one.
+/// The Raspberry Pi's file with the kernel command line. Newer locations come first, because Raspberry Pi OS 12
+/// leaves a mere note in the oldest one.
 fn command_line_file(tree: &Tree) -> Option<&'static str> {
     ["/boot/firmware/current/cmdline.txt", "/boot/firmware/cmdline.txt", "/boot/cmdline.txt"]
         .into_iter()
@@ -152,7 +153,8 @@ fn vxlan_peers(tree: &Tree) -> Known<Vec<IpAddr>> {
     Known::of_result("flannel's peers", vxlan::list_peers())
 }
 
-/// `routes` has only the main table. The kernel's own choice also follows the routing rules.
+/// The source addresses that the kernel picks for packets to local pods. It is asked directly, because `routes`
+/// has only the main table, and routing rules may override that.
 fn sources_toward_pods(tree: &Tree, routes: &Known<Vec<Route>>) -> Vec<IpAddr> {
     if tree.root() != Path::new("/") {
         return Vec::new();
@@ -182,9 +184,9 @@ pub(crate) fn sysctl_value(tree: &Tree, key: &str) -> Known<String> {
 /// The PID namespace of the machine itself; the kernel gives it this number at boot.
 const FIRST_PID_NAMESPACE: &str = "pid:[4026531836]";
 
-/// The container manager, by the files of systemd's container interface, Docker and podman. Those of the
-/// latter two stay behind when an image becomes a virtual machine, so they do not count in the first PID
-/// namespace.
+/// Names the container manager if this is a container, by the marker files of systemd, Docker and podman. Docker's
+/// and podman's markers are ignored in the initial PID namespace, because they stay behind when an image becomes a
+/// virtual machine.
 pub fn container(tree: &Tree) -> Known<String> {
     for path in ["/run/systemd/container", "/run/host/container-manager"] {
         match tree.text(path) {
@@ -216,9 +218,9 @@ fn programs(tree: &Tree) -> Known<(String, bool)> {
     })
 }
 
-/// The mounts that decide which files below `/proc` are writable. systemd gives a sandboxed unit its own
-/// `/proc`. That one is writable even in a container whose `/proc` is not, and leads to the host's settings.
-/// So this process does not write files that process 1 may not write.
+/// The mounts below `/proc`, both of process 1 and of this process. Process 1's are included because systemd gives
+/// a sandboxed unit its own `/proc`, which is writable even in a container whose `/proc` is not. Writing there
+/// would change the host's settings.
 fn proc_mounts(tree: &Tree) -> Known<Vec<Mount>> {
     let read = |path| tree.text(path).map(|text| Mount::parse_all(text.as_bytes()));
     read("/proc/self/mountinfo").map(|own| {
@@ -260,17 +262,17 @@ fn mount_of(tree: &Tree, path: &Path) -> Known<Mount> {
     })
 }
 
-/// Whether a process of k3s is a server or an agent. Muster and people run its other commands, too.
+/// Whether a k3s process is a server or an agent, rather than a short command such as `k3s kubectl`.
 fn is_daemon(tree: &Tree, pid: &str, name: &str) -> bool {
     match tree.text(&format!("/proc/{pid}/cmdline")) {
-        // k3s replaces its arguments by a title with blanks.
+        // k3s rewrites its command line as one title, so split at spaces too.
         Known::Yes(line) if name == "k3s" => {
             line.split(['\0', ' ']).any(|word| matches!(word, "server" | "agent"))
         }
         // A process that has just ended has no arguments, and then no files.
         Known::Yes(line) => !line.is_empty(),
         Known::Absent => false,
-        // The reading also fails if the process ends meanwhile.
+        // The read also fails if the process has just ended, so check whether it still exists.
         Known::Unknown(_) => !tree.text(&format!("/proc/{pid}/comm")).is_absent(),
     }
 }
@@ -304,7 +306,7 @@ pub(crate) fn forwarding(tree: &Tree) -> Known<BTreeMap<String, String>> {
         let Some(names) = try_known!(tree.names(&directory)) else { continue };
         let of_pods = |name: &str| kind_of(name) == LinkKind::Container && !is_bridge_of_pods(name);
         for name in names.iter().filter(|name| !matches!(name.as_str(), "all" | "lo") && !of_pods(name)) {
-            // Absent: the interface went away between the two looks.
+            // The file is absent if the interface has just disappeared.
             if let Some(value) = try_known!(tree.text(&format!("{directory}/{name}/forwarding"))) {
                 all.insert(format!("net/{family}/conf/{name}/forwarding"), value.trim().to_owned());
             }
@@ -348,7 +350,7 @@ fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, Str
     let routes = try_yes!(routes.as_ref());
     let mut learned = Vec::new();
     for route in routes.iter().filter(|route| route.is_default() && route.advertised) {
-        // Absent: the interface went away between the two looks.
+        // The file is absent if the interface has just disappeared.
         if let Some(value) =
             try_known!(tree.text(&format!("/proc/sys/net/ipv6/conf/{}/accept_ra", route.interface)))
         {
@@ -358,8 +360,7 @@ fn advertised(tree: &Tree, routes: &Known<Vec<Route>>) -> Known<Vec<(String, Str
     Known::Yes(learned)
 }
 
-/// Queries the kernel on this machine. Falls back to the text in `/proc` in a container without `sock_diag`,
-/// or for another tree.
+/// The listening sockets, from `sock_diag`. Falls back to the tables in `/proc/net` if that is unavailable.
 fn listeners(tree: &Tree) -> Known<Vec<Listener>> {
     if tree.root() == Path::new("/")
         && let Ok(listening) = sockets::listening()

@@ -74,8 +74,8 @@ fn saved_firewalld(tree: &Tree) -> Known<SavedRules> {
     Known::Yes(SavedRules { firewall: Firewall::Firewalld, place: "firewalld".to_owned(), closed })
 }
 
-/// A file counts unless its service is installed and disabled. Without the service, a script usually loads
-/// it.
+/// The saved iptables rules that are loaded at boot. A file is left out only if its service is installed and
+/// disabled, because without the service a script usually loads it.
 fn saved_iptables(tree: &Tree, enabled: &Known<BTreeSet<String>>) -> Known<Vec<SavedRules>> {
     let mut files = Vec::new();
     for (path, ipv6, service) in IPTABLES_FILES {

@@ -1,4 +1,5 @@
-//! The chain of hashes: writes entries as lines, reads lines, and finds faults. Pure.
+//! The hash chain of the decision log, in which each line holds the hash of the previous one. This file formats
+//! lines, parses them, and finds where the chain is broken. Pure.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ pub const ROTATED: &str = "log-rotated";
 const HASH: usize = START.len();
 const BEFORE_HASH: &[u8] = b"{\"hash\":\"";
 const AFTER_HASH: &[u8] = b"\",";
+/// The offset at which a line's hashed content begins.
 const CONTENT: usize = BEFORE_HASH.len() + HASH + AFTER_HASH.len();
 
 /// One line, without its hash.
@@ -33,7 +35,7 @@ pub struct Entry {
     pub decision: Decision,
 }
 
-/// The position in the chain, which every line has in every version.
+/// The fields that lines of all versions have, so that a newer version's line can still be checked.
 #[derive(Deserialize)]
 struct ChainPosition {
     previous: String,
@@ -74,17 +76,17 @@ pub fn line(entry: &Entry) -> Result<(String, Head), serde_json::Error> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LineError {
     NoLine,
-    /// It is a line, but its hash is wrong. This is the position that it claims.
+    /// The line parses, but does not match its hash. Holds the number and the hash that it states.
     Changed(Head),
 }
 
 /// Reads a line without its end.
 pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
-    let shape = line.len() > CONTENT
+    let has_shape = line.len() > CONTENT
         && line.starts_with(BEFORE_HASH)
         && line[..CONTENT].ends_with(AFTER_HASH)
         && line.ends_with(b"}");
-    if !shape {
+    if !has_shape {
         return Err(LineError::NoLine);
     }
     let hash = &line[BEFORE_HASH.len()..BEFORE_HASH.len() + HASH];
@@ -96,7 +98,7 @@ pub fn read(line: &[u8]) -> Result<(Entry, Head), LineError> {
             let head = Head { n: entry.n, hash };
             if is_whole { Ok((entry, head)) } else { Err(LineError::Changed(head)) }
         }
-        // The line is unchanged. If this version cannot read all of it, that is no damage.
+        // The hash matches, so the line is not damaged: a newer version wrote it.
         Err(_) if is_whole => {
             let place: ChainPosition = serde_json::from_slice(&content).map_err(|_| LineError::NoLine)?;
             let head = Head { n: place.n, hash };
@@ -181,7 +183,7 @@ struct Walk {
     result: CheckedLog,
     /// The previous line, if it could be read.
     last: Option<Head>,
-    /// Whether the previous line was reported already. Then the next one cannot be checked.
+    /// Whether the previous line was damaged, so that the next one cannot be checked against it.
     broken: bool,
 }
 
@@ -223,6 +225,7 @@ impl Walk {
         }
     }
 
+    /// Records a fault unless the entry continues the chain. `begins` is true for the very first line.
     fn follows(&mut self, part: ChainFile<'_>, number: usize, begins: bool, entry: &Entry) {
         let Some(last) = &self.last else {
             let from_start = entry.n == 1 && entry.previous == START;

@@ -1,4 +1,8 @@
-//! Derives decisions from changes of the ledger and reports of the engine. Pure.
+//! Derives the lines of the decision log from changes of the ledger (this machine's state file), and from the
+//! report of each tick of the main loop. Pure.
+//!
+//! A cluster is created by a Paxos-like vote. A ballot numbers one attempt, the certificate records the cluster
+//! that was agreed on, and an era counts how often the machines have started over.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -85,7 +89,7 @@ pub fn of_record(own: &NodeId, old: &Record, new: &Record) -> Vec<Decision> {
     made
 }
 
-/// The first line after a start. It replaces lines that a crash kept from the log.
+/// The first line after a start of Muster. It sums up the ledger, in case a crash kept earlier lines from the log.
 pub fn of_start(own: &NodeId, name: &str, record: &Record) -> Decision {
     let version = env!("CARGO_PKG_VERSION");
     let (_, data) = data_words(&record.data);
@@ -166,26 +170,25 @@ pub struct DecisionFilter {
     rule: Option<Cow<'static, str>>,
     /// The last failed or refused steps, by their subject, with the logged text.
     outcomes: BTreeMap<String, String>,
-    /// The rules by which nothing was done about other machines in the last tick.
+    /// The `UNDONE` reasons of the last tick.
     undone: BTreeSet<Cow<'static, str>>,
     /// When each pair of phase and reason was last logged.
     lately: BTreeMap<(Phase, Cow<'static, str>), Instant>,
-    /// The repeated changes that count against the limit below, and when the count starts again.
+    /// How many repeated changes count against `MOST_CHANGES`, and when that count next drops by one.
     logged: u32,
     forgets_at: Instant,
     /// Changes that were left out since the last logged one.
     left_out: u64,
 }
 
-/// The most changes of phase or reason that are logged again within a day. After that, one is logged every
-/// [`REPEAT_INTERVAL`]. So a node that flaps for months does not push important decisions out of the log. New
-/// changes are always logged.
+/// The burst limit for logging a change of phase or reason that was already logged within a day. Beyond it, one is
+/// logged every [`REPEAT_INTERVAL`], so that a flapping node does not push important decisions out of the log.
 const MOST_CHANGES: u32 = 30;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(1_200);
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// Reasons why nothing is done about the cluster. They follow a node's own reason, and each is logged when it
-/// appears.
+/// Reasons why a repair of the cluster is held back. Each is logged when it appears, although it is never the
+/// node's first reason.
 const UNDONE: [Rule; 9] = [
     Rule::RemovalRefused,
     Rule::NoSpare,
@@ -208,8 +211,8 @@ impl DecisionFilter {
         Some(Decision::new(Kind::Remedy, subject, rule, format!("begins: {detail}")))
     }
 
-    /// The lines after a tick: a new phase, a new first reason, results of irreversible steps, refused
-    /// guards.
+    /// The lines to log after a tick: the results of irreversible steps, steps that were refused, and a change of
+    /// the phase or of the first reason.
     pub fn after(&mut self, now: Instant, node: &str, report: &Report) -> Vec<Decision> {
         let mut made = Vec::new();
         let outcomes = std::mem::take(&mut self.outcomes);
@@ -232,7 +235,8 @@ impl DecisionFilter {
                 let kind = if refused { Kind::Refusal } else { Kind::Remedy };
                 made.push(Decision::new(kind, subject, rule, outcome_text.clone()).on(detail));
             }
-            // A new machine keeps asking for its name until it has joined.
+            // Remember this outcome too, because a new machine keeps asking for the old Node's removal until it
+            // has joined.
             let is_repeated = matches!((act, outcome), (Act::RemoveNode { .. }, Outcome::AlreadySo));
             if is_repeated || matches!(outcome, Outcome::Refused(_) | Outcome::Failed(_)) {
                 self.outcomes.insert(key(act), outcome_text);
@@ -249,11 +253,11 @@ impl DecisionFilter {
         let first = plan.why.first();
         let rule = first.map(|why| why.rule.clone());
         let phase = self.phase.replace(plan.phase);
-        let other = self.rule != rule;
+        let has_new_rule = self.rule != rule;
         self.rule.clone_from(&rule);
-        // The final state after flapping is logged, too.
+        // If changes were left out, log the current state as soon as the rate limit allows.
         let missing = self.left_out > 0 && self.has_room(now);
-        if phase == Some(plan.phase) && !other && !missing {
+        if phase == Some(plan.phase) && !has_new_rule && !missing {
             return made;
         }
         let mut line = Decision::new(
@@ -267,13 +271,13 @@ impl DecisionFilter {
             _ => format!("phase: {}", plan.phase),
         });
         line.evidence.extend(plan.why.iter().skip(1).map(|why| format!("{}: {}", why.rule, why.detail)));
-        let standing = (plan.phase, Cow::Owned(line.rule.clone()));
+        let state = (plan.phase, Cow::Owned(line.rule.clone()));
         self.lately.retain(|_, at| now - *at < DAY);
-        if self.lately.contains_key(&standing) && !self.may_repeat(now) {
+        if self.lately.contains_key(&state) && !self.may_repeat(now) {
             self.left_out += 1;
             return made;
         }
-        self.lately.insert(standing, now);
+        self.lately.insert(state, now);
         let left_out = std::mem::take(&mut self.left_out);
         if left_out > 0 {
             line.evidence.insert(0, format!("changes left out before this one: {left_out}"));
@@ -309,7 +313,7 @@ fn words(act: &Act) -> String {
 /// The subject of a step. A repeated step has the same key.
 fn key(act: &Act) -> String {
     match act {
-        // Its reason counts seconds.
+        // Leave the reason out of the key, because its text contains a running count of seconds.
         Act::Heal { remedy, .. } => {
             let (name, rule) = remedy.subject();
             format!("{rule} {name}")

@@ -1,5 +1,5 @@
-//! The log on disk: a file that is being written, an older complete one, and a file for incomplete ends after
-//! a crash.
+//! Stores the decision log: the current file, one rotated file, and a file for torn lines (those that a crash left
+//! half-written).
 
 use std::path::{Path, PathBuf};
 
@@ -66,8 +66,8 @@ impl DecisionLog {
             }
             return Ok(log);
         }
-        // Only a crash during the first line of a new file leaves no complete line. Anything longer is
-        // damage, and is kept.
+        // The file has no complete line. If it is short, a crash tore its first line. If it is long, it is
+        // damaged, and is moved aside.
         let mut note = None;
         if file.length() > WINDOW {
             fs::rename(&path, &state_dir.join(files::DAMAGED))?;

@@ -1,5 +1,5 @@
-//! The picture of the machines, by zone. Few machines are cards with names; many are squares, and the
-//! exceptions are listed by name.
+//! The status page's overview of the machines, by zone. A small cluster shows a named card for each machine. A
+//! large one shows small squares, and lists the machines that are not healthy by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -83,21 +83,21 @@ fn machines<'a>(status: &'a Status, own: &'a StatusPeer) -> Vec<MachineRow<'a>> 
     let away = cluster.servers_away.iter().chain(&cluster.agents_away);
     let away: BTreeSet<&str> = away.map(|(name, _)| *name).collect();
     let live = live_names(status);
-    let known = |peer: &StatusPeer| {
+    let is_shown = |peer: &StatusPeer| {
         let served = matches!(peer.phase, Phase::Serving | Phase::Degraded);
         let back = live.contains(&*peer.name);
         peer.live || away.contains(&*peer.name) || !(served || peer.why == "leaving" || back)
     };
     let etcd = status.vitals.datastore.is_none();
-    // A balancer has no Node.
+    // A balancer runs no k3s and has no Node, so it counts as Ready.
     let ready = |ready: Option<bool>, balances: bool| if balances { Some(true) } else { ready };
-    let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| known(peer))).map(|peer| {
+    let rows = std::iter::once(own).chain(status.peers.iter().filter(|peer| is_shown(peer))).map(|peer| {
         let (mark, state) = match (peer.live, peer.silent_seconds) {
             (true, _) => describe(peer.phase, ready(peer.ready, peer.balances), &peer.why),
             (false, Some(seconds)) => (MachineState::Silent, format!("silent for {}", time(seconds))),
             (false, None) => (MachineState::Silent, "silent since Muster started here".to_owned()),
         };
-        // The last report of a silent machine may be outdated.
+        // A silent machine does not count as a voter, because its last report may be outdated.
         let votes = etcd && peer.live && peer.voter == Some(true);
         MachineRow { peer, votes, mark, state }
     });
@@ -177,7 +177,7 @@ fn squares(machines: &[&MachineRow<'_>]) -> Markup {
     }
 }
 
-/// How many machines are in each state: `97 well, 2 silent`.
+/// How many machines are in each state: `97 healthy, 2 silent`.
 fn counted(machines: &[&MachineRow<'_>]) -> String {
     let of = |mark: MachineState| machines.iter().filter(|machine| machine.mark == mark).count();
     let counts = MachineState::ALL.into_iter().rev().map(|mark| (of(mark), mark.shown().2));

@@ -62,8 +62,8 @@ pub fn utc_short(unix: i64) -> String {
     utc(unix).replace(['-', ':'], "") + "Z"
 }
 
-/// The kernel's name for the present boot. The kubelet reports the same text in its Node.
-/// It is read through init: a container has an id of its own, which the `/proc` of Muster's sandbox lacks.
+/// The kernel's ID of this boot, as the kubelet reports it in its Node. It is read through process 1's root,
+/// because a container has an ID of its own, which the `/proc` in Muster's sandbox does not show.
 pub fn boot_id() -> muster_core::types::Known<String> {
     super::fs::known_text(&super::fs::on_host("/proc/1/root/proc/sys/kernel/random/boot_id"))
         .map(|text| text.trim().to_owned())

@@ -69,7 +69,7 @@ async fn output_with_path(
         .args(args)
         // Programs of the host do not need the cluster token.
         .env_remove("MUSTER_TOKEN")
-        // `systemctl` would report its own end there, and systemd logs that as a fault.
+        // Otherwise `systemctl` would notify systemd of its own exit, which systemd logs as a fault of Muster.
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
@@ -204,7 +204,7 @@ pub async fn bounded(
     })
     .await;
     let (status, out, err) = ended.map_err(|_| BoundedError::Timeout(bounds.timeout))??;
-    // The process is reaped and its output is closed: another process may soon have its number.
+    // Do not kill the group any more: the process is reaped, so another one may soon have its ID.
     group.0 = None;
     if !status.success() {
         let stderr = muster_core::types::brief(&String::from_utf8_lossy(&err));

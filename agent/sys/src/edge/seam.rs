@@ -1,7 +1,8 @@
-//! Lets a test stand in for everything outside the process, on its own threads. A release has none of this.
+//! A test seam: it lets a test replace everything outside the process, on the test's own threads. A release build
+//! has none of this.
 //!
-//! Each function of the edge asks here first. So the code above the edge runs unchanged, and needs no parameter for
-//! the clock, the disk or the network.
+//! Each function in `edge`, the layer that talks to the operating system, checks for a seam first. So all other
+//! code runs unchanged in a test, and needs no parameter for the clock, the disk or the network.
 
 use std::cell::RefCell;
 use std::io;
@@ -34,7 +35,7 @@ pub fn current() -> Option<Arc<dyn Seam>> {
     INSTALLED.with_borrow(Clone::clone)
 }
 
-/// Comes before the use of a socket or a network card, for which no test stands in.
+/// Fails in a test. Call it before using a socket or a network interface, which the seam cannot replace.
 pub fn refuse_network() -> io::Result<()> {
     match current() {
         Some(_) => Err(io::Error::other("this test has no network")),
@@ -42,7 +43,8 @@ pub fn refuse_network() -> io::Result<()> {
     }
 }
 
-/// Only the library can make its errors, so a request without an answer gets the status 503.
+/// Answers a download from the seam. A failure becomes status 503, because a `reqwest::Error` cannot be
+/// constructed.
 pub(super) fn download(seam: &dyn Seam, url: &str) -> reqwest::Response {
     let request = http::Request::get(url).body(Vec::new()).expect("a valid URL");
     let unavailable = || http::Response::builder().status(503).body(Vec::new()).expect("a valid status");

@@ -1,4 +1,5 @@
-//! Runs futures behind a pointer. Called directly, tokio compiles its task code again for each of them.
+//! Thin wrappers around tokio's tasks and runtime. They box the futures, so that tokio's task code is compiled
+//! once rather than for each future's type.
 
 use std::pin::{Pin, pin};
 

@@ -1,4 +1,5 @@
-//! Loads and commits the ledger: one file, so that the identity cannot outlive the votes cast under it.
+//! Loads and saves the ledger, this machine's durable state. Its identity key and the votes that it has cast are
+//! in one file, so that a machine cannot keep its identity and forget its votes.
 //!
 //! ```json
 //! {"sha256":"…","ledger":"{…}"}
@@ -22,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use super::unknown::Unknown;
 use crate::edge::fs::{self, FsError};
 
-/// The ledger could not be read or written. Reading failures park the node: an unreadable ledger is not an
-/// empty one.
+/// The ledger could not be read or written. If it cannot be read, Muster parks (does nothing until a person
+/// helps), because treating it as empty would forget votes.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
     /// The file exists and cannot be used. Nothing changed, and a person must check it.
@@ -56,8 +57,9 @@ struct Outer {
     ledger: String,
 }
 
-/// The newest version that this program accepts. It writes this one only where a program that reads
-/// version 1 would do harm: it would replace the files of a k3s that is only watched, or put old passwords back.
+/// The newest format that this program accepts. It still writes format 1, except where a program that reads only
+/// format 1 would do harm: while an existing k3s is being adopted, whose files it would replace, and after k3s's
+/// passwords were changed, which it would put back.
 const VERSION: u64 = 2;
 
 /// The part of a ledger that is read first, to decide whether the rest can be.
@@ -74,7 +76,7 @@ struct Inner {
     record: Record,
 }
 
-/// The open ledger: key, record as it is on disk, and the place of the file.
+/// The open ledger, locked for this process.
 #[derive(Debug)]
 pub struct Ledger {
     path: PathBuf,
@@ -85,7 +87,7 @@ pub struct Ledger {
     unknown: Unknown,
     /// Set if the file belonged to another machine and was moved aside. Names the part that differed.
     pub cloned_from: Option<&'static str>,
-    /// Whether the token has changed k3s's passwords. It counts from the next write on.
+    /// Whether a rotation of the token has changed k3s's passwords. If so, the next write uses the newer format.
     pub has_new_passwords: bool,
     in_doubt: bool,
     _lock: fs::FileLock,
@@ -163,7 +165,7 @@ impl Ledger {
     /// When it could not be written. The old record then stays in memory. The disk may have either: see
     /// [`Ledger::is_in_doubt`].
     pub fn commit(&mut self, mut record: Record) -> Result<(), LedgerError> {
-        // Counters only grow: a record planned before gossip took a new generation must not take it back.
+        // Never lower a counter: the caller may have copied the record before gossip raised the generation.
         record.generation = record.generation.max(self.record.generation);
         record.ballot_counter = record.ballot_counter.max(self.record.ballot_counter);
         if let Some(recovery) = &mut record.recovery {
@@ -221,7 +223,7 @@ pub fn peek(state: &Path) -> Result<Option<Record>, LedgerError> {
     parse(&path, &content(&path, &text)?).map(|inner| Some(inner.record))
 }
 
-/// [`peek`] as a fact.
+/// Like [`peek`], but returns a `Known`.
 pub fn known(state: &Path) -> Known<Record> {
     Known::of_result("the ledger", peek(state)).and_then(|record| record.map_or(Known::Absent, Known::Yes))
 }
@@ -276,7 +278,7 @@ fn digest(text: &str) -> String {
 #[cfg(any(test, feature = "testing", fuzzing))]
 pub(super) mod fuzz;
 
-/// A part that could not be read when the ledger was made is learnt later; a known part stays.
+/// Fills in the parts of the machine's fingerprint that could not be read when the ledger was made.
 fn merge(old: Fingerprint, here: &Fingerprint) -> Fingerprint {
     Fingerprint {
         machine_id: old.machine_id.or_else(|| here.machine_id.clone()),

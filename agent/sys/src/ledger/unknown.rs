@@ -1,7 +1,7 @@
 //! Preserves the fields that a newer program wrote into the ledger and this one does not know.
 //!
-//! An unknown field of the ledger, the record or the fingerprint is always kept. In a nested object it is
-//! kept only while the rest of that object is unchanged, because it described that content.
+//! An unknown field at the top two levels of the ledger is always kept. In a deeper object it is kept only while
+//! that object's known fields are unchanged, because it may describe their old values.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ const ALWAYS: u8 = 1;
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Unknown {
     fields: Map<String, Value>,
-    /// The content that the fields described; `None` if they are always kept.
+    /// The object's known fields when it was read; `None` if the unknown ones are always kept.
     beside: Option<Value>,
     below: BTreeMap<String, Unknown>,
 }

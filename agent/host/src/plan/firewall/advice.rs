@@ -1,4 +1,5 @@
-//! Lists the rules that a firewall lacks, in its own syntax.
+//! For a firewall that Muster does not open itself: finds the rules that the cluster needs and the firewall lacks,
+//! and writes them in the firewall's syntax for the operator to add.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ enum Allow {
 /// A network of other machines, and the interface at which its packets arrive.
 type Sender<'a> = (IpNet, Option<&'a str>);
 
-/// `None` if the firewall admits the cluster's traffic, and no stranger to the nodes' own ports.
+/// Reports the missing rules, or else the node-only ports that are open to everybody. `None` if there are neither.
 pub(super) fn judge(
     rules: &SavedRules,
     opening: Option<&OpenPorts>,
@@ -65,7 +66,7 @@ pub(super) fn judge(
         ));
     }
     lines.extend((rules.firewall == Firewall::Firewalld).then(|| "firewall-cmd --reload".to_owned()));
-    // Loading a whole file flushes the rules of a running k3s, which writes them again when it starts.
+    // Do not advise reloading the whole file while k3s runs: that flushes k3s's rules until its next start.
     let how = match rules.firewall {
         Firewall::Ufw | Firewall::Firewalld => {
             "set host.firewall = \"open\", or run these commands".to_owned()
@@ -127,7 +128,7 @@ fn list_missing(
     }
     for network in of_family(&opening.networks) {
         missing.extend((!chain.accepts_network(&network)).then_some(Allow::From(network)));
-        // A visitor's packets are redirected to a pod before they are filtered.
+        // Traffic from outside to a Service is already addressed to a pod when it reaches this chain.
         if chain.name == "FORWARD" && !chain.accepts_destination(&network) {
             missing.push(Allow::To(network));
         }
@@ -135,7 +136,8 @@ fn list_missing(
     missing
 }
 
-/// The known machines in a network of nodes, because rules may name them one by one. Without any, the whole network.
+/// The senders to test for one network of nodes: each known machine in it, because rules may name single machines,
+/// or the whole network if none is known.
 fn list_senders<'a>(nodes: IpNet, live: Option<&'a LiveFacts>, wanted: &'a HostWanted) -> Vec<Sender<'a>> {
     let own = live.and_then(|live| live.addresses.yes()?.iter().find(|own| nodes.contains(&own.ip)));
     let interface = own.map(|own| own.interface.as_str()).or_else(|| interface_name(live?, wanted));

@@ -1,4 +1,5 @@
-//! Adds an address with a lifetime to a network interface, and removes it.
+//! The kernel's side of the floating address, the virtual IP that one server at a time holds for the API: adds it
+//! to a network interface with a lifetime, removes it, and opens a raw socket for ARP or neighbour discovery.
 
 use std::io;
 use std::net::IpAddr;
@@ -95,7 +96,7 @@ impl Interface {
         message
     }
 
-    /// False if that is unknown.
+    /// Whether the link is down. False if that is unknown.
     pub fn lacks_carrier(&self) -> bool {
         let text = fs::known_text(&Path::new("/sys/class/net").join(&self.name).join("carrier"));
         text.yes().is_some_and(|text| text.trim() == "0")
@@ -115,7 +116,7 @@ impl Interface {
         let _ = ask(libc::RTM_DELNEIGH, 0, encode(&message));
     }
 
-    /// A socket for whole frames of the protocol that resolves this address, on this interface.
+    /// Opens a raw socket on this interface for ARP frames, or for ICMPv6 frames if the address is IPv6.
     pub(super) fn frames(&self, address: IpAddr) -> io::Result<std::fs::File> {
         let kind = i32::from(neighbour::ether_type(address).to_be());
         #[expect(unsafe_code, reason = "no safe wrapper takes this protocol")]

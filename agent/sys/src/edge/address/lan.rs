@@ -1,4 +1,5 @@
-//! Sends and receives the frames about one address on a network interface.
+//! Finds out with ARP or IPv6 neighbour discovery who has the floating address on the LAN, and announces its
+//! holder.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -23,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A frame from another machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// This MAC address has the address.
+    /// The machine with this MAC address has the floating address.
     InUse(MacAddress),
     /// The default gateway has this MAC address.
     Router(MacAddress),
@@ -42,9 +43,10 @@ pub struct Lan {
     address: IpAddr,
     gateway: Option<IpAddr>,
     socket: AsyncFd<File>,
-    /// All cards of this machine. A second one in the same network answers for the address, too.
+    /// This machine's own MAC addresses. They are ignored, because a second interface on the LAN answers too.
     own: Vec<MacAddress>,
-    /// Makes the interface and the switches deliver the questions for an IPv6 address.
+    /// Membership of the solicited-node multicast group, without which solicitations for an IPv6 address do not
+    /// arrive.
     _membership: Option<UdpSocket>,
 }
 
@@ -130,7 +132,7 @@ impl Lan {
         routes.iter().find(|route| route.is_default() && route.interface == self.interface.name)?.gateway
     }
 
-    /// Tells the neighbours that the address is on this interface, which may be another machine's.
+    /// Announces to the LAN that the address belongs to `holder`, which may be another machine's MAC address.
     pub fn announce(&self, holder: MacAddress) -> io::Result<()> {
         for mut frame in neighbour::announcement(holder, self.address) {
             // A switch learns a MAC address's port from the frame's source, so that must be this machine.
@@ -140,7 +142,7 @@ impl Lan {
         Ok(())
     }
 
-    /// A frame that does not fit into the interface's queue is lost like any other.
+    /// Sends a frame. A full transmit queue is no error, because frames may be lost anyway.
     fn send(&self, frame: &[u8]) -> io::Result<()> {
         match self.socket.get_ref().write_all(frame) {
             Err(error) if matches!(error.raw_os_error(), Some(libc::ENOBUFS | libc::EAGAIN)) => Ok(()),

@@ -1,5 +1,7 @@
-//! Probes for the holder of an address on this LAN, and announces a new holder: ARP (RFC 5227) and neighbour
-//! discovery (RFC 4861), as whole Ethernet frames.
+//! Builds and parses the Ethernet frames that ask who has an IP address, and that announce a new holder: ARP (RFC
+//! 5227) for IPv4, and neighbour discovery (RFC 4861) for IPv6.
+//!
+//! A frame begins with the destination MAC address (bytes 0..6), the source (6..12) and the type (12..14).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,11 +18,13 @@ pub const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 /// The flag that makes an advertisement replace a neighbour's cache entry.
 const OVERRIDE: u32 = 0x2000_0000;
-/// Options of neighbour discovery: the hardware address of the target or the source, in units of eight bytes.
+/// The headers of two options of neighbour discovery, the target's and the source's MAC address: a type, and a
+/// length in units of eight bytes.
 const TARGET: [u8; 2] = [2, 1];
 const SOURCE: [u8; 2] = [1, 1];
-/// Offsets in a frame of neighbour discovery: the next header, the ICMPv6 type, the target.
+/// The offset of the IPv6 header's "next header" field, after 14 bytes of Ethernet header.
 pub const NEXT: usize = 14 + 6;
+/// The offset of the ICMPv6 type, after 40 bytes of IPv6 header. The target address begins 8 bytes later.
 pub const TYPE: usize = 14 + 40;
 
 /// The Ethernet type of the frames that resolve this address.
@@ -28,8 +32,8 @@ pub fn ether_type(address: IpAddr) -> u16 {
     if address.is_ipv4() { ARP } else { IPV6 }
 }
 
-/// Builds a probe for the address. It has no sender address, so that no neighbour links the address to this
-/// machine.
+/// Builds a probe that asks who has the address. It has no sender IP address, so that no neighbour links the
+/// address to this machine.
 pub fn question(own: MacAddress, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => arp(own, REQUEST, Ipv4Addr::UNSPECIFIED, [0; 6], address),
@@ -51,7 +55,7 @@ pub fn lookup(own: MacAddress, from: IpAddr, about: IpAddr) -> Option<Vec<u8>> {
     }
 }
 
-/// The multicast group that gets the questions for an address.
+/// The solicited-node multicast group, to which solicitations for this address are sent.
 pub fn solicited_group(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from_be_bytes([b, c]))
@@ -78,6 +82,7 @@ pub fn holder(frame: &[u8], own: MacAddress, address: IpAddr) -> Option<MacAddre
     if frame.get(12..14)? != ether_type(address).to_be_bytes() {
         return None;
     }
+    // An ARP frame has the sender's MAC address at 22..28, and its IP address at 28..32.
     let found = match address {
         IpAddr::V4(address) if frame.get(28..32)? == address.octets() => hardware(22)?,
         IpAddr::V6(address)
@@ -93,8 +98,9 @@ pub fn holder(frame: &[u8], own: MacAddress, address: IpAddr) -> Option<MacAddre
     (found != own).then_some(found)
 }
 
-/// Whether a machine of the network looks a MAC address up, or answers. A hypervisor's end of the cable sends other frames
-/// of ICMPv6, even if it forwards nothing.
+/// Whether a frame is ARP, or a neighbour solicitation or advertisement with a source address (bytes 22..38). Only
+/// these show that other machines are reachable: a hypervisor sends other ICMPv6 frames even if it forwards
+/// nothing.
 pub fn is_between_neighbours(frame: &[u8]) -> bool {
     if frame.get(12..14) == Some(&ARP.to_be_bytes()[..]) {
         return true;
@@ -123,6 +129,8 @@ fn arp(own: MacAddress, kind: u16, from: Ipv4Addr, to: MacAddress, about: Ipv4Ad
     frame
 }
 
+/// Builds an ICMPv6 neighbour discovery frame of this `kind` about the address `about`, for the multicast group
+/// `to`.
 fn discovery(
     own: MacAddress,
     from: Ipv6Addr,
@@ -144,7 +152,7 @@ fn discovery(
     let mut frame = ethernet([0x33, 0x33, a, b, c, d], own, IPV6);
     frame.extend([0x60, 0, 0, 0]);
     frame.extend((length as u16).to_be_bytes());
-    // Receivers drop packets with fewer hops left, because those come from another network.
+    // The hop limit must be 255, or receivers take the packet for one from another network and drop it.
     frame.extend([ICMPV6, 255]);
     frame.extend(from.octets());
     frame.extend(to.octets());

@@ -1,5 +1,5 @@
-//! A file of lines with one writer, which knows its length. It removes a line that was not written
-//! completely, and a power cut damages only the end.
+//! An append-only file of lines with a single writer. The writer tracks the file's length, so it can truncate a
+//! line that was not written completely. A power cut damages only the end.
 
 use std::fs::{File, OpenOptions};
 use std::io::Read;
@@ -86,8 +86,8 @@ impl LineFile {
         self.file.sync_data().map_err(self.fail("sync"))
     }
 
-    /// Checks whether the file is still as it was left. One that was removed or replaced is opened again, and
-    /// changes by others stay: the next line then starts on a new line.
+    /// Catches up with changes by other programs. A file that was removed or replaced is opened again. If somebody
+    /// else has written to it, that stays, and a missing line end is added.
     pub fn settle(&mut self) -> Result<(), FsError> {
         let meta = self.file.metadata().map_err(self.fail("look at"))?;
         if meta.nlink() == 0 {
@@ -108,8 +108,8 @@ impl LineFile {
     }
 }
 
-/// Reads a file together with the older one that its writer may rename it to at any moment. The older one
-/// comes first. `None` stands for a missing file.
+/// Reads a log file and its rotated predecessor consistently, by retrying if the writer rotates meanwhile. Returns
+/// the older one first; `None` stands for a missing file.
 pub fn read_pair(older: &Path, newer: &Path) -> Result<[Option<Vec<u8>>; 2], FsError> {
     let fail = FsError::reading(newer);
     for _ in 0..3 {

@@ -1,5 +1,6 @@
-//! File access: durable writes, and reads that distinguish absent from unreadable. The submodules handle text
-//! files, files of lines, state files, and mounts.
+//! File access: durable writes, and reads that distinguish absent from unreadable. The `known_*` functions return
+//! a `Known`, which is a value, `Absent`, or `Unknown` with the cause. The submodules handle text files, files of
+//! lines, state files, and mounts.
 
 #![expect(clippy::disallowed_methods, reason = "this is the edge that everybody else must use")]
 
@@ -57,7 +58,7 @@ impl From<Unread> for FsError {
 
 /// Adds advice for an ordinary user who lacks a permission. Many callers keep only the error's text.
 fn add_advice(error: std::io::Error) -> std::io::Error {
-    // Elsewhere there is only the client, which needs no root.
+    // On other systems Muster is only a client, which never needs root.
     if cfg!(target_os = "linux") { advise_user(error, os::is_root()) } else { error }
 }
 
@@ -94,7 +95,7 @@ pub fn own_program() -> std::io::Result<PathBuf> {
     std::env::current_exe()
 }
 
-/// The point at which a test fails a change, or crashes.
+/// Called before each change of a file, so that a test can make the change fail or simulate a crash.
 #[cfg_attr(not(feature = "testing"), expect(unused_variables, reason = "only a seam reads them"))]
 fn begin_change(verb: &'static str, path: &Path) -> Result<(), FsError> {
     #[cfg(feature = "testing")]
@@ -136,17 +137,17 @@ pub fn write_json(path: &Path, value: &impl serde::Serialize) -> Result<(), FsEr
     write_atomic(path, &text, 0o600)
 }
 
-/// Reads a file into the three-valued answer.
+/// Reads a file.
 pub fn known_bytes(path: &Path) -> Known<Vec<u8>> {
     known(path, read(path))
 }
 
-/// Reads a text file into the three-valued answer.
+/// Reads a text file.
 pub fn known_text(path: &Path) -> Known<String> {
     known(path, read_text(path))
 }
 
-/// Reads a JSON file into the three-valued answer. Content of another form is unknown.
+/// Reads a JSON file. Content that does not parse is `Unknown`.
 pub fn known_json<T: serde::de::DeserializeOwned>(path: &Path) -> Known<T> {
     Known::of_result(path.display().to_string(), serde_json::from_str(&try_yes!(known_text(path))))
 }
@@ -333,7 +334,7 @@ pub fn create_directory(path: &Path, mode: u32) -> Result<(), FsError> {
     std::fs::DirBuilder::new().recursive(true).mode(mode).create(path).map_err(fail)?;
     // The last parent of a relative path is empty.
     for made in path.ancestors().take(missing).filter(|at| !at.as_os_str().is_empty()) {
-        // No umask narrows a private directory, and only Unix has one.
+        // Set the mode again, because the umask may have narrowed it. It does not affect 0700.
         if cfg!(unix) && mode != 0o700 {
             set_mode(made, mode)?;
         }

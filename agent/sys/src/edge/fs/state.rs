@@ -1,4 +1,5 @@
-//! A file in which Muster remembers one value. A damaged one is unknown, and is never overwritten.
+//! A state file: a small file in which Muster remembers one value across restarts. A damaged one reads as
+//! `Unknown`, not as absent, and is never overwritten.
 
 use std::path::{Path, PathBuf};
 
@@ -36,7 +37,7 @@ impl<T> StateFile<T> {
         directory.join(self.name)
     }
 
-    /// The cause of a failure never quotes the file, which may hold secrets.
+    /// Reads the value. An error never quotes the file, which may hold secrets.
     pub fn read(&self, directory: &Path) -> Known<T> {
         let path = self.path(directory);
         super::known_bytes(&path).and_then(|bytes| {
@@ -72,7 +73,7 @@ impl<T> StateFile<T> {
     pub fn try_write(&self, directory: &Path, value: &T) -> bool {
         match self.write(directory, value) {
             Ok(()) => return true,
-            // `muster why` reports it.
+            // The file is damaged. That is not logged here, because `muster why` reports it.
             Err(FsError::Read { .. }) => {}
             Err(error) => tracing::warn!(error = %chain(&error), "{} was not saved; tried again", self.name),
         }

@@ -53,7 +53,8 @@ pub fn decode(bytes: &[u8]) -> std::result::Result<String, NotText> {
     Err(NotText::Encoding { line, column })
 }
 
-/// The string has its full size from the beginning, so that a secret leaves no copies in memory.
+/// Converts CR and CRLF to LF. The string is allocated at its full size, so that growing it leaves no copy of a
+/// secret in memory.
 fn with_plain_ends(original: &str) -> String {
     let mut text = String::with_capacity(original.len());
     let mut after_return = false;

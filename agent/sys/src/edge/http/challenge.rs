@@ -1,4 +1,4 @@
-//! Proves over plain HTTP that a machine has a key, without sending the key.
+//! Challenge-response authentication over plain HTTP: a client proves that it has a key without sending the key.
 //!
 //! ```text
 //! GET PATH                                          --> 401, a single-use challenge

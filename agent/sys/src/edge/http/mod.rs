@@ -28,7 +28,7 @@ use crate::edge::fs;
 
 /// The most clients that are cached. A node connects to itself and to a handful of peers.
 const MOST_CLIENTS: usize = 16;
-/// Kubernetes takes the part before the slash as the field manager of a write.
+/// Kubernetes records the part before the slash as the field manager of a write.
 const USER_AGENT: &str = concat!("muster/", env!("CARGO_PKG_VERSION"));
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,9 +180,9 @@ pub enum HttpError {
 }
 
 impl HttpError {
-    /// Whether a process with a trusted certificate answered, though not in HTTP. That is a sign of life. A
-    /// machine that is merely reachable is not, because its processes may be stopped. Nor is a connection
-    /// that ended before the certificate, because that can be anyone.
+    /// Whether the error still proves that the server's process is alive: the connection, with TLS, was
+    /// established. Merely reaching the machine proves less, because its processes may be stopped, and so does a
+    /// connection that ended before the certificate was checked.
     pub fn shows_life(&self) -> bool {
         matches!(self, HttpError::Other { connected: true, .. } | HttpError::TooLong { .. })
     }

@@ -55,8 +55,8 @@ pub struct HttpServer {
 }
 
 impl HttpServer {
-    /// Serves at an address as soon as it is free, and again after every failure. No connection lasts longer
-    /// than `at_most`.
+    /// Serves at an address as soon as it is free, and again after every failure. No connection lasts longer than
+    /// `timeout`.
     pub fn start(listen: SocketAddr, handler: Handler, timeout: Duration) -> Self {
         let failure = Arc::new(Mutex::new(None));
         let (at, address) = watch::channel(None);
@@ -132,7 +132,7 @@ async fn serve(stream: TcpStream, from: SocketAddr, handler: Handler) {
     });
     let io = TokioIo::new(stream);
     let mut server = http1::Builder::new();
-    // A silent client must not block others for long, even if connections may last.
+    // Limit the wait for the request separately, so that a silent client cannot hold a slot for a long `timeout`.
     server.timer(TokioTimer::new()).header_read_timeout(ASKS_WITHIN);
     let _ = server.keep_alive(false).max_buf_size(16 * 1024).serve_connection(io, service).await;
 }

@@ -53,7 +53,8 @@ impl Web {
         }
         let builder = || plain_builder().redirect(redirect::Policy::none()).pool_max_idle_per_host(1);
         let more = authorities.map(super::authorities).transpose()?.unwrap_or_default();
-        // Metadata services speak plain HTTP: a machine without certificate authorities must reach them, too.
+        // The direct client loads no CAs, so that it works on a machine without any. Metadata services use plain
+        // HTTP.
         let no_authority = Vec::<reqwest::Certificate>::new();
         let direct = builder().no_proxy().tls_certs_only(no_authority).build();
         let proxied = match proxy {
@@ -142,8 +143,8 @@ pub async fn download(url: &str, from: u64, stall_timeout: Duration) -> reqwest:
     request.send().await
 }
 
-/// Whether a URL's host is a loopback or link-local address, as of metadata services. A proxy would ask its
-/// own metadata service.
+/// Whether a URL's host is a loopback or link-local address, as those of metadata services are. These must bypass
+/// a proxy, which would ask its own metadata service.
 fn is_on_link(url: &str) -> bool {
     let Ok(url) = reqwest::Url::parse(url) else { return false };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);

@@ -39,12 +39,12 @@ const SERVICES_V6: [Ipv6Addr; 4] = [
     Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
     Ipv6Addr::new(0xfd00, 0xc1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
 ];
-/// A pod can have this address, because it is in the IPv6 pod network of k3s's manual. Scaleway gives the user-data
-/// only to a privileged source port, so only those are blocked.
+/// Scaleway's metadata address lies in the IPv6 pod network that k3s's manual suggests, so a pod may have it. Only
+/// privileged source ports are blocked for it, because Scaleway gives the user-data only to those.
 const SCALEWAY_V6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x42, 0, 0, 0, 0, 0, 0x42);
 const PRIVILEGED_PORTS: RulePortRange = RulePortRange { start: 1, end: 1_023 };
-/// Some of the addresses also resolve names on port 53, and send a load balancer's health checks from ephemeral
-/// ports, which pods must answer. The services use ports from 80 to 32526.
+/// The destination ports that are blocked. They cover the metadata services (80 to 32526), but not DNS on port 53,
+/// nor the ephemeral ports from which some of these addresses send a load balancer's health checks.
 const SERVICE_PORTS: RulePortRange = RulePortRange { start: 54, end: 32_767 };
 
 /// The size of the kernel's `fib_rule_hdr`, and the places of two of its fields.
@@ -67,7 +67,7 @@ pub fn read() -> io::Result<MetadataBlock> {
 pub fn set() -> io::Result<()> {
     let installed = list_installed()?;
     for rule in list_wanted(&installed).into_iter().filter(|rule| !is_among(rule, &installed)) {
-        // The gate and the agent may add a rule at the same time.
+        // Muster's service and its check before a start of k3s may add the same rule at the same time.
         match ask(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL, rule) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -94,7 +94,7 @@ fn list_installed() -> io::Result<Vec<Vec<u8>>> {
     Ok(installed)
 }
 
-/// The kernel has default rules for each family that it supports.
+/// Whether the kernel supports this address family, which shows in its having default rules for it.
 fn has_family(installed: &[Vec<u8>], family: AddressFamily) -> bool {
     installed.iter().any(|rule| rule.get(FAMILY) == Some(&u8::from(family)))
 }
@@ -112,7 +112,7 @@ fn is_among(wanted: &[u8], installed: &[Vec<u8>]) -> bool {
     installed.iter().any(|rule| is_same(wanted, rule))
 }
 
-/// The kernel lists a rule with more attributes than it was given.
+/// Whether an installed rule has the wanted rule's header and attributes. The kernel adds attributes of its own.
 fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
     if installed.len() < HEADER || installed[..=ACTION] != wanted[..=ACTION] {
         return false;
@@ -123,7 +123,8 @@ fn is_same(wanted: &[u8], installed: &[u8]) -> bool {
         .all(|one| listed.iter().any(|other| other.kind() == one.kind() && other.value() == one.value()))
 }
 
-/// In this order the machine itself is never blocked, not even between two rules.
+/// The encoded rules of the block. The exemption comes first, so the machine itself is never blocked while they
+/// are added.
 fn list_wanted(installed: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut rules = Vec::from(build_skip(AddressFamily::Inet));
     rules.extend(SERVICES_V4.map(|address| build_block(address.into())));
@@ -159,7 +160,7 @@ fn build_block(address: IpAddr) -> RuleMessage {
 fn build_rule(family: AddressFamily, priority: u32, action: RuleAction) -> RuleMessage {
     let mut rule = RuleMessage::default();
     (rule.header.family, rule.header.action) = (family, action);
-    // systemd-networkd deletes the rules that it does not know, except those of the kernel.
+    // Mark the rule as the kernel's, because systemd-networkd deletes all other rules that it does not know.
     rule.attributes = vec![RuleAttribute::Priority(priority), RuleAttribute::Protocol(RouteProtocol::Kernel)];
     rule
 }

@@ -131,11 +131,12 @@ pub enum AddressError {
     Unreadable(String),
 }
 
-/// The scores of an address. The family counts most, because a node must be reachable in the family of its
-/// pods. Then comes the route to the peers, then an interface without a public address, because etcd and the
-/// pods' packets should not use a public network, then the default route, unless it is a mere uplink
-/// and there is a cable. The rest breaks ties. A private address next to a public one may be for the cloud's own
-/// use, so it counts less.
+/// The points that an address scores, from the most important criterion down:
+///
+/// The family counts most, because a node must be reachable in the family of its pods. Next is the route to the
+/// peers, and then an interface without any public address, because etcd and the pods' packets should stay off
+/// public networks. A wired interface beats the default route if that is only Wi-Fi or a hypervisor's NAT. A
+/// private address next to a public one counts little, because it may be for the cloud's own use.
 const FAMILY_POINTS: u32 = 2_000;
 const PEER_ROUTE_POINTS: u32 = 800;
 const PRIVATE_INTERFACE_POINTS: u32 = 400;
@@ -396,8 +397,8 @@ fn is_shared(ip: IpAddr) -> bool {
     shares(ip, Ipv4Addr::new(100, 64, 0, 0).into(), 10)
 }
 
-/// The address that is missing while the machine boots: the address that k3s is set up with, or one of the
-/// kind that the peers have.
+/// While the machine boots: an error if an address is probably still to come, such as the one that k3s is set up
+/// with, or a private or VPN address like those of the peers.
 fn late(
     peers: &PeerHints,
     facts: AddressFacts<'_>,
@@ -416,7 +417,7 @@ fn late(
     if settings.founders.iter().any(here) {
         return None;
     }
-    // No other network uses the addresses of such a VPN.
+    // A founder in 100.64.0.0/10 is reachable only over a VPN, so wait for the VPN's interface.
     if let Some(founder) = settings.founders.iter().find(|ip| is_shared(**ip))
         && !facts.addresses.iter().any(|address| is_shared(address.ip))
     {
@@ -444,8 +445,8 @@ fn toward(
     let others = peers.addresses.iter().chain(&peers.resolved).filter(|peer| !own(peer));
     let mut toward: Vec<IpAddr> = others.filter_map(|peer| source(*peer)).collect();
     if toward.is_empty() {
-        // This machine is alone on the list. Its own name is weaker evidence: many resolvers return every
-        // address of the machine for it.
+        // The list names no other machine, so take this machine's own entry. Resolved names do not count for that,
+        // because many resolvers return all of a machine's addresses for its own name.
         toward.extend(peers.addresses.iter().filter(|peer| own(peer)).map(|peer| peer.ip()));
     }
     for (first, prefix) in &peers.networks {
@@ -466,8 +467,8 @@ pub fn shares(one: IpAddr, other: IpAddr, prefix: u8) -> bool {
     IpNet::new(other, prefix).is_ok_and(|network| network.contains(&one))
 }
 
-/// The choice would change once the names resolve. It must not depend on how soon after the boot that
-/// happens.
+/// An error if several interfaces could lead to the peers and no seed's name resolves yet. Otherwise the choice
+/// would depend on how soon after the boot DNS works.
 fn undecided(
     peers: &PeerHints,
     facts: AddressFacts<'_>,

@@ -9,7 +9,7 @@ use netlink_packet_core::{
 use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 
-/// The crate's own `RouteNetlinkMessage` would bring 0.5 MB of code for links and routes.
+/// A netlink message with an unparsed body. The crate's `RouteNetlinkMessage` would add 0.5 MB of code.
 struct Message {
     kind: u16,
     body: Vec<u8>,

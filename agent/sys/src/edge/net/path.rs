@@ -13,18 +13,17 @@ use crate::edge::clock;
 
 /// The first port of traceroute: closed on nearly every machine, and allowed by many firewalls.
 const PORT: u16 = 33_434;
-/// A packet of this size gets through every link that IPv4 or IPv6 may use.
+/// A packet size that every link must carry: for IPv4, and for IPv6.
 const SMALL: [u32; 2] = [576, 1_280];
-/// IP and UDP headers.
+/// The size of the IP and UDP headers: for IPv4, and for IPv6.
 const HEADERS: [u32; 2] = [28, 48];
 /// Common sizes, the largest first. If packets are lost without an answer, the result is one of them.
 const USUAL_SIZES: [u32; 17] = [
     8_951, 8_942, 1_500, 1_492, 1_480, 1_472, 1_460, 1_450, 1_440, 1_420, 1_400, 1_380, 1_350, 1_320, 1_300,
     1_280, 576,
 ];
-/// How long an answer may take, and how often a size is tried. Machines answer a few such datagrams at once,
-/// then one a second (`net.ipv4.icmp_ratelimit`), and an unanswered datagram looks like a lost one. So the
-/// second try comes after that second.
+/// The timeouts of the two tries of one size. The first is over a second, because the peer rate-limits its ICMP
+/// answers to one a second (`net.ipv4.icmp_ratelimit`), and an unanswered datagram looks like a lost one.
 const TRIES: [Duration; 2] = [Duration::from_millis(1_100), Duration::from_millis(400)];
 /// No new size is tried after this time.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -117,7 +116,7 @@ fn search(probe: &mut impl PathProbe, small: u32, own: u32) -> std::io::Result<P
         }
     }
 
-    // A machine that is busy, or limits its answers, also leaves a packet unanswered.
+    // Confirm the result, because a busy or rate-limited peer also leaves packets unanswered.
     if probe.send(most)? == ProbeResult::Arrived {
         return Ok(known(most, false));
     }
@@ -177,7 +176,7 @@ impl PathProbe for Socket {
         if got < 0 {
             return Err(std::io::Error::last_os_error());
         }
-        // No datagram is larger, whatever the loopback's links carry.
+        // The loopback's MTU exceeds the largest possible datagram.
         Ok(u32::try_from(mtu).unwrap_or(0).min(65_535))
     }
 

@@ -1,4 +1,5 @@
-//! Whether there is a machine at an address. Its kernel answers, however busy or broken its programs are.
+//! Tests whether a machine exists at an address, by connecting over TCP. Its kernel accepts or refuses the
+//! connection, however busy or broken its programs are.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -9,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// If 30 % of the packets are lost in each direction, all of them fail once in 700,000 times.
+/// Enough that, with 30 % packet loss in each direction, all attempts fail only once in 700,000 probes.
 const ATTEMPTS: u32 = 20;
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(40);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,6 +1,5 @@
-//! Lists and closes this machine's sockets with `sock_diag`, as `ss` does. For listeners, the kernel then reads
-//! only their table. For `/proc/net/tcp` it reads the table of all connections, which takes milliseconds on a
-//! machine with much memory.
+//! Lists and closes this machine's sockets with `sock_diag`, as `ss` does. That finds listeners faster than
+//! `/proc/net/tcp`, for which the kernel walks its table of all connections.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -58,7 +57,7 @@ pub fn listening() -> io::Result<Vec<ListeningSocket>> {
     Ok(all)
 }
 
-/// The machines to whose TCP port this one has had to send a packet again, and still waits for the answer.
+/// The peers whose connection from this machine to `port` is stalled: it is retransmitting without an answer.
 pub fn list_stalled(port: u16) -> io::Result<BTreeSet<IpAddr>> {
     #[cfg(feature = "testing")]
     if let Some(seam) = crate::edge::seam::current() {
@@ -122,7 +121,8 @@ fn list_incoming(at: SocketAddr) -> io::Result<Vec<InetResponse>> {
     Ok(all)
 }
 
-/// Linux filters by the ports, but does not document that. So the result may hold other connections, too.
+/// Lists TCP connections. Callers must filter the result again, because Linux's own filtering by port is
+/// undocumented.
 fn list_connections(with_port: impl Fn(SocketId) -> SocketId) -> io::Result<Vec<InetResponse>> {
     let mut all = Vec::new();
     for (family, any) in [(AF_INET, SocketId::new_v4()), (AF_INET6, SocketId::new_v6())] {
@@ -136,7 +136,7 @@ fn request_connections(family: u8, socket_id: SocketId) -> InetRequest {
     InetRequest { family, protocol: IPPROTO_TCP, extensions: ExtensionFlags::INFO, states, socket_id }
 }
 
-/// The crate's own parser refuses the shorter `tcp_info` of older kernels.
+/// Reads two fields of the raw `tcp_info`, because the crate's parser refuses the shorter one of older kernels.
 fn read_activity(connection: &InetResponse) -> Option<Activity> {
     let info = connection.nlas.iter().find_map(|nla| match nla {
         Nla::TcpInfo(bytes) => Some(bytes),

@@ -1,5 +1,5 @@
-//! Sets up `object_store` for one operation. A client is cheap, because all share their connections. So each
-//! operation gets the credentials of its moment, and its own record of the store's answer.
+//! Sets up an `object_store` client for a single operation on a bucket. That is cheap, because all clients share
+//! their connections, and it gives each operation fresh credentials and its own record of the store's response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,7 +71,7 @@ impl Client {
         Ok(Self { store, path, transport, access })
     }
 
-    /// The names in its lists lack `odd_folder`.
+    /// A client for listing objects. It strips `odd_folder` (see `split_odd_folder`) from the names.
     pub(super) async fn for_list(bucket: &Bucket, odd_folder: &str) -> Result<Self, StoreError> {
         let access = bucket.access.access().await?;
         let transport = Transport::new(&bucket.web, odd_folder);
@@ -80,7 +80,7 @@ impl Client {
         Ok(Self { store, path: Path::default(), transport, access })
     }
 
-    /// The failure in the store's own words, where it has answered.
+    /// Turns the library's error into one with the store's own message, if the store has answered.
     pub(super) fn explain(&self, error: &object_store::Error) -> StoreError {
         let secrets = self.access.secrets();
         match self.transport.last_result() {
@@ -91,8 +91,8 @@ impl Client {
     }
 }
 
-/// Splits a key after its last empty part. `backup.bucket = "name//folder"` gives such keys, and the library's
-/// paths cannot hold them.
+/// Splits a key after its last double slash, or after a leading slash. The first part, the "odd folder", must
+/// bypass the library, whose paths cannot have empty segments. `backup.bucket = "name//folder"` gives such keys.
 pub(super) fn split_odd_folder(key: &str) -> (&str, &str) {
     match key.rfind("//") {
         Some(at) => key.split_at(at + 2),
@@ -116,7 +116,7 @@ fn connect(
     let service: Box<dyn Service> = match access {
         Access::S3(key) => {
             let region = bucket.region.as_deref().or(key.region.as_deref()).unwrap_or("us-east-1");
-            // The role's domain is that of the machine's own region.
+            // The domain that came with the credentials applies only in the machine's own region.
             let domain = key.domain.as_deref().filter(|_| key.region.as_deref() == Some(region));
             let base = s3_url(&bucket.name, endpoint.as_deref(), region, domain);
             let url = format!("{base}/{odd_folder}");
@@ -184,7 +184,7 @@ fn s3_url(bucket: &str, endpoint: Option<&str>, region: &str, domain: Option<&st
     match endpoint {
         Some(url) if url.contains(&format!("://{bucket}.")) => url.to_owned(),
         Some(url) => format!("{url}/{bucket}"),
-        // A wildcard certificate covers only one label.
+        // A name with dots must go in the path, because the wildcard certificate covers only one label.
         None if bucket.contains('.') => format!("https://s3.{region}.{domain}/{bucket}"),
         None => format!("https://{bucket}.s3.{region}.{domain}"),
     }
@@ -201,7 +201,7 @@ fn checksum_header(body: Option<&[u8]>) -> Result<HeaderMap, StoreError> {
     Ok(headers)
 }
 
-/// Few and quick, because every caller tries again later and must report the failure meanwhile.
+/// Retries are few and quick, because every caller tries again later and must report the failure meanwhile.
 fn retries() -> RetryConfig {
     RetryConfig {
         backoff: BackoffConfig {

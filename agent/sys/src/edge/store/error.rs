@@ -59,7 +59,7 @@ fn interpret(answer: &Answer, code: &str) -> Option<String> {
     }
 }
 
-/// A store's message may quote the request.
+/// Masks the secrets in a store's message, which may quote the request.
 pub(super) fn without_secrets(text: &str, secrets: &[&Secret]) -> String {
     /// Anything shorter would also match the message's own words.
     const LEAST_BYTES: usize = 8;

@@ -25,7 +25,7 @@ const PART_BYTES: usize = 16 << 20;
 /// The most pages of one list, with 1,000 names each. A store whose list never ends is broken.
 const MOST_PAGES: usize = 10_000;
 
-/// Names the content that an object had when it was read.
+/// An object's ETag and version when it was read, for a conditional write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version(UpdateVersion);
 
@@ -97,7 +97,7 @@ impl Bucket {
         }
     }
 
-    /// Reads a small object whole. An empty object has no part to request.
+    /// Reads a small object whole. Unlike a range request, this also works for an empty object.
     pub async fn get_whole(&self, key: &str) -> Result<Option<WholeObject>, StoreError> {
         let client = Client::for_object(self, key, None).await?;
         let found = client.store.get_opts(&client.path, GetOptions::default()).await;
@@ -137,7 +137,8 @@ impl Bucket {
             return Ok(PutResult::Unmet);
         }
 
-        // Ceph compares the tag with its quotes, so it refuses a true condition: tracker.ceph.com/issues/64439.
+        // The version is current, yet the write was refused. Ceph does that unless the ETag has no quotes:
+        // tracker.ceph.com/issues/64439.
         match self.put_bytes(key, body, WriteIf::Same(&version.without_quotes())).await? {
             PutResult::Unmet if self.has_version(key, version).await? => Ok(PutResult::Unconditional),
             result => Ok(result),
@@ -161,7 +162,7 @@ impl Bucket {
 
         let is_conditional = when != WriteIf::Always;
         match client.transport.last_answer() {
-            // The library wants a tag for the new object, which Muster does not need.
+            // The library fails if the response has no ETag, although the write succeeded.
             Some(answer) if (200..=204).contains(&answer.status) => Ok(PutResult::Done),
             // 409: another machine writes the same object at this moment, or on Azure has written it.
             Some(answer) if is_conditional && matches!(answer.status, 304 | 409 | 412) => {
@@ -189,7 +190,8 @@ impl Bucket {
         if result.is_err()
             && let Ok(client) = Client::for_object(self, key, None).await
         {
-            // Unfinished parts cost money. A life-cycle rule of the bucket can delete them, too.
+            // Abort, because unfinished parts cost money. If that fails, a lifecycle rule of the bucket can delete
+            // them.
             let _ = client.store.abort_multipart(&client.path, &upload).await;
         }
         result

@@ -58,12 +58,13 @@ impl Answer {
         self.error_field("Code").unwrap_or_default()
     }
 
-    /// The end of an upload in parts may fail with status 200.
+    /// Whether the store reports an error. Completing a multipart upload can fail with status 200 and an error
+    /// body.
     pub(super) fn is_refusal(&self) -> bool {
         self.status >= 300 || !self.code().is_empty()
     }
 
-    /// A missing bucket proves nothing about its objects.
+    /// Whether the object does not exist. A missing bucket does not count, because it may be a wrong setting.
     pub(super) fn is_missing_object(&self) -> bool {
         self.status == 404 && !self.is_missing_bucket()
     }
@@ -76,10 +77,10 @@ impl Answer {
         self.status == 501 || self.code() == "NotImplemented"
     }
 
-    /// The library decides by the status alone whether to retry.
+    /// The status to show the library, adjusted because it decides by the status alone whether to retry.
     fn status_for_library(&self) -> StatusCode {
         match self.status {
-            // The connection stalled, or changed a byte.
+            // Worth a retry: the connection stalled, or corrupted a byte.
             400 if matches!(&*self.code(), "RequestTimeout" | "BadDigest") => StatusCode::REQUEST_TIMEOUT,
             501 => StatusCode::BAD_REQUEST,
             status => StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_GATEWAY),
@@ -90,7 +91,8 @@ impl Answer {
 #[derive(Clone)]
 pub(super) struct Transport {
     web: Arc<Web>,
-    /// Removed from the names in a list, where the library would refuse it.
+    /// A key prefix with an empty segment. It is removed from the names in a list, because the library would
+    /// refuse it.
     odd_folder: String,
     last: Arc<Mutex<Option<Result<Answer, String>>>>,
 }

@@ -1,6 +1,6 @@
-//! Reads the state of units from systemd's own D-Bus socket, which `systemctl` uses too. The agent queries it
-//! several times a second while k3s starts, and `systemctl show` makes systemd compute hundreds of properties
-//! each time.
+//! Reads the state of units from systemd's private D-Bus socket, with a minimal encoder for the one call needed.
+//! `systemctl show` is too expensive for several queries a second, because it makes systemd compute hundreds of
+//! properties each time.
 //!
 //! This is only a shortcut: anything unexpected gives `None`, and the caller runs `systemctl`.
 
@@ -60,7 +60,8 @@ impl Bus {
     }
 
     async fn block(&mut self, unit: &str) -> Option<String> {
-        // systemd keeps no unused unit in memory: it reads the disk again for each property.
+        // Ask as little as possible about an unused unit, because systemd reads it from the disk again for each
+        // property.
         let loaded = self.get(unit, &[LOADED]).await?.pop()?;
         if loaded == "not-found" {
             return Some("LoadState=not-found\n".to_owned());
@@ -72,11 +73,11 @@ impl Bus {
         let values = self.get(unit, &[&PROPERTIES[..], &[CHANGED]].concat()).await?;
         let lines =
             PROPERTIES.iter().zip(&values).map(|((_, name), value)| [name, "=", value, "\n"].concat());
-        // If the state changed between the answers, they may not fit together.
+        // The time of the last change was read first and last. If it differs, the values may not fit together.
         (values.first() == values.last()).then(|| lines.collect())
     }
 
-    /// systemd replies in the order of the requests, and may send signals in between.
+    /// Requests the properties in one batch. systemd replies in order, and may send signals in between.
     async fn get(&mut self, unit: &str, properties: &[Property]) -> Option<Vec<String>> {
         let mut calls = Vec::new();
         for property in properties {
@@ -95,7 +96,8 @@ impl Bus {
         Some(values)
     }
 
-    /// The type and the body of the next message.
+    /// The type and the body of the next message. Its 16-byte header starts with `l` for little-endian and the
+    /// type, and has the body's length at offset 4 and that of the header fields at 12.
     async fn receive(&mut self) -> Option<(u8, Vec<u8>)> {
         let mut head = [0; 16];
         self.stream.read_exact(&mut head).await.ok()?;
@@ -137,7 +139,7 @@ fn put_string(to: &mut Vec<u8>, text: &str) -> Option<()> {
     Some(())
 }
 
-/// A string or a number, as text.
+/// Decodes a D-Bus variant with a string (`s`), a `u32` (`u`) or a `u64` (`t`) as text.
 fn variant(body: &[u8]) -> Option<String> {
     Some(match body.get(..3)? {
         b"\x01s\0" => String::from_utf8(body.get(8..8 + length(body, 4)?)?.to_vec()).ok()?,

@@ -9,8 +9,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::edge::fs;
 
-/// The files that dpkg, APT and RPM lock while they change packages. Updates ask for a reboot before they
-/// end.
+/// The files that dpkg, APT and RPM lock while they change packages. An update may request a reboot before it
+/// ends.
 const PACKAGE_LOCKS: [&str; 4] = [
     "var/lib/dpkg/lock-frontend",
     "var/lib/dpkg/lock",
@@ -51,7 +51,8 @@ fn whole_file() -> libc::flock {
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// An inhibitor that only delays a shutdown, as the kubelet's does, is no obstacle.
+/// Describes the inhibitor in this text if it blocks a shutdown. One that only delays it, as the kubelet's does,
+/// is no obstacle.
 fn blocks_shutdown(text: &str) -> Option<String> {
     let value = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
     let blocks =

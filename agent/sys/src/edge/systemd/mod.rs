@@ -1,5 +1,7 @@
-//! The init system, systemd or OpenRC: unit state, start, stop, enable. Starting never waits: k3s reports
-//! READY only when the cluster has a quorum, and that may need other nodes that wait for us.
+//! Controls services through the init system, systemd or OpenRC. A start never waits, because k3s reports READY
+//! only when the cluster has a quorum, which may need other nodes that wait for this one.
+//!
+//! The "gate" is `muster gate`, which k3s's unit runs as its `ExecCondition` to ask whether k3s may start.
 
 mod bus;
 pub mod inhibitor;
@@ -291,12 +293,11 @@ impl Init for Systemd {
 
     async fn tail(&self, service: &str, lines: usize) -> Known<String> {
         let (unit, lines) = (unit(service), lines.to_string());
-        // Not `-b`: in a container the boot's id in the sandbox is not the one under which the journal was
-        // written.
+        // Select this boot by time rather than with `-b`, because in a container the sandbox sees another boot ID
+        // than the journal has.
         let boot = clock::wall_seconds() - i64::try_from(clock::since_boot().as_secs()).unwrap_or(0);
         let since = format!("--since=@{}", boot.max(0));
-        // Backwards: with `--since`, journalctl (seen with systemd 252) takes `-n` for the first lines, not
-        // the last.
+        // Read in reverse, because with `--since` journalctl (seen in systemd 252) takes `-n` for the first lines.
         let args = ["-u", &unit, "-r", "-n", &lines, "-o", "cat", "--no-pager", "-q", &since];
         match exec::run("journalctl", &args, QUERY_TIMEOUT).await {
             Ok(out) if out.stdout.trim().is_empty() => Known::Absent,
