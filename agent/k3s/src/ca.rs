@@ -1,9 +1,9 @@
 //! The CA hash of a cluster, as k3s computes it over the bundle that `/cacerts` serves.
 //!
-//! One certificate: SHA-256 over the exact bytes, white space included. More than one: SHA-256 over the DER
-//! of the root that the first certificate chains to, so that a renewed intermediate keeps the hash; if no
-//! chain closes, over the bytes. This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except for the
-//! clock: validity times are not checked here.
+//! With one certificate, it is the SHA-256 of the exact bytes, white space included. With more, it is the SHA-256
+//! of the DER of the root that the first certificate chains to, so that a renewed intermediate keeps the hash.
+//! Without such a chain, the bytes are hashed. This follows `hashCA` in k3s's `pkg/clientaccess/token.go`, except
+//! that validity periods are not checked here.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -37,7 +37,7 @@ pub enum CaError {
 pub struct CaBundle {
     pem: Vec<u8>,
     hash: CaHash,
-    /// The DER of the root, where the hash covers nothing else.
+    /// The DER of the root, if the hash covers only the root and not the whole bundle.
     root: Option<Vec<u8>>,
 }
 
@@ -60,8 +60,9 @@ impl CaBundle {
         &self.pem
     }
 
-    /// The certificates that the hash proves, as PEM: the root and the CAs below it, or all of a bundle
-    /// that is hashed byte for byte. Anyone can add a CA next to a root without changing the hash.
+    /// The certificates that the hash vouches for, as PEM: the root and the CAs below it, or all of a bundle that
+    /// is hashed byte for byte. Others are dropped, because anyone can add a CA next to a root without changing
+    /// the hash.
     pub fn pinned(&self) -> Vec<u8> {
         let Some(root) = &self.root else { return self.pem.clone() };
         let blocks = blocks(&self.pem);
@@ -72,9 +73,9 @@ impl CaBundle {
         below.into_iter().map(text).collect::<String>().into_bytes()
     }
 
-    /// The hashes of the CAs that have signed the root's key, directly or through others, and of the root
-    /// itself. Each is given as `K10<hash>::` named it while it was the cluster's only CA or its root.
-    /// `k3s certificate rotate-ca` wants the old CA among them.
+    /// The hashes of the root, and of the CAs that have signed its key, directly or through others. Each CA yields
+    /// both hashes that a k3s token (`K10<hash>::`) may have had for it: of its PEM text, and of its DER. `k3s
+    /// certificate rotate-ca` requires the old CA to be among them.
     ///
     /// A signature on the first certificate is not enough: anyone can give that one a second chain, to a
     /// root of their own.
@@ -108,8 +109,8 @@ fn blocks(pem: &[u8]) -> Vec<Block<'_>> {
     texts.filter_map(|text| Some((text, Pem::iter_from_buffer(text).next()?.ok()?.contents))).collect()
 }
 
-/// Follows signatures from the CAs that `is_start` selects, and returns every CA that it reaches.
-/// `issuer_first` gives the direction: it orders the index of a reached CA and that of another one.
+/// Follows signatures from the CAs that `is_start` selects, and returns every CA that it reaches. `issuer_first`
+/// sets the direction: it maps the indices of a reached CA and of a candidate to `(issuer, child)`.
 fn follow<'a, 'b>(
     blocks: &'b [Block<'a>],
     is_start: impl Fn(&[u8], &X509Certificate<'_>) -> bool,
@@ -158,8 +159,8 @@ fn root(pem: &[u8]) -> Result<Option<Vec<u8>>, CaError> {
 
 type CaCertificate<'a> = (&'a [u8], X509Certificate<'a>);
 
-/// The DER of the root that this certificate chains to, if one of the others is that root. `checks` is the
-/// number of signature checks that remain.
+/// The DER of the root among `others` that `child` chains to. `left` is the remaining length of the chain, and
+/// `checks` the remaining number of signature checks.
 fn root_of<'a>(
     child: &CaCertificate<'a>,
     others: &[CaCertificate<'a>],

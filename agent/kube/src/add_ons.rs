@@ -1,8 +1,8 @@
-//! Reads k3s's CoreDNS and Traefik, and carries out the steps that give each a second pod.
+//! Makes k3s's add-ons CoreDNS and Traefik highly available, with a second pod and a disruption budget each.
 //!
-//! k3s applies its manifests again at every start, as a three-way patch. So the fields that its manifest of
-//! CoreDNS leaves out, such as `replicas`, keep their values. Helm resets Traefik's Deployment, so Traefik gets
-//! values for Helm.
+//! k3s applies its manifests again at every start, as a three-way patch. So Muster can patch the fields that the
+//! manifest of CoreDNS leaves out, such as `replicas`. Helm would reset a patch of Traefik's Deployment, so Muster
+//! configures Traefik through Helm values instead.
 
 mod pings;
 mod traefik;
@@ -31,10 +31,10 @@ pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/kube-system";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/kube-system/deployments";
 const BUDGETS: &str = "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets";
 const AUTOSCALERS: &str = "/apis/autoscaling/v1/namespaces/kube-system/horizontalpodautoscalers";
-/// A cluster with more Nodes has room for two pods.
+/// Only the first Nodes are read, because a cluster with more certainly has room for two pods.
 const FIRST_NODES: &str = "/api/v1/nodes?limit=20";
 const MOST_BYTES: usize = 4 << 20;
-/// CoreDNS stops at once, and every kube-proxy must first learn that it will.
+/// CoreDNS would stop at once, so a `preStop` sleep gives every kube-proxy time to remove its endpoint.
 const COREDNS_STOP_DELAY_SECONDS: u64 = 5;
 
 /// The labels that select a Deployment's pods, as the value of `labelSelector` in a URL.
@@ -48,7 +48,8 @@ fn is_from_k3s(metadata: &Managed, add_on: AddOn) -> bool {
     metadata.annotation(MANIFEST) == Some(add_on.name())
 }
 
-/// Whether the cluster of this `kube-system` has just been created. Times in this format sort like their texts.
+/// Whether the cluster is new, by the age of its `kube-system` namespace. UTC timestamps compare correctly as
+/// text.
 pub(crate) fn is_young(namespace: &Object) -> bool {
     let oldest_new = clock::utc(clock::wall_seconds().saturating_sub_unsigned(NEW_CLUSTER_AGE.as_secs()));
     namespace.metadata.creation_timestamp.as_ref().is_some_and(|at| *at >= oldest_new)
@@ -76,7 +77,7 @@ fn read_pod(pod: &Pod) -> Option<AddOnPod> {
     })
 }
 
-/// Before 1.30, Kubernetes refuses a `preStop` hook that sleeps.
+/// Whether a Node supports a `preStop` hook that sleeps, which Kubernetes refuses before 1.30.
 fn can_sleep(node: &Node) -> bool {
     let release = node.status.node_info.kubelet_version.as_deref().and_then(Release::parse);
     release.is_none() || release >= Release::parse("v1.30.0+k3s1")
@@ -86,7 +87,8 @@ fn build_stop_delay() -> Value {
     json!({ "preStop": { "sleep": { "seconds": COREDNS_STOP_DELAY_SECONDS } } })
 }
 
-/// A user may have set the same delay. The API knows Muster 0.5.0 as the field manager `unknown`.
+/// Whether Muster, and not a user, has set the `preStop` sleep. Muster 0.5.0 appears as the field manager
+/// `unknown`.
 fn has_musters_stop_delay(deployment: &Deployment) -> bool {
     let writers = deployment.metadata.managed_fields.iter();
     let mut authors = writers.filter(|writer| writer.fields.to_string().contains("f:lifecycle"));
@@ -95,7 +97,7 @@ fn has_musters_stop_delay(deployment: &Deployment) -> bool {
         && authors.all(|writer| matches!(writer.manager.as_deref(), Some("muster" | "unknown")))
 }
 
-/// A rollout that has no serving pod, or that Kubernetes has given up on, is not worth waiting for.
+/// Whether a rollout is worth waiting for: it is unfinished, has an available pod, and has not been given up.
 fn is_rolling_out(deployment: &Deployment) -> bool {
     let status = &deployment.status;
     let has_failed = status.conditions.find("Progressing").is_some_and(|one| one.status == "False");
@@ -106,7 +108,8 @@ fn is_rolling_out(deployment: &Deployment) -> bool {
     is_unfinished && status.available_replicas > 0 && !has_failed
 }
 
-/// The patch fails if the Deployment has changed since it was read.
+/// Scales CoreDNS up, and adds the `preStop` sleep. The patch fails if the Deployment has changed since it was
+/// read.
 fn build_coredns_patch(deployment: &Deployment) -> Value {
     let version = &deployment.metadata.resource_version;
     let mut patch = json!({
@@ -121,7 +124,7 @@ fn build_coredns_patch(deployment: &Deployment) -> Value {
     patch
 }
 
-/// Kubernetes deletes the budget with its Deployment.
+/// A PodDisruptionBudget that the Deployment owns, so that Kubernetes deletes both together.
 fn build_budget(add_on: AddOn, deployment: &Deployment) -> Value {
     let owner = json!({
         "apiVersion": "apps/v1", "kind": "Deployment", "name": add_on.name(), "uid": deployment.metadata.uid,
@@ -326,7 +329,7 @@ impl KubeApi<'_> {
         }
     }
 
-    /// Fails if a user has written into the object since it was read.
+    /// Deletes an object, but fails if it has changed since it was read, so that no user's edit is lost.
     async fn delete_unchanged(&self, collection: &str, metadata: &Managed) -> Result<(), KubeError> {
         let options = json!({
             "kind": "DeleteOptions", "apiVersion": "v1",

@@ -22,7 +22,7 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// The group that it makes administrators. `None` if it is not as Muster writes it.
+    /// The group to which it grants `cluster-admin`. `None` if the binding is not as Muster writes it.
     pub fn group(&self) -> Option<&str> {
         let [subject] = self.subjects.as_array()?.as_slice() else { return None };
         subject["name"].as_str().filter(|_| subject["kind"] == "Group" && self.role_ref["name"] == ROLE)
@@ -36,7 +36,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// It is no error if another server was faster.
+    /// Grants `cluster-admin` to a group. It is no error if another server has just created the binding.
     pub async fn create_admin_binding(&self, group: &str) -> Result<(), KubeError> {
         let binding = json!({
             "apiVersion": format!("{RBAC}/v1"),

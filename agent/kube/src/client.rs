@@ -1,4 +1,5 @@
-//! The two clients: one that can only read, and one that can also write. Only this file sends requests.
+//! The two Kubernetes clients: `KubeReader` can only read, and `KubeApi` can also write. Only this file sends
+//! requests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Deref;
@@ -26,8 +27,9 @@ pub struct KubeReader<'a> {
 }
 
 impl<'a> KubeReader<'a> {
-    /// The API of this host in a role: a server's own, or an agent's local balancer. Absent while k3s has not
-    /// written the certificates.
+    /// A client for the API at `at`: a server's own, or an agent's local load balancer. It uses the admin
+    /// certificate on a server and the kubelet's on an agent, and is absent until k3s has written that
+    /// certificate.
     pub fn local(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, at: SocketAddr) -> Known<Self> {
         let (directory, names) = match role {
             K3sRole::Server => ("server/tls", ["server-ca.crt", "client-admin.crt", "client-admin.key"]),
@@ -37,8 +39,8 @@ impl<'a> KubeReader<'a> {
         MutualTls::read(files).map(|tls| Self { http, base: format!("https://{at}"), tls })
     }
 
-    /// The same API with the certificate of k3s's controller for network policies, which every machine has. A
-    /// kubelet may read neither policies nor the pods of other machines.
+    /// A client with the certificate of k3s's network policy controller, which every machine has. It is needed
+    /// because a kubelet may read neither policies nor the pods of other machines.
     pub fn as_network_controller(&self, paths: &impl DataDirectory) -> Known<Self> {
         let names = ["server-ca.crt", "client-k3s-controller.crt", "client-k3s-controller.key"];
         let files = names.map(|name| paths.data_dir().join("agent").join(name));
@@ -76,9 +78,9 @@ impl<'a> KubeApi<'a> {
 
     /// As [`KubeApi::local`], at a URL such as that of a balancer.
     pub fn through(http: &'a Http, role: K3sRole, paths: &impl DataDirectory, url: &str) -> Known<Self> {
-        let nowhere = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 6443);
+        let placeholder = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 6443);
         let base = url.trim_end_matches('/').to_owned();
-        KubeReader::local(http, role, paths, nowhere).map(|reader| Self(KubeReader { base, ..reader }))
+        KubeReader::local(http, role, paths, placeholder).map(|reader| Self(KubeReader { base, ..reader }))
     }
 
     /// The API at an address, with an authority (PEM) and a client certificate.

@@ -1,4 +1,4 @@
-//! Moves a machine's pods away.
+//! Drains a Node: cordons it and evicts its pods. Before a reboot, the evictions are first tried as dry runs.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use super::{KubeApi, KubeError, KubeReader, message, says_not_found};
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 pub const REFUSES_TO_EVICT: &str = "Kubernetes refuses to evict";
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Each round asks about every pod of the machine.
+/// The interval between dry runs. It is longer, because each round makes a request for every pod of the machine.
 const REHEARSAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a kubelet may take to free a pod's volumes after its grace period. A pod that stays longer is stuck.
 const TEARDOWN_SECONDS: i64 = 30;
@@ -33,7 +33,7 @@ pub struct Pod {
     pub controlled: bool,
     /// Whether it was evicted or deleted, and has not stopped yet.
     terminating: bool,
-    /// The claims of its volumes, as `namespace/name`.
+    /// Its PersistentVolumeClaims, as `namespace/name`.
     claims: Vec<String>,
     /// When its grace period ends, in UTC, once Kubernetes reports that.
     grace_ends: Option<String>,
@@ -48,13 +48,13 @@ fn named<'a>(mut pods: impl Iterator<Item = &'a Pod>) -> Option<(String, &'a Pod
     Some((format!("{}/{}{}", first.namespace, first.name, more.unwrap_or_default()), first))
 }
 
-/// The pods that a drain was not allowed to evict, with the cause.
+/// A message about the pods that a drain was not allowed to evict; `None` if there are none.
 pub fn refused_evictions(left: &[Pod]) -> Option<String> {
     let (pods, first) = named(left.iter().filter(|pod| pod.refusal.is_some()))?;
     Some(format!("{REFUSES_TO_EVICT} the pod {pods} ({})", first.refusal.as_ref()?))
 }
 
-/// The pods that a drain has evicted, and whose grace period is not over.
+/// A message about the evicted pods that are still within their grace period; `None` if there are none.
 pub fn stopping_pods(left: &[Pod], now_unix: i64) -> Option<String> {
     // Times in this format sort like their texts.
     let stuck_before = clock::utc(now_unix - TEARDOWN_SECONDS);
@@ -64,9 +64,9 @@ pub fn stopping_pods(left: &[Pod], now_unix: i64) -> Option<String> {
     Some(format!("the grace period of the pod {pods} is not over"))
 }
 
-/// Why these pods, which a drain has left on a machine, hold its reboot.
+/// Why the pods that a drain has left block the machine's reboot; `None` if they do not.
 pub fn holds_reboot(left: &[Pod]) -> Option<String> {
-    // The kubelet marks all pods as ended when the machine shuts down.
+    // A pod without a controller would be lost, because the kubelet marks all pods as ended at a shutdown.
     let lost = named(left.iter().filter(|pod| !pod.controlled && !pod.terminating));
     lost.map(|(pods, _)| format!("no controller would start the pod {pods} again"))
         .or_else(|| refused_evictions(left))
@@ -77,7 +77,7 @@ trait Evictions {
     /// The pods on a machine that can be moved: not those of DaemonSets, not those that the kubelet itself runs
     /// from files, and not those that have ended.
     async fn movable_pods(&self, node: &str) -> Result<Vec<Pod>, KubeError>;
-    /// Returns the cause unless the pod is now terminating or gone, or would be after a dry run.
+    /// Evicts a pod. Succeeds if the pod is now terminating or gone, or if a dry run says that it would be.
     async fn evict(&self, pod: &Pod, is_dry_run: bool) -> Result<(), String>;
 }
 
@@ -107,7 +107,7 @@ impl Evictions for KubeApi<'_> {
         if matches!(answer.status, 200..=202) || answer.status == 404 && says_not_found(&answer.body) {
             return Ok(());
         }
-        // Only the cause names the disruption budget.
+        // Prefer the first cause to the message, because only the cause names the disruption budget.
         Err(Refusal::parse(&answer.body).first_cause().map_or_else(|| message(&answer), brief))
     }
 }
@@ -127,9 +127,9 @@ impl KubeApi<'_> {
         self.drain(node, uid, false, &[], timeout).await
     }
 
-    /// Keeps new pods away from a machine and moves its own away, for at most this long. Returns the pods that
-    /// remain. Pods without a controller are evicted only from a machine that `ends` as a member: the eviction
-    /// deletes them, and no other machine starts them again. Pods that use one of the `kept` claims stay.
+    /// Cordons a Node and evicts its pods, for at most `timeout`. Returns the pods that remain. `ends` says that
+    /// the machine leaves the cluster for good. Only then are pods without a controller evicted, because nothing
+    /// recreates them. Pods that use a PersistentVolumeClaim in `kept` stay.
     pub async fn drain(
         &self,
         node: &str,
@@ -143,8 +143,8 @@ impl KubeApi<'_> {
     }
 }
 
-/// Waits until Kubernetes would grant every eviction, and returns the pods with its last answers. Otherwise each
-/// attempt at a reboot that a budget holds would stop the machine's other pods, even those with local volumes.
+/// Repeats dry runs until Kubernetes would grant every eviction, or until `timeout`. Returns the pods with their
+/// last refusals. Without this, each reboot that a disruption budget blocks would still evict all the other pods.
 async fn rehearse(api: &impl Evictions, node: &str, timeout: Duration) -> Result<Vec<Pod>, KubeError> {
     let end = Instant::now() + timeout;
     loop {
@@ -162,8 +162,8 @@ async fn rehearse(api: &impl Evictions, node: &str, timeout: Duration) -> Result
     }
 }
 
-/// Evicts the pods of the first list only. A cordon does not stop a pod that names its node or tolerates every
-/// taint, so its replacements would be evicted without end.
+/// Evicts the pods that are on the Node at the start, and returns those that remain. Later pods are ignored: a
+/// cordon does not stop a pod that names its node or tolerates every taint, so the evictions would never end.
 async fn evict_all(
     api: &impl Evictions,
     node: &str,
@@ -201,7 +201,7 @@ async fn evict_all(
     Ok(left)
 }
 
-/// The label records who cordoned the Node first.
+/// The patch that cordons a Node. Its label records who cordoned it first, so that an operator's cordon can stay.
 fn cordoned(node: &Node) -> Value {
     let before = node.metadata.label(CORDONED).unwrap_or("operator");
     let by = if node.spec.unschedulable { before } else { "muster" };
@@ -210,7 +210,8 @@ fn cordoned(node: &Node) -> Value {
 
 fn movable(pods: &[pod::Pod]) -> Vec<Pod> {
     let moves = |pod: &&pod::Pod| {
-        // A kubelet ends an evicted pod first, and deletes it without grace once its volumes are free.
+        // An evicted pod ends before its volumes are freed. Wait for it until the kubelet sets its grace period to
+        // 0.
         let is_torn_down = pod.metadata.deletion_grace_period_seconds.is_some_and(|seconds| seconds > 0);
         !pod.belongs_to_node() && (!pod.has_ended() || is_torn_down)
     };

@@ -1,4 +1,5 @@
-//! Reads the pods and Services of unreachable machines, and sets pods and endpoints to not ready.
+//! Fast failover in the Kubernetes API: reads the pods and Services of unreachable machines, and "marks" their
+//! pods and endpoints, which is to set them to not ready.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,11 +39,11 @@ struct ServiceSpec {
 #[derive(Deserialize)]
 struct EndpointSlice {
     metadata: Namespaced,
-    /// A patch replaces the whole list, so it must write every field back.
+    /// Raw JSON, because a patch replaces the whole list, and so must write every field back.
     endpoints: Option<Vec<Value>>,
 }
 
-/// One reading. The marks apply only to the objects as they were then.
+/// One reading of the pods and EndpointSlices. A patch has no effect on an object that has changed since.
 #[derive(Default)]
 pub struct BackendObjects {
     pub seen: Backends,
@@ -50,7 +51,7 @@ pub struct BackendObjects {
     slices: Vec<EndpointSlice>,
 }
 
-/// The results are in the order of the requests.
+/// Runs the requests concurrently, and returns their results in the same order.
 async fn run_in_parallel<F: Future>(requests: Vec<F>) -> Vec<F::Output> {
     stream::iter(requests).buffered(PARALLEL_REQUESTS).collect().await
 }
@@ -69,7 +70,7 @@ fn describe_pod(pod: &Pod) -> PodSeen {
     }
 }
 
-/// `None` if it is not ready. A missing condition means ready.
+/// Describes a ready endpoint; `None` for any other. A missing condition means ready.
 fn describe_endpoint((index, endpoint): (usize, &Value)) -> Option<EndpointSeen> {
     if endpoint["conditions"]["ready"] == false {
         return None;
@@ -94,7 +95,8 @@ fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec
         if spec.publish_not_ready_addresses || manager != Some("endpointslice-controller.k8s.io") {
             return None;
         }
-        // An external policy does not count: kube-proxy still sends clients inside the cluster to all pods.
+        // `externalTrafficPolicy` is ignored, because kube-proxy still sends clients inside the cluster to all
+        // pods.
         let is_local = spec.internal_traffic_policy.as_deref() == Some("Local");
         if is_local { ServiceKind::Local } else { ServiceKind::Ordinary }
     };
@@ -103,7 +105,8 @@ fn describe_slice(slice: &EndpointSlice, services: &BTreeMap<String, ServiceSpec
     Some(SliceSeen { name, service: format!("{}/{service}", metadata.namespace), kind, endpoints })
 }
 
-/// `None` if the slice has none of the marks. The pods with a UID in `unmarked` keep their endpoints.
+/// Sets the slice's endpoints in `marks` to not ready, except for pods with a UID in `unmarked`. `None` if none
+/// changes.
 fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked: &[&str]) -> Option<Value> {
     let name = full_name(&slice.metadata);
     let mut endpoints = slice.endpoints.clone()?;
@@ -123,6 +126,7 @@ fn build_slice_patch(slice: &EndpointSlice, marks: &Marks, unmarked: &[&str]) ->
 }
 
 impl KubeReader<'_> {
+    /// Whether the cluster was created with fast failover, as an annotation on `kube-system` records.
     pub async fn read_origin(&self) -> Result<Origin, KubeError> {
         let namespace: Object = self.read_object(NAMESPACE).await?;
         Ok(match namespace.metadata.annotation(FAST_FAILOVER) {
@@ -143,7 +147,7 @@ impl KubeReader<'_> {
             let node: Option<NodeInfo> =
                 self.find_object(&format!("/api/v1/nodes/{}", url_encoded(name))).await?;
             let Some(node) = node else { continue };
-            // Kubernetes has noticed it itself, or another machine has the name now.
+            // Skip the Node if Kubernetes has already noticed the failure, or if another machine has the name now.
             if node.ready != Known::Yes(NodeReady::Ready) || !node.addresses.contains(&address.to_string()) {
                 continue;
             }
@@ -186,8 +190,9 @@ impl KubeApi<'_> {
         self.put(WriteMode::Merge, NAMESPACE, &patch, "the mark of a new cluster").await
     }
 
-    /// The API's endpoints come first, because a webhook can delay every later patch. The pods come before their
-    /// endpoints, which a controller manager that runs computes from them again.
+    /// Sets the pods and endpoints in `marks` to not ready. The API's own endpoints come first, because a webhook
+    /// can delay every later patch. Pods precede their endpoints, because a running controller manager would
+    /// otherwise restore the endpoints from the pods.
     ///
     /// # Errors
     /// The first patch that has failed. It does not stop the others.
@@ -243,7 +248,8 @@ impl KubeApi<'_> {
         run_in_parallel(patches).await.into_iter().collect()
     }
 
-    /// Another server or a controller may be faster. The next reading shows what is left.
+    /// Applies a patch, unless the object has changed or gone. That is no error, because the next reading shows
+    /// the rest.
     async fn patch_unchanged(&self, mode: WriteMode, path: String, patch: Value) -> Result<(), KubeError> {
         match self.put(mode, &path, &patch, &path).await {
             Err(KubeError::Status { status: 404 | 409, .. }) => Ok(()),

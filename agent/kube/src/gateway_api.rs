@@ -20,6 +20,7 @@ pub fn adds_chart(running: &str, next: &str, disabled: &[String]) -> bool {
     has_chart(next) && !has_chart(running) && !disabled.iter().any(|name| name == CHART)
 }
 
+/// The message that explains why the upgrade to `release` is refused.
 pub fn describe_takeover(release: &str, crd: &str) -> String {
     format!(
         "k3s {release} would overwrite your CRD {crd} with its own version of the Gateway API, and a rollback \
@@ -28,7 +29,7 @@ pub fn describe_takeover(release: &str, crd: &str) -> String {
 }
 
 impl KubeReader<'_> {
-    /// The name of a Gateway API CRD that k3s has not installed.
+    /// The name of a Gateway API CRD that the user, and not k3s, has installed.
     pub async fn find_users_gateway_crd(&self) -> Result<Option<&'static str>, KubeError> {
         for name in CRDS {
             let path = format!("/apis/apiextensions.k8s.io/v1/customresourcedefinitions/{name}");

@@ -1,4 +1,5 @@
-//! The calls to the Kubernetes API that healing needs: the Lease, and marks on Nodes.
+//! The Kubernetes calls with which Muster repairs the cluster after a machine has failed: the Lease that elects
+//! the one server that does so, and the labels, taints and conditions that this server writes on Nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -66,7 +67,7 @@ impl KubeReader<'_> {
             || !node.is_out_of_service() && self.has_pod_with_volume(&node.name).await.unwrap_or(true)
     }
 
-    /// Storage that outlives a pod may need no attachment, as with NFS.
+    /// Whether a pod on the Node uses shared storage. Some, such as NFS, does not show as an attached volume.
     async fn has_pod_with_volume(&self, node: &str) -> Result<bool, KubeError> {
         let path = format!("/api/v1/pods?fieldSelector={}", url_encoded(&format!("spec.nodeName={node}")));
         let pods: List<Pod> = self.read(&path, 16 * 1024 * 1024, &format!("the pods of node {node}")).await?;
@@ -80,8 +81,8 @@ impl KubeApi<'_> {
         if matches!(answer.status, 200..=202) { Ok(()) } else { Err(refused(what, &answer)) }
     }
 
-    /// Creates the Lease, or overwrites the version that was read. `now` is the wall clock as Kubernetes
-    /// prints it, and is never compared with another machine's. A Lease without a holder is free at once.
+    /// Creates the Lease, or overwrites the version `over`. `now` is the wall clock in Kubernetes's format, and is
+    /// never compared with another machine's. An empty `holder` releases the Lease at once.
     ///
     /// # Errors
     /// When another client was faster (409), or when it is not known whether it was written.
@@ -123,7 +124,7 @@ impl KubeApi<'_> {
         self.delete(&password_path(node), uid, &format!("the deletion of the password of node {node}")).await
     }
 
-    /// Merges fields into a Node; with a uid only if it still is that one.
+    /// Applies a merge patch to a Node. With a `uid`, it fails if another Node has taken the name.
     pub async fn merge_node(
         &self,
         name: &str,
@@ -153,13 +154,13 @@ impl KubeApi<'_> {
         self.put(WriteMode::StrategicMerge, &path, &patch, &format!("the status of node {name}")).await
     }
 
-    /// Adds or removes the out-of-service taint, together with Muster's mark. Others write the list of taints
-    /// too, so the write names the version that was read.
+    /// Adds (if `gone`) or removes the out-of-service taint, together with Muster's label `DESTROYED`. It fails if
+    /// the Node changes meanwhile, because others write the list of taints too.
     pub async fn tell_gone(&self, name: &str, uid: &str, gone: bool) -> Result<(), KubeError> {
         self.edit_node(name, uid, |node| told_gone(node, gone)).await
     }
 
-    /// Takes Muster's order and Muster's cordon off a Node.
+    /// Removes Muster's cordon from a Node, and the label with Muster's order (its instruction to that machine).
     pub async fn uncordon(&self, name: &str, uid: &str) -> Result<(), KubeError> {
         self.edit_node(name, uid, uncordoned).await
     }
@@ -185,7 +186,7 @@ fn uses_storage(pod: &Pod) -> bool {
     pod.spec.volumes.iter().any(|volume| PRIVATE.iter().all(|kind| !volume.other_fields.contains_key(*kind)))
 }
 
-/// An operator's cordon stays.
+/// The patch that removes Muster's order and cordon. An operator's cordon stays.
 fn uncordoned(node: &Node) -> Value {
     let mut patch = json!({ "metadata": { "labels": { ORDER: null, CORDONED: null } } });
     if node.metadata.label(CORDONED) == Some("muster") {

@@ -1,4 +1,4 @@
-//! Finds Muster's short-lived objects by their marks, and removes them.
+//! Finds and removes Muster's temporary objects: test pods and their results, reboot orders, and repair Secrets.
 
 use muster_core::types::labels::POD_TEST;
 use muster_core::types::url_encoded;
@@ -12,13 +12,14 @@ use crate::orders::{REBOOT, has_open_reboot};
 use crate::test_pod::TEST_POD_PREFIX;
 use crate::{KubeApi, KubeError, KubeReader, NodeInfo, PAGE_BYTES, refused};
 
-/// The name of a server follows.
+/// The prefix of a repair Secret's name. The name of a server follows it.
 pub const REPAIR_SECRET_PREFIX: &str = "muster-repair-";
 
 fn locate_secret(node: &str) -> String {
     format!("{NAMESPACE}/secrets/{REPAIR_SECRET_PREFIX}{node}")
 }
 
+/// The kinds of Muster's temporary annotations on a Node. A reboot order counts only once it is no longer open.
 fn list_annotations(node: &NodeInfo) -> Vec<LeftoverKind> {
     let mut kinds = Vec::new();
     if node.annotations.contains_key(POD_TEST) {
@@ -51,7 +52,7 @@ impl KubeReader<'_> {
             if !node.is_server() {
                 continue;
             }
-            // A list would carry everybody's Secrets.
+            // Get each Secret by its name, because a list would also return the users' Secrets.
             match self.find_object::<Object>(&locate_secret(&node.name)).await {
                 Ok(Some(secret)) => {
                     add(LeftoverKind::RepairSecret, &node.name, &secret.metadata.resource_version)
@@ -67,7 +68,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// It is no error if the object has gone, or has changed since it was read.
+    /// Removes a leftover. It is no error if the object has gone, or has changed since it was read.
     pub async fn remove_leftover(&self, leftover: &Leftover) -> Result<(), KubeError> {
         let node = &leftover.node;
         let options = json!({

@@ -41,7 +41,7 @@ pub use self::client::{DataDirectory, KubeApi, KubeReader};
 use self::objects::node::{Node, Taint};
 use self::objects::{List, Object, Refusal};
 
-/// The annotation with which a server names its keys for Secrets.
+/// The annotation in which a k3s server publishes the hash of its encryption keys for Secrets.
 pub const ENCRYPTION_HASH: &str = "k3s.io/encryption-config-hash";
 /// Most bytes of one page of nodes: 50 of them, each some ten kilobytes.
 const PAGE_BYTES: usize = 4 * 1024 * 1024;
@@ -79,7 +79,8 @@ pub enum KubeError {
     Body { what: String, source: serde_json::Error },
 }
 
-/// A node, as far as Muster looks at it.
+/// The fields of a Node that Muster uses. An "order" is a label or annotation that tells Muster to act on the
+/// machine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Node")]
 pub struct NodeInfo {
@@ -107,7 +108,7 @@ pub struct NodeInfo {
     pub reported: Option<String>,
     /// The kubelet's own reason, if it reports that the Node is not Ready.
     pub not_ready: Option<String>,
-    /// The networks that it has for pods.
+    /// Its pod CIDRs.
     pub pods: Vec<String>,
     pub labels: BTreeMap<String, String>,
     /// Muster's own annotations, k3s's about its etcd member, keys and flags, and flannel's addresses.
@@ -117,12 +118,12 @@ pub struct NodeInfo {
     pub volumes: bool,
     /// Whether orders were left out of its labels and annotations, because an agent could have written them.
     pub has_ignored_orders: bool,
-    /// Whether one of them is the order to become a server.
+    /// Whether one of the ignored orders is the order to become a server.
     pub has_ignored_promotion: bool,
 }
 
 impl NodeInfo {
-    /// Whether a k3s server runs there. One without its own etcd has only the second label.
+    /// Whether a k3s server runs there. A server without its own etcd has only the role `control-plane`.
     pub fn is_server(&self) -> bool {
         self.roles.iter().any(|role| role == "etcd" || role == "control-plane")
     }
@@ -265,7 +266,7 @@ impl KubeReader<'_> {
         }
     }
 
-    /// Without system-upgrade-controller, the API does not know the path.
+    /// Who manages system-upgrade-controller's Plans. `None` without Plans, or without that controller.
     pub async fn find_upgrade_plans(&self) -> Result<Option<UpgradePlans>, KubeError> {
         let list: Option<List<Object>> =
             self.find_object("/apis/upgrade.cattle.io/v1/plans?limit=50").await?;
@@ -281,8 +282,8 @@ impl KubeReader<'_> {
         self.find(&format!("/api/v1/nodes/{name}"), 1024 * 1024, format!("node {name}")).await
     }
 
-    /// All nodes, or those that a label selector names. Needs the admin certificate: a kubelet may not list
-    /// them on every release. Their orders may be forged, so code that obeys them uses [`Self::nodes`].
+    /// All Nodes, or those that match a label selector. Needs the admin certificate, because not every release
+    /// lets a kubelet list Nodes. Their orders may be forged, so code that obeys orders uses [`Self::nodes`].
     ///
     /// # Errors
     /// When a page is missing. No partial list is returned.
@@ -343,7 +344,7 @@ pub fn refused(what: &str, answer: &HttpResponse) -> KubeError {
     KubeError::Status { what: what.to_owned(), status: answer.status, message: message(answer) }
 }
 
-/// A 404 that comes from the API's registry, and not from a stub listener or a proxy in front of it.
+/// Whether the body of a 404 comes from the API itself, and not from a stub listener or a proxy in front of it.
 pub fn says_not_found(body: &[u8]) -> bool {
     Refusal::parse(body).reason.as_deref() == Some("NotFound")
 }

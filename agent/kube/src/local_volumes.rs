@@ -1,4 +1,6 @@
-//! Finds the volumes that only one machine can use, and frees the claims of those that are lost.
+//! Finds local volumes, which only one machine can use. A "claim" is a PersistentVolumeClaim. If its machine is
+//! lost and the user has marked it as expendable, Muster "frees" it: it replaces the claim by an empty one, so
+//! that the pod can start elsewhere. Meanwhile, the volume's annotation `REPLACEMENT` holds the new claim.
 
 mod mounts;
 pub mod rebind;
@@ -23,14 +25,14 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 const OBJECT_BYTES: usize = 1024 * 1024;
 /// A claim that Muster has deleted, and that a finalizer keeps for longer, is reported as stranded.
 const DELETION_SECONDS: i64 = 600;
-/// A kubelet writes its Node's status every five minutes, so this means at least five minutes of silence.
+/// A kubelet writes its Node's status every five minutes, so a status of this age proves five minutes of silence.
 const SILENCE_SECONDS: i64 = 600;
 const VOLUMES: &str = "/api/v1/persistentvolumes";
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const PROVISIONER: &str = "pv.kubernetes.io/provisioned-by";
 const LONGHORN: &str = "driver.longhorn.io";
 
-/// The claims that a Node names as those that would be lost with its machine.
+/// The claims that would be lost with a machine, as recorded in an annotation of its Node.
 pub fn read_named_claims(node: &NodeInfo) -> Vec<String> {
     node.annotations
         .get(LOCAL_CLAIMS)
@@ -75,7 +77,7 @@ impl KubeReader<'_> {
         let mut claims: List<VolumeClaim> =
             self.read("/api/v1/persistentvolumeclaims", LIST_BYTES, "the claims").await?;
         for claim in &mut claims.items {
-            // It counts as not deleted yet, so that the step is taken again.
+            // Treat the claim as not deleted yet, so that the step that frees it is repeated.
             if self.is_half_freed(claim, &volumes.items).await? {
                 claim.metadata.deletion_timestamp = None;
             }
@@ -106,6 +108,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
+    /// Records on a Node which claims would be lost with its machine. `None` removes the record.
     pub async fn name_local_claims(&self, node: &str, claims: Option<&[String]>) -> Result<(), KubeError> {
         let text = claims.map(|claims| claims.join(" "));
         let label = text.as_ref().map(|_| "true");
@@ -118,13 +121,14 @@ impl KubeApi<'_> {
         }
     }
 
+    /// Records on a volume which machine instance holds its data.
     pub async fn tie_volume(&self, volume: &str, instance: &Instance) -> Result<(), KubeError> {
         let patch = json!({ "metadata": { "annotations": { INSTANCE: instance } } });
 
         self.put(WriteMode::Merge, &format!("{VOLUMES}/{volume}"), &patch, "the change of the volume").await
     }
 
-    /// A deleted claim stays while a pod on a Node names it. Such a pod waits in vain on the new instance.
+    /// Deletes the pods that use a claim, because a deleted claim stays while a scheduled pod refers to it.
     async fn delete_waiting_pods(&self, namespace: &str, claim: &str) -> Result<(), KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         for pod in self.list_waiting_pods(namespace, claim).await? {
@@ -149,7 +153,8 @@ impl KubeApi<'_> {
             whole.as_ref().map(VolumeClaim::deserialize).transpose().context("the claim cannot be read")?;
         match claim.zip(whole) {
             Some((claim, whole)) if volume.is_bound_to(&claim) => {
-                // A provisioner would delete the released volume, and the annotation with it.
+                // Save the new claim on the volume. `Retain` keeps a provisioner from deleting both once it is
+                // released.
                 let patch = json!({
                     "metadata": { "annotations": { REPLACEMENT: unbind(&whole).to_string() } },
                     "spec": { "persistentVolumeReclaimPolicy": "Retain" },
@@ -158,6 +163,7 @@ impl KubeApi<'_> {
                 self.delete(&claim_path, &claim.metadata.uid, "the deletion of the claim").await?;
                 self.delete_waiting_pods(namespace, name).await?;
             }
+            // The old claim is gone, so create its replacement.
             None => {
                 let copy =
                     volume.metadata.annotation(REPLACEMENT).context("the volume has no copy of its claim")?;
@@ -169,6 +175,7 @@ impl KubeApi<'_> {
                 }
                 self.delete(&volume_path, &volume.metadata.uid, "the deletion of the volume").await?;
             }
+            // A new claim exists already, so only the old volume is left to delete.
             Some(_) => {
                 self.delete(&volume_path, &volume.metadata.uid, "the deletion of the volume").await?;
             }
@@ -191,7 +198,8 @@ struct Pin<'a> {
 }
 
 impl Pin<'_> {
-    /// Drivers for local disks have keys of their own, such as `topology.topolvm.io/node`.
+    /// Whether the label identifies one machine. Storage drivers have their own keys, such as
+    /// `topology.topolvm.io/node`.
     fn names_machine(&self) -> bool {
         matches!(
             self.key.rsplit('/').next(),
@@ -280,7 +288,7 @@ fn summarise(
     }
 }
 
-/// Times in the API's format sort like their texts.
+/// Whether the volume is older than the Node. The API's timestamps compare correctly as text.
 fn predates(volume: &Volume, node: &NodeInfo) -> bool {
     let times = volume.metadata.creation_timestamp.as_ref().zip(node.created.as_ref());
     times.is_some_and(|(volume, node)| volume < node)
@@ -294,7 +302,8 @@ fn is_down(node: &NodeInfo) -> bool {
     matches!(node.ready, Known::Yes(NodeReady::Unheard(_))) && (is_old || node.is_out_of_service())
 }
 
-/// `None` if nobody needs the volume any more: its claim is deleted, or ends with its pod.
+/// Whether the volume's data may be discarded. `None` if nobody needs it: its claim is deleted, or ends with its
+/// pod.
 fn is_expendable(volume: &Volume, claims: &[VolumeClaim], classes: &[Object]) -> Option<bool> {
     let is_freed = volume.metadata.annotation(REPLACEMENT).is_some();
     let Some(claim) = claims.iter().find(|claim| volume.is_bound_to(claim)) else {

@@ -1,4 +1,6 @@
-//! Finds the addresses that a machine probes to test the pods' network. No list here grows with the cluster.
+//! Finds the addresses that a machine probes to test the pod network. No list here grows with the cluster. The
+//! parameter `controller` is a client with the certificate of k3s's network policy controller, which may read
+//! more.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -55,7 +57,7 @@ struct Endpoints {
 
 #[derive(Deserialize)]
 struct EndpointSubset {
-    /// Those of the ready pods.
+    /// The addresses of the ready pods.
     #[serde(default)]
     addresses: Vec<EndpointAddress>,
 }
@@ -95,7 +97,7 @@ fn find_service_of(pod: &Pod) -> Option<(String, String)> {
     label("svcnamespace").zip(label("svcname"))
 }
 
-/// The scheduler says this only in the text of the condition.
+/// Whether a pod is unschedulable because its host port is taken. The scheduler says so only in its message.
 fn lacks_free_port(pod: &Pod) -> bool {
     let message = pod.status.conditions.find("PodScheduled").and_then(|one| one.message.as_ref());
     message.is_some_and(|message| message.contains("free ports"))
@@ -106,14 +108,14 @@ fn parse_address(ip: Option<&str>, port: u16) -> Option<SocketAddr> {
 }
 
 fn read_policies(policies: &[Object<PolicySpec>]) -> Policies {
-    let restrict = |direction: &str| {
+    let restricts = |direction: &str| {
         let mut all = policies.iter().flat_map(|one| &one.spec.policy_types);
         all.any(|kind| kind == direction)
     };
-    Policies { ingress: restrict("Ingress"), egress: restrict("Egress") }
+    Policies { ingress: restricts("Ingress"), egress: restricts("Egress") }
 }
 
-/// The address at which the machine of this ServiceLB pod must answer any visitor.
+/// The address at which the node of this ServiceLB pod must answer HTTP. `None` if it may rightly refuse a client.
 fn find_visitors_address(
     pod: &Pod,
     service: &Object<ServiceSpec>,
@@ -129,8 +131,8 @@ fn find_visitors_address(
     };
 
     let address = parse_address(pod.status.node_address.as_deref(), 80)?;
-    let has_family = parse_address(spec.address.as_deref(), 80)?.is_ipv4() == address.is_ipv4();
-    (has_pods && has_family && !is_restricted).then_some(address)
+    let has_same_ip_family = parse_address(spec.address.as_deref(), 80)?.is_ipv4() == address.is_ipv4();
+    (has_pods && has_same_ip_family && !is_restricted).then_some(address)
 }
 
 impl KubeReader<'_> {
@@ -163,7 +165,8 @@ impl KubeReader<'_> {
         self.read_items(&format!("{PODS}&fieldSelector={selector}")).await
     }
 
-    /// DNS without a ready pod may still be starting, so it is a target only on a machine where CoreDNS crashes.
+    /// The address of the cluster's DNS. `None` while DNS may still be starting: no pod is ready, and none crashes
+    /// here.
     async fn find_dns_address(
         &self,
         controller: &Self,
@@ -184,8 +187,8 @@ impl KubeReader<'_> {
         Ok(service.and_then(|service| parse_address(service.spec.address.as_deref(), port)))
     }
 
-    /// A LoadBalancer Service that has no address because other pods have its port. One with an address is served
-    /// by other nodes, or by another load balancer.
+    /// Finds a LoadBalancer Service that has no external address because other pods use its host port. A Service
+    /// with an address is served by other nodes, or by another load balancer.
     pub async fn find_portless_service(&self) -> Result<Option<(Target, SocketAddr)>, KubeError> {
         let pods: Vec<Pod> = self.read_items(UNSCHEDULED_PODS).await?;
         let services: BTreeSet<_> =

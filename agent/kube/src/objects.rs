@@ -29,7 +29,7 @@ pub struct List<T> {
     pub metadata: ListMetadata,
 }
 
-/// The items that a list with a limit leaves out.
+/// The pagination of a list.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct ListMetadata {
@@ -56,7 +56,7 @@ pub struct Object<Spec = IgnoredAny, Status = IgnoredAny, Meta = Metadata> {
 
 /// The metadata of an object that must have a namespace.
 pub type Namespaced = Metadata<String>;
-/// The same with the authors of its fields. They are large, so other objects skip them.
+/// As `Namespaced`, with `managedFields`. Those are large, so other objects skip them.
 pub type Managed = Metadata<String, Vec<FieldManager>>;
 
 #[derive(Deserialize)]
@@ -172,7 +172,7 @@ struct RefusalDetails {
 }
 
 impl Refusal {
-    /// A body in another format, such as a proxy's, has no reason and no message.
+    /// Parses an error response. A body in another format, such as a proxy's, yields no reason and no message.
     pub fn parse(body: &[u8]) -> Self {
         serde_json::from_slice(body).unwrap_or_default()
     }
@@ -186,7 +186,7 @@ fn empty_if_null<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from:
     Option::deserialize(from).map(Option::unwrap_or_default)
 }
 
-/// For the fields that the API leaves empty instead of out.
+/// Reads an empty string as `None`, for the fields that the API leaves empty instead of omitting them.
 pub(crate) fn none_if_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
     Ok(Option::<String>::deserialize(from)?.filter(|text| !text.is_empty()))
 }

@@ -1,5 +1,6 @@
-//! Gives a Node the labels and taints of its pools, and follows its machine's `node-label` and `node-taint`. A kubelet
-//! applies `node-taint` only when it registers, and never removes a label.
+//! Gives a Node the labels and taints of its pools (groups of machines in Muster's settings), and of its k3s flags
+//! `node-label` and `node-taint`. A kubelet applies taints only when it registers, and never removes a label. A
+//! taint that would evict or strand the Node's pods (its "tenants") is "weakened": it gets a milder effect.
 //!
 //! **Muster removes only what it has set.** It records that on the Node, in the same write, and the admission policy
 //! keeps workers from editing the record.
@@ -18,19 +19,19 @@ use super::objects::node::Taint;
 use super::taints::{Tenants, parse};
 use super::{KubeApi, KubeReader, NODE_ARGUMENTS, NodeInfo};
 
-/// A worker writes its own flags, so their number needs a limit.
+/// The most values that are read for a flag. A worker publishes its own flags, so their number needs a limit.
 const MOST_FLAGS: usize = 100;
 
-/// The record in the annotation [`APPLIED`].
+/// What Muster has set on a Node, as recorded in the annotation [`APPLIED`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct Applied {
     labels: Labels,
-    /// As they are on the Node, so some may be weakened.
+    /// The taints as they are on the Node, so some may be weakened.
     taints: Vec<String>,
-    /// The wanted taints that pods still hold up.
+    /// The wanted form of each taint that is weakened.
     weakened: Vec<String>,
-    /// The flags that have been followed. `None` until k3s has published them.
+    /// The k3s flags that have been applied. `None` until k3s has published them.
     flags: Option<Flags>,
 }
 
@@ -43,19 +44,19 @@ struct Flags {
 }
 
 impl Applied {
-    /// Without a record that can be read, Muster owns nothing.
+    /// Reads a Node's record. `None` if it is missing or unreadable.
     fn read(node: &NodeInfo) -> Option<Self> {
         serde_json::from_str(node.annotations.get(APPLIED)?).ok()
     }
 }
 
-/// The command line of a Node's k3s, which includes its files.
+/// The command line of a Node's k3s, including the flags from its configuration files.
 fn read_arguments(node: &NodeInfo) -> Option<Vec<String>> {
     serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()
 }
 
 impl Flags {
-    /// A worker can write anything there, so this skips the labels and taints that are not a machine's to choose.
+    /// Parses a command line. A worker can publish any, so reserved labels and system taints are skipped.
     fn of(arguments: &[String]) -> Self {
         let is_server = arguments.first().is_some_and(|command| command == "server");
         let mut flags = Self { is_server, ..Self::default() };
@@ -112,22 +113,22 @@ fn is_startup_taint(taint: &Taint) -> bool {
     taint.to_string() == STARTUP_TAINT
 }
 
-/// The API allows one taint for each key and effect, so the first one counts.
+/// Parses taints. The API allows only one for each key and effect, so later duplicates are dropped.
 fn parse_all(texts: &[String]) -> Vec<Taint> {
     let mut taints: Vec<Taint> = Vec::new();
     for taint in texts.iter().filter_map(|text| parse(text)) {
-        if !has_place_of(&taints, &taint) {
+        if !has_key_and_effect(&taints, &taint) {
             taints.push(taint);
         }
     }
     taints
 }
 
-fn has_place_of(taints: &[Taint], taint: &Taint) -> bool {
+fn has_key_and_effect(taints: &[Taint], taint: &Taint) -> bool {
     taints.iter().any(|other| other.key == taint.key && other.effect == taint.effect)
 }
 
-/// The way from a Node to what its pools and flags ask for.
+/// Computes the changes that give a Node what its pools and flags ask for.
 pub struct NodeUpdate<'a> {
     node: &'a NodeInfo,
     before: Applied,
@@ -143,11 +144,11 @@ impl<'a> NodeUpdate<'a> {
         let mut pool = pools.for_node(node.is_server(), pool_of(node));
         let record = Applied::read(node);
         let is_first_look = record.is_none();
-        // 0.7.0 set labels without a record.
+        // Muster 0.7.0 set labels without a record, so without one the pool's labels count as Muster's.
         let mut before =
             record.unwrap_or_else(|| Applied { labels: pool.labels.clone(), ..Applied::default() });
 
-        // A promotion removes no label, because the pods on the Node may select it.
+        // Keep the labels from a server's time as an agent, because the pods on the Node may select them.
         for (key, value) in pools.for_node(false, pool_of(node)).labels {
             if before.labels.get(&key) == Some(&value) {
                 pool.labels.entry(key).or_insert(value);
@@ -158,8 +159,9 @@ impl<'a> NodeUpdate<'a> {
         let runs_server = published.as_ref().map(|flags| flags.is_server);
         let flags = published.or_else(|| before.flags.clone());
         if let (None, Some(flags)) = (&before.flags, &flags) {
-            // The kubelet has registered these. One that is missing now was removed on purpose. Later, a worker could
-            // name an administrator's taint.
+            // The kubelet has registered these taints, so a missing one was removed on purpose. Muster adopts them
+            // only at its first look, because later a worker could list an administrator's taint to get it
+            // removed.
             if is_first_look {
                 before.taints.extend(flags.taints.iter().cloned());
             }
@@ -171,7 +173,7 @@ impl<'a> NodeUpdate<'a> {
         Self { node, before, pool, flags, zone, is_incomplete }
     }
 
-    /// Keeps everything that Muster has set, for a healer whose settings may not be the cluster's.
+    /// Keeps everything that Muster has set. A server uses this while its own settings may not be the cluster's.
     pub fn without_removals(mut self) -> Self {
         for (key, value) in &self.before.labels {
             if self.node.labels.get(key) == Some(value) {
@@ -193,8 +195,8 @@ impl<'a> NodeUpdate<'a> {
         self
     }
 
-    /// For a new server whose Node has no record, because a healer of 0.7.0 may have promoted it. Its taints may then
-    /// be those of an agent. `None` if the Node has a record.
+    /// The update for a new server that Muster 0.7.0 may have promoted without leaving a record. Its Node may then
+    /// still have the taints of an agent. `None` if the Node has a record.
     pub fn for_promoted(node: &'a NodeInfo, pools: &Pools, k3s: &K3sSettings) -> Option<Self> {
         if Applied::read(node).is_some() {
             return None;
@@ -208,7 +210,8 @@ impl<'a> NodeUpdate<'a> {
         Some(update)
     }
 
-    /// A taint of `node-taint` is added only once, because a network or storage plugin removes its own when it is ready.
+    /// The taints that the Node should have. One from `node-taint` is added only once, because a network or
+    /// storage plugin removes its own taint when it is ready.
     fn list_wanted_taints(&self) -> Vec<Taint> {
         let mut texts = self.pool.taints.clone();
         for text in self.flags.iter().flat_map(|flags| &flags.taints) {
@@ -225,7 +228,8 @@ impl<'a> NodeUpdate<'a> {
         self.list_wanted_taints().iter().any(|wanted| !has_taint(&self.node.taints, wanted))
     }
 
-    /// A weakened taint stays as it is while the pods that it spares may only be away.
+    /// The taint with the effect that it gets now. A weakened one stays so while its pods may only be drained or
+    /// down.
     fn choose_effect(&self, wanted: &Taint, tenants: &Tenants) -> Taint {
         if tenants.may_be_away && self.before.weakened.contains(&wanted.to_string()) {
             let is_its_form =
@@ -237,13 +241,13 @@ impl<'a> NodeUpdate<'a> {
         tenants.weaken(wanted)
     }
 
-    /// The Node's next taints. Those of other owners stay, even in the place of a wanted one.
+    /// The Node's next taints. Those that others have set stay, even if a wanted one has the same key and effect.
     fn plan_taints(&self, tenants: &Tenants, record: &mut Applied) -> Vec<Taint> {
         let mut taints = self.node.taints.clone();
         taints.retain(|taint| !self.before.taints.contains(&taint.to_string()) && !is_startup_taint(taint));
 
         for wanted in self.list_wanted_taints() {
-            if has_place_of(&taints, &wanted) {
+            if has_key_and_effect(&taints, &wanted) {
                 continue;
             }
             let is_there = has_taint(&self.node.taints, &wanted);
@@ -251,7 +255,7 @@ impl<'a> NodeUpdate<'a> {
             if taint != wanted {
                 record.weakened.push(wanted.to_string());
             }
-            if !has_place_of(&taints, &taint) {
+            if !has_key_and_effect(&taints, &taint) {
                 record.taints.push(taint.to_string());
                 taints.push(taint);
             }
@@ -264,7 +268,8 @@ impl<'a> NodeUpdate<'a> {
         let present = &self.node.labels;
         let mut changes = Map::new();
 
-        // The other role has other flags, but pods may still select the labels of the earlier ones.
+        // Labels from flags are removed only within one role, because after a change of role pods may still select
+        // them.
         let has_same_role =
             |earlier: &&Flags| self.flags.iter().all(|flags| flags.is_server == earlier.is_server);
         let of_flags = self.before.flags.iter().filter(has_same_role).flat_map(|flags| &flags.labels);
@@ -325,7 +330,7 @@ impl<'a> NodeUpdate<'a> {
     }
 }
 
-/// Ignores the time that Kubernetes may have added.
+/// Whether the list has the taint, ignoring the `timeAdded` that Kubernetes may have set.
 fn has_taint(taints: &[Taint], taint: &Taint) -> bool {
     taints.iter().any(|other| other.to_string() == taint.to_string())
 }

@@ -17,7 +17,7 @@ pub(crate) const NAME: &str = "muster-removed";
 #[derive(Deserialize)]
 struct ConfigMap {
     metadata: Metadata,
-    /// An identity, and its entry as JSON.
+    /// Maps the ID of a removed machine to its entry, as JSON.
     #[serde(default)]
     data: BTreeMap<String, String>,
 }
@@ -25,7 +25,7 @@ struct ConfigMap {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListedRemovals {
     pub removals: Removals,
-    /// The identities whose entry cannot be parsed. They may have been removed.
+    /// The IDs whose entry cannot be parsed. Those machines may have been removed.
     pub unreadable: BTreeSet<NodeId>,
     /// The ConfigMap's `resourceVersion`, if it exists.
     version: Option<String>,
@@ -39,7 +39,7 @@ impl KubeReader<'_> {
         let mut listed =
             ListedRemovals { version: Some(found.metadata.resource_version), ..Default::default() };
         for (key, text) in &found.data {
-            // Any other key refers to no machine.
+            // Skip keys that are not machine IDs.
             let Ok(id) = key.parse::<NodeId>() else { continue };
             if let Ok(entry) = serde_json::from_str(text) {
                 listed.removals.0.insert(id, entry);

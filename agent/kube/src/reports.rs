@@ -13,7 +13,7 @@ use super::objects::DataObject;
 use super::{KubeApi, KubeError, KubeReader, refused, says_not_found};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-/// The content is compressed, because etcd keeps every version for some minutes.
+/// The key of the content, which is compressed because etcd keeps every version for some minutes.
 const KEY: &str = "content.zst";
 const MAX_OBJECT_BYTES: usize = 2 << 20;
 const MAX_CONTENT_BYTES: u64 = 32 << 20;
@@ -35,6 +35,7 @@ impl ReportKind {
     }
 }
 
+/// The content of one of these ConfigMaps.
 pub struct PublishedReport {
     /// The name of the server that wrote it.
     pub server: String,

@@ -9,7 +9,7 @@ use super::{KubeError, KubeReader, PAGE_BYTES};
 /// A snapshot that can be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// As Kubernetes writes it: `2026-07-29T12:34:56Z`.
+    /// When it was taken, in Kubernetes's format: `2026-07-29T12:34:56Z`.
     pub taken: String,
     pub in_s3: bool,
 }
@@ -28,7 +28,7 @@ struct Status {
     ready_to_use: Option<bool>,
 }
 
-/// k3s lists its failed attempts, too.
+/// Parses the list and keeps the usable snapshots, because k3s lists its failed attempts, too.
 fn usable(body: &[u8]) -> serde_json::Result<Vec<Snapshot>> {
     let list: List<SnapshotFile> = serde_json::from_slice(body)?;
     let ready = list.items.into_iter().filter(|file| file.status.ready_to_use == Some(true));

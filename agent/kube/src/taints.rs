@@ -1,6 +1,7 @@
 //! Chooses the effect of a taint for a Node that already has pods.
 //!
-//! **A taint that Muster adds evicts no pod, and strands none.** Each gets the strongest effect that allows this.
+//! **A taint that Muster adds evicts no pod, and leaves none without a Node to run on.** Each taint gets the
+//! strongest effect that allows this.
 
 use muster_core::types::labels;
 
@@ -12,7 +13,7 @@ use super::{KubeReader, NodeInfo};
 
 const NO_SCHEDULE: &str = "NoSchedule";
 const EFFECTS: [&str; 3] = [PREFER_NO_SCHEDULE, NO_SCHEDULE, "NoExecute"];
-/// A pod that none of these Nodes would take counts as pinned.
+/// Only this many Nodes are read. A pod that none of them would accept counts as pinned to its own.
 const FIRST_NODES: &str = "/api/v1/nodes?limit=200";
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 
@@ -20,14 +21,14 @@ const LIST_BYTES: usize = 16 * 1024 * 1024;
 #[derive(Default)]
 pub(crate) struct Tenants {
     all: Vec<Tenant>,
-    /// Whether the Node is cordoned or not Ready, so that its pods may only be away.
+    /// Whether the Node is cordoned or not Ready, so that pods that are missing from it may return.
     pub(crate) may_be_away: bool,
 }
 
 /// An application's pod on the Node, or the future pod of a local volume that is not in use.
 struct Tenant {
     scheduling: Scheduling,
-    /// Whether its successor could start on no other Node.
+    /// Whether a replacement of the pod could start on no other Node.
     is_pinned: bool,
 }
 
@@ -61,6 +62,7 @@ impl Tenants {
                 is_pinned: has_local_volume || !has_other_node,
             });
         }
+        // An unused local volume stands for a future pod that has no tolerations.
         if !unused.is_empty() {
             tenants.push(Tenant { scheduling: Scheduling::default(), is_pinned: true });
         }
@@ -72,7 +74,7 @@ impl Tenants {
         self.may_be_away = !node.is_available();
         for pod in pods.into_iter().filter(|pod| pod.spec.node_name.is_none() && !pod.belongs_to_node()) {
             let scheduling = pod.spec.scheduling;
-            // The startup taint keeps such pods from counting for a new Node.
+            // A new Node still has Muster's startup taint, so no waiting pod fits it.
             let is_passable =
                 |taint: &Taint| labels::is_system_taint(&taint.key) || scheduling.tolerates(taint);
             let fits = scheduling.selects(node) && node.spec.taints.iter().all(is_passable);
@@ -82,6 +84,7 @@ impl Tenants {
         }
     }
 
+    /// The taint itself if all tenants tolerate it, or else the taint with the strongest effect that harms none.
     pub(crate) fn weaken(&self, taint: &Taint) -> Taint {
         let with_effect = |effect| Taint::new(&taint.key, taint.value.as_deref(), effect);
         if self.all.iter().all(|tenant| tenant.scheduling.tolerates(taint)) {
@@ -94,7 +97,7 @@ impl Tenants {
     }
 }
 
-/// `key=value:Effect` or `key:Effect`. `None` if the API would refuse it, or if it is Muster's own.
+/// Parses `key=value:Effect` or `key:Effect`. `None` if the API would refuse the taint, or if it is Muster's own.
 pub(crate) fn parse(text: &str) -> Option<Taint> {
     let (name, effect) = text.trim().rsplit_once(':').filter(|(_, effect)| EFFECTS.contains(effect))?;
     let (key, value) = name.split_once('=').unwrap_or((name, ""));

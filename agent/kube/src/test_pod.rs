@@ -1,4 +1,5 @@
-//! One step of a pod test: it reads how far a pod has come on a Node, and creates one if there is none.
+//! Tests whether a Node can start pods. Each call of `advance` checks the test's progress, and creates a pause pod
+//! on the Node if necessary. Any other pod that has started there since the test began counts as well.
 
 use std::time::Duration;
 
@@ -14,14 +15,14 @@ use super::objects::pod::{Pod, PodStatus};
 use super::objects::{Condition, Event, List};
 use super::{KubeApi, KubeError, refused};
 
-/// The name of the tested machine follows.
+/// The prefix of a test pod's name. The name of the tested machine follows it.
 pub(crate) const TEST_POD_PREFIX: &str = "muster-test-";
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 const MOST_BYTES: usize = 16 << 20;
-/// The API waits up to 30 s for a webhook, and only then names it.
+/// Longer than the 30 s that the API waits for a webhook, because only then does its error name the webhook.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(35);
-/// Ends a test pod whose server has died.
+/// The pod's `activeDeadlineSeconds`, which stops it if the server that runs the test has died.
 const POD_LIFETIME_SECONDS: u64 = 600;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,9 +55,9 @@ fn list_taints(node: &Node) -> impl Iterator<Item = &str> {
     node.spec.taints.iter().map(|taint| taint.key.as_str())
 }
 
-/// What the Node alone decides.
+/// The result of the test, if the Node's cordon or taints already decide it.
 fn judge_node(node: &Node) -> Option<Progress> {
-    // Muster's own cordon lasts until the trial after a reboot has passed.
+    // Only an operator's cordon skips the test, because Muster's own lasts until the checks after a reboot pass.
     if node.spec.unschedulable && node.metadata.label(CORDONED).is_none() {
         return Some(Progress::Skipped("the Node is cordoned".to_owned()));
     }
@@ -70,19 +71,19 @@ fn runs_with_address(pod: &Pod) -> bool {
     runs && !pod.spec.host_network && pod.status.address.is_some()
 }
 
-/// On a full Node, the scheduler could evict a pod of a lower priority for the test.
+/// Whether the Node is at its pod limit. The scheduler could then evict a pod of a lower priority for the test.
 fn is_full(node: &Node, pods: &[Pod]) -> bool {
     let others = pods.iter().filter(|pod| !pod.has_ended() && !pod.metadata.labels.contains_key(POD_TEST));
     let most = node.status.allocatable.pods.as_ref().and_then(|most| most.parse().ok());
     most.is_some_and(|most: usize| others.count() >= most)
 }
 
-/// Judges a test pod that does not run. `warning` is its newest Event of that type.
+/// Judges a test pod that does not run. `warning` is its newest Warning event.
 fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     let PodStatus { reason, message, conditions, .. } = &pod.status;
     let message = message.as_deref().unwrap_or_default();
 
-    // No taint of a fault is left. So the Node is full, or a policy has given the pod demands of its own.
+    // `judge_node` found no fault, so an unschedulable pod means a full Node, or a policy that changed the pod.
     let mentions =
         |condition: &Condition, word| condition.message.as_ref().is_some_and(|text| text.contains(word));
     let is_held = |condition: &&Condition| match condition.reason.as_deref() {
@@ -107,7 +108,8 @@ fn judge_pod(pod: &Pod, warning: Option<String>) -> Progress {
     }
 }
 
-/// A policy that answers is no fault. A webhook that does not answer refuses everybody's pods.
+/// Judges a refusal to create the pod. A policy's denial skips the test. A dead webhook fails it, as it blocks all
+/// pods.
 fn judge_refusal(status: u16, message: String) -> Progress {
     let is_new_cluster = message.contains("error looking up service account");
     let is_policy = matches!(status, 400 | 403 | 422) || message.contains("denied the request");
@@ -180,7 +182,8 @@ impl TestPod<'_> {
                 event.map(|event| format!("its Node has no address range for pods ({event})")).or(warning);
         }
 
-        // The kubelet never retries a pod that it has rejected.
+        // Delete an ended pod so that a new one is created, because the kubelet never retries one that it has
+        // rejected.
         if pod.has_ended() {
             self.delete().await?;
         }
@@ -208,7 +211,8 @@ impl TestPod<'_> {
     }
 
     async fn create(&self, node: &Node) -> Result<Progress, KubeError> {
-        // A worker's claim names the image, and must not be able to run any other.
+        // The tested machine itself reports the image, so only pause images are allowed, or a worker could run
+        // anything.
         let image = &self.assignment.image;
         if !image.contains("pause") {
             return Ok(Progress::Skipped("its pause image has an unusual name".to_owned()));
@@ -286,7 +290,7 @@ fn describe_event(event: &Event) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }
 
-/// Each attempt has a sandbox with another ID, which would make one cause look like many.
+/// Removes sandbox IDs from a message. Each attempt has another ID, which would make one cause look like many.
 fn drop_ids(message: &str) -> String {
     let mut message = message.replace("rpc error: code = Unknown desc = ", "");
     let words = message.split(|letter: char| !letter.is_ascii_hexdigit());

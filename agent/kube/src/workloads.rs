@@ -20,9 +20,9 @@ use super::{KubeError, KubeReader};
 /// The longest list that is read, in bytes.
 const LIST_BYTES: usize = 16 * 1024 * 1024;
 const SYSTEM: &str = "kube-system";
-/// A list without a resource version is as new as the datastore, so the server must have decrypted every
-/// Secret to answer. None has this label, so none reaches Muster. Muster writes no Secret of its own for
-/// this: with a wrong key, that one would break the other servers.
+/// A list that tests whether the server can decrypt every Secret: without a resource version, it must read them
+/// all from the datastore. No Secret has this label, so none reaches Muster. Muster writes no test Secret, because
+/// one that is encrypted with a wrong key would break the other servers.
 const NO_SECRETS: &str = "/api/v1/secrets?labelSelector=muster.internal%2Fnone";
 
 #[derive(Default, Deserialize)]
@@ -37,7 +37,7 @@ pub struct Workloads {
     pub running: BTreeMap<String, bool>,
     /// The grace period of each pod on this machine, by its UID.
     pub grace_seconds: BTreeMap<String, u64>,
-    /// The UID of the newest pod whose containers this machine does not get started.
+    /// The UID of the newest pod whose containers this machine fails to start.
     pub stuck_pod: Option<String>,
 }
 
@@ -104,14 +104,16 @@ async fn read<T: DeserializeOwned>(api: &KubeReader<'_>, path: &str, kind: &str)
     list.with_context(|| format!("{kind} cannot be read through it"))
 }
 
-/// One available pod is enough: a rollout that hangs next to an old pod harms nobody.
+/// Whether each Deployment has an available pod. One is enough: a rollout that hangs next to an old pod is
+/// harmless.
 fn deployments(list: List<Deployment>) -> impl Iterator<Item = (String, bool)> {
     let wanted = list.items.into_iter().filter(|one| one.spec.replicas != Some(0));
     wanted
         .map(|one| (format!("deployment {SYSTEM}/{}", one.metadata.name), one.status.available_replicas > 0))
 }
 
-/// Network and storage plug-ins often have a namespace of their own, but one of Kubernetes's own priorities.
+/// Whether each system DaemonSet has a ready pod here. A `system-` priority class counts too, because network and
+/// storage plugins often have a namespace of their own.
 fn daemons(pods: List<Pod>) -> BTreeMap<String, bool> {
     let mut found = BTreeMap::new();
     for Object { metadata, spec, status } in pods.items {

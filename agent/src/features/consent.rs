@@ -1,4 +1,5 @@
-//! Sends this machine's consent to its cloud.
+//! Tells this machine's autoscaling group that it may put the machine in service, or terminate it. This "consent"
+//! completes a lifecycle hook on AWS, and approves a scheduled event on Azure.
 
 use anyhow::bail;
 use muster_core::decide::admission::Admitted;
@@ -28,7 +29,8 @@ impl Driver for ConsentDriver {
     }
 
     fn update_sensors(&mut self, seen: View<'_, Consents>, _: &Context<'_>) {
-        // The group may wait for the same consent again, after a stay in its warm pool.
+        // Forget the consent once it is no longer due, because the group may ask again after a stay in its warm
+        // pool.
         if seen.discovery.group.due_consent.is_none() {
             self.given = None;
         }

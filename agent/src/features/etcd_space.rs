@@ -1,4 +1,4 @@
-//! Watches the size of the local etcd, and carries out the steps that free space.
+//! Watches the size of the local etcd, and frees space: it compacts, defragments and clears the NOSPACE alarm.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
 const USUAL_INTERVAL: Duration = Duration::from_secs(10);
-/// Under the alarm, k3s may run for only a few seconds at a time.
+/// Used under the NOSPACE alarm or without a reading, because k3s may then run for only seconds at a time.
 const URGENT_INTERVAL: Duration = Duration::from_secs(2);
-/// The quota changes only when etcd restarts, and the metrics that have it are large.
+/// The quota is read rarely, because it changes only when etcd restarts, and comes from a large metrics page.
 const QUOTA_INTERVAL: Duration = Duration::from_secs(600);
 const DATABASE: &str = "server/db/etcd/member/snap/db";
 
@@ -79,6 +79,7 @@ struct StepResult {
 pub(super) struct SpaceDriver {
     probe: Probe<SpaceSensor>,
     seen: EtcdSpace,
+    /// The kinds of objects that take the most space, from the last `Measure` step.
     largest: Vec<KindSize>,
     /// Why the last step has failed, until there is room again.
     failure: Option<String>,
@@ -101,7 +102,7 @@ impl Driver for SpaceDriver {
         if let Some(attempt) = context.last_attempt::<SpaceStep>()
             && !attempt.is_running()
         {
-            // A step that has failed may have had a part of its effect.
+            // Discard the reading, because even a failed step may have changed the database.
             if self.seen.running.take().is_some() {
                 self.probe.stop();
             }
@@ -133,7 +134,7 @@ impl Driver for SpaceDriver {
     ) -> anyhow::Result<Outcome> {
         let usage = self.seen.usage.context("etcd's size is unknown")?;
         self.seen.running = Some(*step.get());
-        // The claim must show it at once.
+        // Wake the loop, so that this machine gossips at once that the step is running.
         controls.wake.notify_one();
 
         let work = run_step(step, controls.reader(), usage.quota);
@@ -163,7 +164,7 @@ impl Driver for SpaceDriver {
 
 impl SpaceDriver {
     fn keep_result(&mut self, StepResult { usage, largest }: StepResult) {
-        // A reading from before the step would repeat it.
+        // Discard the reading, because one from before the step would trigger the step again.
         self.probe.stop();
         self.seen.record_success(clock::now(), usage);
         self.failure = None;
@@ -196,7 +197,7 @@ async fn run_step(step: Admitted<SpaceStep>, reader: Reader, quota: u64) -> anyh
         SpaceStep::Disarm { member } => etcd.clear_alarm(member).await?,
         SpaceStep::Measure => {
             let kinds = tokio::task::spawn_blocking(move || find_largest_kinds(&database)).await?;
-            // A page that etcd has just reused is no damage.
+            // Drop the error: it would report damage, although etcd may only have reused a page meanwhile.
             largest = Some(kinds.ok().context("the objects in the database could not be counted")?);
         }
     }

@@ -1,4 +1,5 @@
-//! Watches the host's settings in the background, and corrects them.
+//! Checks in the background that the host settings that k3s needs, and the firewall rules for pods' host ports,
+//! are still in place, and restores them if not.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,6 +24,7 @@ struct HostCheck {
 }
 
 impl Sensor for HostCheck {
+    /// The names of the settings that no longer have their wanted value.
     type Reading = BTreeSet<&'static str>;
     const DELAY: Duration = UPKEEP_INTERVAL;
 
@@ -38,6 +40,7 @@ struct HostPortCheck {
 }
 
 impl Sensor for HostPortCheck {
+    /// Whether the rules for host ports have been flushed.
     type Reading = bool;
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
@@ -63,6 +66,7 @@ impl Driver for UpkeepDriver {
 
     async fn read(&mut self, tick: Tick<'_>, _: &Context<'_>) -> HostUpkeep {
         let off = self.check.get(tick.now);
+        // Leave out the settings that are in backoff after a failed repair.
         let changed = &off - &self.upkeep.resting(tick.now);
         self.upkeep.record(tick.now, &Checked::without_repairs(off));
         HostUpkeep { changed, lacks_host_ports: self.ports.get(tick.now) }
@@ -88,7 +92,7 @@ impl Driver for UpkeepDriver {
             return Ok(controls.start_job(work, |driver: &mut Self, ()| driver.ports.output.publish(false)));
         }
 
-        // The core is preparing the host again.
+        // There is no profile while Muster prepares the host again, so there is nothing to correct.
         let Some(wanted) = controls.host_profile() else { return Ok(Outcome::AlreadySo) };
         let resting = self.upkeep.resting(seen.now);
         let mut machine = LocalMachine::live(&controls.settings.state_dir);
@@ -110,7 +114,7 @@ impl UpkeepDriver {
     fn keep_result(&mut self, found: Checked) {
         let now = clock::now();
         self.upkeep.record(now, &found);
-        // A reading from before the step would repeat it.
+        // Clear the corrected settings from the reading, or they would trigger the step again.
         self.check.output.amend(|off| *off = self.upkeep.resting(now));
     }
 }

@@ -1,4 +1,5 @@
-//! Looks for Muster's short-lived objects in the background, and removes them.
+//! Finds and deletes temporary objects that Muster has left in Kubernetes, such as test pods. Only the healer (the
+//! server that holds Muster's Lease) does this.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(300);
-/// A removal changes its Node, so another leftover there needs a new reading.
+/// Used after the list has changed: a removal changes its Node's version, so other leftovers there are read again.
 const BUSY_INTERVAL: Duration = Duration::from_secs(15);
 const NO_ADMIN: &str = "there is no admin certificate";
 
@@ -29,7 +30,7 @@ impl Search {
 
 impl Sensor for Search {
     type Reading = Vec<Leftover>;
-    /// A new healer has more urgent work, and may not have heard every machine's request yet.
+    /// The first search waits, because a new healer has more urgent work, and may not know of all pod tests yet.
     const DELAY: Duration = Duration::from_secs(30);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {

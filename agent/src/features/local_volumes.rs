@@ -1,4 +1,6 @@
-//! Lists the cluster's local claims in the background, and carries out a server's steps on them.
+//! Lists the PersistentVolumeClaims whose data is on one machine's disk, records which machine holds each, and
+//! replaces expendable ones whose machine is gone. Only `peer.claim` and `context.claim()` are not PVCs: they are
+//! the state that a machine gossips.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +50,8 @@ impl Driver for VolumeDriver {
 
     fn update_sensors(&mut self, seen: View<'_, LocalVolumes>, context: &Context<'_>) {
         let is_urgent = local_volumes::is_urgent(seen);
-        // A new volume must be tied to its instance before another one takes the name.
+        // List again when a machine goes silent, to record its volumes' instance before a replacement takes its
+        // name.
         let silent =
             seen.peers.peers.values().filter(|peer| !peer.live && peer.claim.instance.is_some()).count();
         let has_lost_one = std::mem::replace(&mut self.silent_machines, silent) < silent;
@@ -65,7 +68,7 @@ impl Driver for VolumeDriver {
         _: View<'_, LocalVolumes>,
         controls: &mut Controls<'_>,
     ) -> anyhow::Result<Outcome> {
-        // After a failure the list stays, and so does the step.
+        // A failure returns here and keeps the list, so the step is planned again.
         let outcome = take_step(step, controls).await?;
 
         // The next step needs a new list.
@@ -86,7 +89,7 @@ async fn take_step(step: Admitted<VolumeStep>, context: &Context<'_>) -> anyhow:
         VolumeStep::Name { node, claims } => api.name_local_claims(&node, claims.as_deref()).await?,
         VolumeStep::Tie { volume, instance } => api.tie_volume(&volume, &instance).await?,
         VolumeStep::Free { claim, volume, .. } => {
-            // Otherwise any agent could have written the instance on the volume's Node.
+            // Require the admission policy, or any agent could have forged the instance on the volume's Node.
             api.require_protection(&context.node.name).await?;
             let claims = add_machines(api.list_local_claims().await?, context).claims;
             if !claims.iter().any(|one| one.volume == volume && one.is_expendable && !one.is_in_cluster()) {
@@ -112,7 +115,7 @@ struct Lister {
 impl Sensor for Lister {
     type Reading = Option<Arc<ClaimList>>;
     const MAX_AGE: Duration = Duration::from_secs(150);
-    /// Kubernetes needs a moment for the step after which this task begins again.
+    /// The sensor restarts after each step, and Kubernetes needs a moment to show that step's effect.
     const DELAY: Duration = Duration::from_secs(1);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {

@@ -1,5 +1,5 @@
-//! The effects of the features. Each module is the driver of the feature with its name in `muster-features`, and
-//! imports no other.
+//! The drivers, which do the I/O of Muster's features. Each module reads the facts for, and performs the steps of,
+//! the pure feature with the same name in `muster-features`. No driver imports another.
 
 mod add_ons;
 pub(crate) mod address;

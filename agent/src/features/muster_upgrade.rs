@@ -1,5 +1,5 @@
-//! The files of a new Muster: kept under their SHA-256, served to the other machines, and fetched from the
-//! servers. Plain HTTP is enough, because a signed claim has the checksum.
+//! Upgrades Muster itself. New binaries ("programs") are stored under their SHA-256, fetched from the servers, and
+//! served to other machines. Plain HTTP is enough, because the checksums arrive in signed gossip.
 
 use std::cmp::Ordering;
 use std::net::{IpAddr, SocketAddr};
@@ -41,11 +41,11 @@ impl requests::Request for MusterProgress {
 pub(super) struct MusterDriver {
     /// The result of the last download. The next step saves it, if the cluster still wants that release.
     fetched: Option<MusterProgress>,
-    /// The agent must end, so that its next start tries the new program.
+    /// Whether Muster must exit now, so that its next start tries the new binary.
     begins_trial: bool,
 }
 
-/// None where the text is no checksum: it may come from the network.
+/// The path of the binary with this checksum. `None` unless `sum`, which may come from the network, is a SHA-256.
 fn path(state_dir: &Path, sum: &str) -> Option<PathBuf> {
     Some(state_dir.join(DIRECTORY).join(Sha256::parse(sum)?.as_str()))
 }
@@ -88,8 +88,8 @@ pub(crate) fn progress(state_dir: &Path, record: &Record) -> Option<MusterProgre
     Some(if is_done { own.release.at(MusterStage::Done, "") } else { own })
 }
 
-/// Whether a package, an image or an operator has made the upgrade needless. `release` compares it with the
-/// running program.
+/// Whether a package, an image or an operator has made the upgrade needless. `release` is the order of the
+/// upgrade's version relative to the running one.
 fn has_caught_up(stage: MusterStage, release: Ordering) -> bool {
     match stage {
         MusterStage::Skipped => release.is_le(),
@@ -139,7 +139,8 @@ impl MusterDriver {
         release: MusterRelease,
         from: &[IpAddr],
     ) -> Outcome {
-        // The file may say that this release has failed here.
+        // Refuse if the progress file is unreadable, because it may record that this release has already failed
+        // here.
         if let Known::Unknown(unread) = requests::read::<MusterProgress>(&controls.settings.state_dir) {
             return Outcome::Refused(unread.to_string());
         }
@@ -188,8 +189,8 @@ struct Download {
 }
 
 impl Download {
-    /// Fetches the programs for all processors, because this machine may become a server that others fetch
-    /// from.
+    /// Deletes older binaries, and fetches those of all CPU architectures, because this machine may become a
+    /// server that others fetch from. Only a failure for its own architecture counts.
     async fn run(self, release: MusterRelease) -> MusterProgress {
         let directory = self.state_dir.join(DIRECTORY);
         for name in &fs::known_names(&directory).assume_absent("older programs then stay").unwrap_or_default()

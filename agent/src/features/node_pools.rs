@@ -1,4 +1,5 @@
-//! Looks for Nodes whose labels or taints differ from their pools, and updates them.
+//! Keeps the labels and taints of Nodes in line with their pools (groups of machines in Muster's settings). One
+//! server searches all Nodes in the background, and patches the outdated ones. Every machine checks its own Node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,6 +29,7 @@ struct Wanted {
     pools: Pools,
     /// The zones of the live machines, by their names.
     zones: BTreeMap<String, String>,
+    /// Whether labels and taints may be removed, which requires that the live servers agree on the pools.
     may_remove: bool,
 }
 
@@ -51,7 +53,8 @@ impl Search {
 
         let mut outdated = Vec::new();
         for node in nodes.iter().filter(|node| !node.deleting) {
-            // The step makes the same requests, and reports their failure.
+            // A Node that cannot be checked counts as outdated, so that `perform` repeats the requests and reports
+            // why.
             if !matches!(api.plan_update(&wanted.for_node(node)).await, Ok(None)) {
                 outdated.push(node.name.clone());
             }
@@ -65,12 +68,12 @@ impl Sensor for Search {
     type Reading = Vec<String>;
 
     async fn read(&mut self, output: &Output<Vec<String>>) -> Duration {
-        // A machine reports its own Node if that stays outdated.
+        // The error may be dropped, because each machine warns if its own Node stays outdated.
         self.publish_outdated(output).await.unwrap_or(INTERVAL)
     }
 }
 
-/// Somebody else has just changed the Node. The next search finds it again.
+/// Whether somebody else has just changed the Node. That is no failure, because the next search finds it again.
 fn is_conflict(error: &anyhow::Error) -> bool {
     matches!(error.downcast_ref::<KubeError>(), Some(KubeError::Status { status: 409, .. }))
 }
@@ -92,6 +95,7 @@ impl Driver for PoolDriver {
         if let Some(node) = context.k3s().node().yes() {
             facts.differences =
                 list_differences(node, &context.settings.pools, context.settings.pool.as_deref());
+            // The taints that have a weaker effect than wanted, because pods on the Node do not tolerate them.
             facts.weakened = list_weakened(node);
         }
         facts
@@ -100,16 +104,16 @@ impl Driver for PoolDriver {
     fn update_sensors(&mut self, seen: View<'_, NodePools>, context: &Context<'_>) {
         if seen.manages_objects() {
             let mut zones: BTreeMap<String, String> =
-                seen.live_members().map(|claim| (claim.name.clone(), claim.zone.clone())).collect();
+                seen.live_members().map(|member| (member.name.clone(), member.zone.clone())).collect();
             zones.insert(seen.node.name.to_string(), seen.core.zone(context.settings).to_owned());
             zones.retain(|_, zone| !zone.is_empty());
-            let last = self.wanted.send_replace(Wanted {
+            let previous = self.wanted.send_replace(Wanted {
                 pools: context.settings.pools.clone(),
                 zones,
                 may_remove: may_remove(seen),
             });
-            if last.pools != context.settings.pools || last.may_remove != may_remove(seen) {
-                // The search starts again at once.
+            if previous.pools != context.settings.pools || previous.may_remove != may_remove(seen) {
+                // Discard the search's result. `run_if` below restarts it with the new settings.
                 self.search.stop();
             }
         }
@@ -141,7 +145,7 @@ impl Driver for PoolDriver {
             outcome
         };
 
-        // The search starts again at once.
+        // Stopping the search discards its stale result, and the next tick restarts it.
         Ok(controls.start_job(work, |driver: &mut Self, ()| driver.search.stop()))
     }
 }

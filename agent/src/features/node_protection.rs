@@ -1,4 +1,4 @@
-//! Watches the admission policy in the background, and puts it in force.
+//! Checks and installs the admission policy that keeps k3s agents from writing Muster's orders on Nodes.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ const NO_ADMIN: &str = "there is no admin certificate";
 struct PolicyCheck {
     reader: Reader,
     node: String,
-    /// Only a restart of k3s changes that, and each test is a refused request in the owner's audit log.
+    /// Cached once true, because only a restart of k3s changes it, and each test leaves a refusal in the audit
+    /// log.
     is_enforced: bool,
 }
 
@@ -34,11 +35,11 @@ impl PolicyCheck {
 }
 
 impl Sensor for PolicyCheck {
-    /// Whether the policy is in doubt.
+    /// Whether the policy is missing, not enforced, or could not be checked.
     type Reading = bool;
 
     async fn read(&mut self, output: &Output<bool>) -> Duration {
-        // The step makes the same requests, and reports their failure.
+        // The error may be dropped, because `perform` then makes the same requests and reports their failure.
         output.publish(!self.is_in_force().await.unwrap_or(false));
         CHECK_INTERVAL
     }
@@ -80,7 +81,7 @@ impl Driver for ProtectionDriver {
         let node = controls.node.name.clone();
         let work = async move { writer.kube().required(NO_ADMIN)?.protect_nodes(&node).await };
 
-        // The check starts again at once.
+        // Stopping the check discards its stale result, and the next tick restarts it.
         Ok(controls.start_job(work, |driver: &mut Self, ()| driver.check.stop()))
     }
 }

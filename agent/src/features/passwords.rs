@@ -1,4 +1,5 @@
-//! Reads and changes k3s's passwords.
+//! Rotates k3s's passwords. k3s keeps its CAs in a "bootstrap entry" in etcd, encrypted with the server password.
+//! A rotation adds an entry for the new password, and deletes the old entries at the end.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,12 +21,12 @@ use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 const CHANGE_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The ids of the bootstrap entries in the local etcd.
+/// Tracks the IDs of the bootstrap entries in the local etcd.
 #[derive(Default)]
 pub(super) struct PasswordDriver {
     read_at: Option<Instant>,
     last: Option<BTreeSet<String>>,
-    /// The ids that both of the last two readings had.
+    /// The IDs that both of the last two readings had, and that are therefore on disk.
     lasting: Option<BTreeSet<String>>,
 }
 

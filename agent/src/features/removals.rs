@@ -1,4 +1,5 @@
-//! Reads and writes the record of removed machines: this server's file, and the ConfigMap.
+//! Syncs the two copies of the list of machines that `muster remove` has revoked: a ConfigMap, and this server's
+//! file, which is available while the API is down.
 
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ const NO_ADMIN: &str = "there is no admin certificate";
 
 #[derive(Serialize, Deserialize)]
 struct Saved {
-    /// It names the cluster, also after a restore.
+    /// Identifies the cluster, even after a restore.
     ca_hash: CaHash,
     machines: Removals,
 }
@@ -36,7 +37,7 @@ struct Saved {
 struct Watch(Reader);
 
 impl Watch {
-    /// Without the admission policy, anybody who may write ConfigMaps could have written the record.
+    /// Reads the ConfigMap, but only under Muster's admission policy. Without that, anybody might have written it.
     async fn read_protected(&mut self) -> anyhow::Result<ListedRemovals> {
         let api = self.0.kube().required(NO_ADMIN)?;
         ensure!(api.is_policy_installed().await?, "the admission policy is not in force");
@@ -49,7 +50,7 @@ impl Sensor for Watch {
     const MAX_AGE: Duration = Duration::from_secs(20);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        // Other features report an API that is down, and a missing policy.
+        // The error may be dropped, because other features report an API that is down, and a missing policy.
         if let Ok(listed) = self.read_protected().await {
             output.publish(Some(listed));
         }

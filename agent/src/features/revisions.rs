@@ -1,5 +1,6 @@
-//! Fetches, saves and applies the cluster's settings, in the order of `RevisionKeeper`. Only the agent
-//! writes `revisions.json`.
+//! Fetches, saves and applies revisions (versions of the cluster's settings and files). Every machine has a "copy"
+//! of the revisions in `revisions.json`, which only this service writes, and a "stamp" is a copy's version.
+//! `RevisionKeeper` decides what to do, and this file does its I/O. A "claim" is the state that a machine gossips.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -46,7 +47,7 @@ use crate::revisions::{OVERVIEW, REQUEST, import};
 const APPLIED: StateFile<Applied> = StateFile::json("revision-applied.json", LEARNED_AGAIN);
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// This machine's files.
+/// Gives the keeper access to this machine's files.
 struct Disk<'a> {
     paths: &'a Paths,
     env: &'a Env,
@@ -79,7 +80,8 @@ impl RevisionStore for Disk<'_> {
         let record = &self.seen.record;
         let is_server = record.role() == Some(Role::Server) || matches!(record.data, Data::Recovering { .. });
 
-        // A spare has the servers' other files already. Its kubelet would run their pods.
+        // Only servers get the servers' static pods, because the kubelet of a spare (a standby agent) would run
+        // them.
         let mut part = revision.clone();
         part.files.retain(|name, _| is_server || FileKind::of(name) != Some(FileKind::ServerPod));
         cluster_files::put(self.paths, &part)
@@ -133,12 +135,12 @@ pub(super) struct RevisionDriver {
     missing_file: Option<Why>,
     ignored_line: Option<Why>,
     compared_at: Option<Instant>,
-    /// The machines that have a newer copy. They are asked in turn.
+    /// The machines that have a newer copy. They are asked round-robin, by the counter `requests`.
     sources: Vec<(IpAddr, Stamp)>,
     requests: usize,
-    /// Their copy, until the keeper has taken it.
+    /// The copy fetched from one of `sources`, until the keeper has taken it.
     fetched: Option<Revisions>,
-    /// The stamp of a command's or a restored backup's copy, until the keeper has taken it.
+    /// The stamp of a copy that a command or a restore has left in `REQUEST`, until the keeper has taken it.
     requested: Option<Stamp>,
     image: Probe<ImageRelease>,
     overview: Option<Overview>,
@@ -222,7 +224,8 @@ impl Driver for RevisionDriver {
     }
 
     fn show(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>, status: &mut Status) {
-        // Another tool's k3s gets no step, and commands still read the overview.
+        // No step runs while another tool manages k3s, so update the overview here, because commands still read
+        // it.
         if !std::mem::take(&mut self.has_stepped) {
             self.fault = None;
             self.announce(seen, context);
@@ -251,7 +254,7 @@ impl RevisionDriver {
     }
 
     fn fetch_copy(&mut self, controls: &mut Controls<'_>) -> Outcome {
-        // The step before this one may have taken a copy.
+        // An earlier step of this tick may have taken a copy, and left nothing to fetch.
         if self.sources.is_empty() {
             return Outcome::AlreadySo;
         }
@@ -271,13 +274,14 @@ impl RevisionDriver {
 
     fn follow_revisions(&mut self, context: &Context<'_>, seen: View<'_>) -> anyhow::Result<()> {
         let state = &context.settings.state_dir;
-        let read_for = self.loaded.revision.number;
+        let loaded_number = self.loaded.revision.number;
         let paths = &context.k3s().paths;
         let disk = &mut Disk { paths, env: &self.env, flags: &self.flags, loaded: &mut self.loaded, seen };
         if let Known::Yes(copy) = REQUEST.read(state) {
             let stamp = copy.stamp.clone();
             self.keeper.take_request(seen, disk, copy)?;
-            // After a restore this is the only copy. A command has ended with the refusal.
+            // Keep a refused request unless it is `Rolling`. After a restore it is the only copy, whereas a
+            // command has already ended with the refusal.
             if stamp.stage == Stage::Rolling || self.keeper.claim.refuses != Some(stamp) {
                 fs::remove(&REQUEST.path(state))?;
             }
@@ -292,7 +296,7 @@ impl RevisionDriver {
         self.sources = self.keeper.sources(seen);
         self.keeper.advance(seen, disk)?;
 
-        let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != read_for);
+        let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != loaded_number);
         if has_changed || self.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
             self.read_files(paths, seen.record.is_member_server());
             self.compared_at = Some(seen.now);
@@ -309,7 +313,7 @@ impl RevisionDriver {
         self.keeper.claim.image_release = self.image.output.peek(Clone::clone);
     }
 
-    /// Brings the overview and the next claim up to date.
+    /// Updates the overview (a file that commands read), and wakes the loop if there is something new to gossip.
     fn announce(&mut self, seen: View<'_, ClusterSettings>, context: &Context<'_>) {
         if seen.record.is_member_server() {
             self.read_image_release(context);
@@ -339,8 +343,9 @@ impl RevisionDriver {
         ))
     }
 
+    /// The files that this server uses and `other` lacks.
     fn list_lacking(&self, other: &Claim) -> Vec<String> {
-        // Another copy may carry other files.
+        // Compare only if both have the same copy, because another copy may carry other files.
         let theirs = other
             .restart
             .revision
@@ -353,7 +358,7 @@ impl RevisionDriver {
             .unwrap_or_default()
     }
 
-    /// Reads what the machines compare with each other.
+    /// Reads this machine's settings and files, and updates the digests and names that it gossips for comparison.
     fn read_files(&mut self, paths: &Paths, is_server: bool) {
         let loaded = &mut self.loaded;
         if let Some(in_force) =
@@ -397,7 +402,7 @@ impl RevisionDriver {
         let others = shared_settings::members(seen).map(|claim| Machine {
             name: claim.name.clone(),
             role: claim.role,
-            // A command prints these texts of another machine.
+            // Sanitise the texts of another machine, because a command prints them.
             revision: claim.restart.revision.as_deref().map(|its| RevisionClaim {
                 cause: brief(&its.cause),
                 overrides: brief(&its.overrides),

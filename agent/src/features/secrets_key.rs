@@ -1,4 +1,5 @@
-//! Reads the keys for Secrets, and has k3s take the steps towards a new one.
+//! Rotates the key that encrypts Kubernetes Secrets: reads the state of the keys, and calls k3s's API for each
+//! step.
 
 use muster_core::decide::admission::Admitted;
 use muster_core::engine::Outcome;
@@ -23,7 +24,7 @@ impl requests::Request for KeysRequest {
 #[derive(Default)]
 pub(super) struct KeysDriver {
     keys: KeysSeen,
-    /// The probe of k3s with which the keys were read.
+    /// The time of k3s's health probe when the keys were read. They are read again after each new probe.
     probed_at: Option<Instant>,
 }
 
@@ -94,7 +95,8 @@ fn read_keys(context: &Context<'_>) -> KeysSeen {
     }
 }
 
-/// Whether etcd has more than one bootstrap entry now. This server may not have the new token yet.
+/// Whether k3s's passwords are being rotated, which shows as several bootstrap entries in etcd. This asks etcd,
+/// because this server may not have the new token yet.
 async fn is_changing_passwords(context: &Context<'_>) -> anyhow::Result<bool> {
     // The passwords of a cluster in an external database never change.
     if context.settings.k3s.datastore.is_some() {

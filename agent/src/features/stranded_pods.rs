@@ -1,4 +1,4 @@
-//! Looks for pods with an address from an earlier range of this Node, and restarts them in the background.
+//! Restarts "stranded" pods, whose IP address is from an earlier pod CIDR of this Node.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -22,6 +22,7 @@ struct AddressCheck {
 }
 
 impl Sensor for AddressCheck {
+    /// The addresses of the stranded pods, and the cause if they could not be read.
     type Reading = (Vec<IpAddr>, Option<Unread>);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
@@ -35,6 +36,7 @@ impl Sensor for AddressCheck {
 
 pub(super) struct StrandedPodDriver {
     check: Probe<AddressCheck>,
+    /// The number of attempts since stranded pods were first found.
     restarts: u32,
 }
 

@@ -1,5 +1,5 @@
-//! The database file of etcd (bbolt): read page by page, and rewritten. Nothing is mapped into memory, and
-//! every number is checked.
+//! Reads and writes etcd's database file (bbolt), page by page. Nothing is mapped into memory, and every number is
+//! checked, because the file may be damaged.
 //!
 //! ```text
 //! page: id u64, flags u16, count u16, overflow u32, then its elements; two pages of metadata come first
@@ -19,12 +19,14 @@ const MAX_PAGE_BYTES: u64 = 64 << 20;
 const MAX_DEPTH: usize = 32;
 /// Size of pages that are written.
 const PAGE: usize = 4096;
-const HEAD: usize = 16;
-const ELEMENT: usize = 16;
+const HEADER_BYTES: usize = 16;
+const ELEMENT_BYTES: usize = 16;
+/// This and the next three are the page types, in a page's `flags`.
 const BRANCH: u16 = 0x01;
 const LEAF: u16 = 0x02;
 const META: u16 = 0x04;
 const FREE: u16 = 0x10;
+/// The flag of a leaf element whose value is a bucket.
 const BUCKET: u32 = 0x01;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
@@ -74,13 +76,14 @@ enum Element<'a> {
 }
 
 impl Page {
+    /// The number of elements: the header's `count`, at offset 10. Its `flags` are at 8, and `overflow` at 12.
     fn count(&self) -> usize {
         u16_at(&self.0, 10).map_or(0, usize::from)
     }
 
     fn element(&self, index: usize) -> Result<Element<'_>, BoltError> {
         let read = || {
-            let at = HEAD + index * ELEMENT;
+            let at = HEADER_BYTES + index * ELEMENT_BYTES;
             let slice = |offset: usize, length: usize| self.0.get(at + offset..)?.get(..length);
             match u16_at(&self.0, 8)? {
                 LEAF => {
@@ -134,6 +137,7 @@ impl Root {
 pub struct Bolt {
     file: File,
     length: u64,
+    /// The page size in bytes.
     page: u64,
     root: u64,
     transaction: u64,
@@ -143,19 +147,20 @@ impl Bolt {
     /// Opens the database in the first `length` bytes of a file.
     pub fn open(file: File, length: u64) -> Result<Self, BoltError> {
         let meta = |at: u64| {
-            let mut bytes = [0_u8; HEAD + META_SIZE];
+            let mut bytes = [0_u8; HEADER_BYTES + META_SIZE];
             if at + bytes.len() as u64 > length {
                 return None;
             }
             file.read_exact_at(&mut bytes, at).ok()?;
-            let meta = &bytes[HEAD..];
-            let whole = u32_at(meta, 0)? == MAGIC
+            let meta = &bytes[HEADER_BYTES..];
+            let is_intact = u32_at(meta, 0)? == MAGIC
                 && u32_at(meta, 4)? == VERSION
                 && u64_at(meta, CHECKED)? == checksum(&meta[..CHECKED]);
             // The transaction, the page size and the root.
-            whole.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
+            is_intact.then_some((u64_at(meta, 48)?, u64::from(u32_at(meta, 8)?), u64_at(meta, 16)?))
         };
-        // The second metadata page starts one page in, but only the first one gives the page size.
+        // The second metadata page starts one page in, and the first may be damaged, so try every page size. The
+        // intact page with the newest transaction wins.
         let sizes = (9..=16).map(|power| 1_u64 << power);
         let found = sizes.filter_map(|at| meta(at).filter(|(_, page, _)| *page == at)).chain(meta(0)).max();
         let (transaction, page, root) = found.ok_or(BoltError::Damaged("its metadata is not whole"))?;
@@ -205,12 +210,12 @@ impl Bolt {
         if u64_at(&bytes, 0) != Some(id) || !matches!(u16_at(&bytes, 8), Some(BRANCH | LEAF)) {
             return Err(BoltError::Damaged("a page was overwritten"));
         }
-        let more = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
-        if more > 0 {
-            if more > MAX_PAGE_BYTES || at + self.page + more > self.length {
+        let overflow_bytes = u64::from(u32_at(&bytes, 12).unwrap_or_default()) * self.page;
+        if overflow_bytes > 0 {
+            if overflow_bytes > MAX_PAGE_BYTES || at + self.page + overflow_bytes > self.length {
                 return Err(outside);
             }
-            bytes.resize((self.page + more) as usize, 0);
+            bytes.resize((self.page + overflow_bytes) as usize, 0);
             self.file.read_exact_at(&mut bytes[self.page as usize..], at + self.page)?;
         }
         Ok(Page(bytes))
@@ -246,6 +251,8 @@ impl Bolt {
         Err(BoltError::Damaged("its pages lead in a circle"))
     }
 
+    /// Visits a tree's leaf elements in order, depth first. `path` holds each open page and its next element's
+    /// index.
     fn walk(&self, root: Page, each: &mut LeafVisitor<'_>) -> Result<(), BoltError> {
         let mut path = vec![(root, 0)];
         let mut pages = 0;
@@ -287,6 +294,7 @@ type LeafVisitor<'a> = dyn FnMut((bool, &[u8], &[u8])) -> Result<(), BoltError> 
 /// Writes a database from its beginning to its end: every key once, in order.
 pub struct Writer {
     out: BufWriter<File>,
+    /// The number of the next page.
     next: u64,
     buckets: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -323,14 +331,14 @@ impl Writer {
 
     /// Writes a page and returns its number.
     fn page(&mut self, flags: u16, count: usize, body: &[u8]) -> Result<u64, BoltError> {
-        let pages = (HEAD + body.len()).div_ceil(PAGE);
+        let pages = (HEADER_BYTES + body.len()).div_ceil(PAGE);
         let count = u16::try_from(count).map_err(|_| BoltError::Damaged("a page has too many elements"))?;
         self.out.write_all(&self.next.to_le_bytes())?;
         self.out.write_all(&flags.to_le_bytes())?;
         self.out.write_all(&count.to_le_bytes())?;
         self.out.write_all(&((pages - 1) as u32).to_le_bytes())?;
         self.out.write_all(body)?;
-        self.out.write_all(&vec![0; pages * PAGE - HEAD - body.len()])?;
+        self.out.write_all(&vec![0; pages * PAGE - HEADER_BYTES - body.len()])?;
         let id = self.next;
         self.next += pages as u64;
         Ok(id)
@@ -347,7 +355,7 @@ impl Writer {
         let pages = self.next;
         let mut file = self.out.into_inner().map_err(|error| BoltError::Io(error.into_error()))?;
         for id in 0..2_u64 {
-            let mut page = Vec::with_capacity(HEAD + META_SIZE);
+            let mut page = Vec::with_capacity(HEADER_BYTES + META_SIZE);
             page.extend(id.to_le_bytes());
             page.extend(META.to_le_bytes());
             page.extend([0; 6]);
@@ -358,7 +366,7 @@ impl Writer {
             for number in [root, 0, free, pages, id] {
                 page.extend(number.to_le_bytes());
             }
-            page.extend(checksum(&page[HEAD..]).to_le_bytes());
+            page.extend(checksum(&page[HEADER_BYTES..]).to_le_bytes());
             file.write_all_at(&page, id * PAGE as u64)?;
         }
         file.flush()?;
@@ -378,6 +386,7 @@ impl TreeWriter<'_> {
         let empty = leaf.elements.is_empty() && leaf.written.is_empty();
         let root = if empty { 0 } else { leaf.finish(writer)? };
         let mut value = [root.to_le_bytes(), sequence.to_le_bytes()].concat();
+        // An empty bucket is stored inline, as the header of a leaf page without elements.
         if empty {
             value.extend([0; 8]);
             value.extend(LEAF.to_le_bytes());
@@ -390,8 +399,8 @@ impl TreeWriter<'_> {
 
 impl Leaf {
     fn put(&mut self, writer: &mut Writer, flags: u32, key: &[u8], value: &[u8]) -> Result<(), BoltError> {
-        let bytes = ELEMENT + key.len() + value.len();
-        if !self.elements.is_empty() && HEAD + self.bytes + bytes > PAGE {
+        let bytes = ELEMENT_BYTES + key.len() + value.len();
+        if !self.elements.is_empty() && HEADER_BYTES + self.bytes + bytes > PAGE {
             self.flush(writer)?;
         }
         self.bytes += bytes;
@@ -404,7 +413,7 @@ impl Leaf {
         self.bytes = 0;
         let (mut heads, mut data) = (Vec::new(), Vec::new());
         for (index, (flags, key, value)) in elements.iter().enumerate() {
-            let offset = (elements.len() - index) * ELEMENT + data.len();
+            let offset = (elements.len() - index) * ELEMENT_BYTES + data.len();
             for number in [*flags, offset as u32, key.len() as u32, value.len() as u32] {
                 heads.extend(number.to_le_bytes());
             }
@@ -428,9 +437,9 @@ impl Leaf {
             let mut above = Vec::new();
             let mut rest = level.as_slice();
             while let Some((first, _)) = rest.first() {
-                let mut bytes = HEAD;
+                let mut bytes = HEADER_BYTES;
                 let fits = |(key, _): &&(Vec<u8>, u64)| {
-                    bytes += ELEMENT + key.len();
+                    bytes += ELEMENT_BYTES + key.len();
                     bytes <= PAGE
                 };
                 // At least two, because each level must be shorter than the one below it.
@@ -438,7 +447,7 @@ impl Leaf {
                 let (page, later) = rest.split_at(count);
                 let (mut heads, mut data) = (Vec::new(), Vec::new());
                 for (index, (key, id)) in page.iter().enumerate() {
-                    let offset = (count - index) * ELEMENT + data.len();
+                    let offset = (count - index) * ELEMENT_BYTES + data.len();
                     heads.extend((offset as u32).to_le_bytes());
                     heads.extend((key.len() as u32).to_le_bytes());
                     heads.extend(id.to_le_bytes());

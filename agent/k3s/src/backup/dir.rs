@@ -13,7 +13,7 @@ use super::rule;
 
 /// File extension of a backup.
 const END: &str = ".muster-backup";
-/// File extension of the mark that a backup is in the store.
+/// File extension of the empty marker that says that a backup was uploaded to the store (the bucket).
 const STORED: &str = ".stored";
 /// Prefix of a directory for unfinished backups.
 const UNFINISHED: &str = "unfinished-";
@@ -103,26 +103,28 @@ impl BackupDir {
             })
             .collect();
 
-        // The data of unrelated clusters has no order, so their last backups decide.
+        // Group the backups by CA, and order the groups by their last backup. Ranks compare only within one group.
         found.sort_by_key(|(about, _)| about.taken_unix);
         rule::inherit_recoveries(found.iter_mut().map(|(about, _)| about));
-        let ends: BTreeMap<CaHash, i64> =
+        let last_taken: BTreeMap<CaHash, i64> =
             found.iter().map(|(about, _)| (about.ca.clone(), about.taken_unix)).collect();
         found.sort_by(|(one, _), (other, _)| {
-            (ends.get(&one.ca), one.rank()).cmp(&(ends.get(&other.ca), other.rank()))
+            (last_taken.get(&one.ca), one.rank()).cmp(&(last_taken.get(&other.ca), other.rank()))
         });
         Known::Yes(found)
     }
 
-    /// Deletes the expired backups of the lineage with this CA, except the one in `never`. Backups of other clusters
-    /// stay, whatever their age.
+    /// Deletes the expired backups of the cluster with this CA and of its restores, except the one in `never`.
+    /// Returns their IDs. Backups of other clusters stay, whatever their age.
     pub fn prune(&self, ca: &CaHash, now_unix: i64, never: Option<&str>) -> Vec<String> {
         let Known::Yes(found) = self.list() else { return Vec::new() };
-        let of_it: Vec<About> =
+        let with_this_ca: Vec<About> =
             found.into_iter().map(|(about, _)| about).filter(|about| about.ca == *ca).collect();
-        let kept = rule::kept(&of_it, now_unix);
-        let gone = of_it.iter().filter(|about| !kept.contains(about.id.as_str()) && never != Some(&about.id));
-        gone.filter(|about| self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()))
+        let kept = rule::kept(&with_this_ca, now_unix);
+        let expired =
+            with_this_ca.iter().filter(|about| !kept.contains(about.id.as_str()) && never != Some(&about.id));
+        expired
+            .filter(|about| self.path(&about.id).is_some_and(|path| fs::remove(&path).is_ok()))
             .inspect(|about| drop(fs::remove(&self.mark(&about.id))))
             .map(|about| about.id.clone())
             .collect()
@@ -135,15 +137,15 @@ impl BackupDir {
         let Ok(disk) = nix::sys::statvfs::statvfs(place) else { return Ok(()) };
         let size = disk.fragment_size();
         let (free, all) = (disk.blocks_available() * size, disk.blocks() * size);
-        let stays = FREE.0.min(all / 100 * FREE.1);
+        let reserve = FREE.0.min(all / 100 * FREE.1);
         let mib = |bytes: u64| bytes >> 20;
         anyhow::ensure!(
-            free.saturating_sub(bytes) >= stays,
+            free.saturating_sub(bytes) >= reserve,
             "{} has {} MiB free; {} MiB are needed, and {} MiB stay free for k3s",
             place.display(),
             mib(free),
             mib(bytes).max(1),
-            mib(stays)
+            mib(reserve)
         );
         Ok(())
     }

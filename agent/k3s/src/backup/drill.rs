@@ -1,8 +1,9 @@
-//! Tests a backup: restores a copy in a sandbox, and counts its objects through a real API server.
+//! Starts k3s in a sandbox, for two kinds of test. A "drill" restores a backup there, and counts its objects
+//! through a real API server. A "rehearsal" tries new flags or a new k3s release before the cluster gets them.
 //!
-//! The sandbox is a service of systemd with a network, mounts and limits of its own. Nothing in it can reach
-//! the cluster. Otherwise the copy would take over load balancers and volumes. Its data contains every
-//! secret, and is deleted at the end.
+//! The sandbox is a systemd service with its own network, mounts and limits. It cannot reach the cluster, because
+//! the restored copy would take over load balancers and volumes. Its data has every secret, so it is deleted at
+//! the end.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -39,7 +40,7 @@ use crate::{Paths, loopback};
 pub const SERVICE: &str = "muster-drill";
 /// A rehearsal has a sandbox of its own, because the agent may test a backup at the same time.
 const REHEARSAL: &str = "muster-rehearsal";
-/// Longest drill of a small backup, after which systemd ends it.
+/// The timeout of a drill, to which a large backup adds the time for copying it.
 const DRILL_TIMEOUT: Duration = Duration::from_secs(300);
 /// The least time that a rehearsal gets.
 const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(90);
@@ -112,6 +113,7 @@ pub async fn run(
     let seconds = (clock::now() - began).as_secs();
     let (objects, failed) = match tried {
         Ok(objects) => (objects, None),
+        // This machine could not run the drill. Unless it was only overloaded, verify the backup without k3s.
         Err(Attempt::Unfit(cause)) if cause.is::<Starved>() => return Err(cause),
         Err(Attempt::Unfit(cause)) => match verify_copy(finder, id, peers).await {
             Ok(objects) => {
@@ -130,7 +132,7 @@ pub async fn run(
     Ok(drilled)
 }
 
-/// Returns the number of objects in the backup.
+/// Checks a backup's checksums and database without starting k3s. Returns the number of its objects.
 async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<u64, Attempt> {
     let room = finder.backup_dir.scratch_dir()?;
     let file = finder.find_copy(id, peers, room.path()).await?;
@@ -147,8 +149,8 @@ async fn verify_copy(finder: &Finder, id: &str, peers: &[SocketAddr]) -> Result<
     tokio::task::spawn_blocking(verify).await?
 }
 
-/// Starts a k3s with other arguments or another release on a backup. Returns the cause if that fails, while the
-/// k3s of `today` works there.
+/// Rehearses a change on a backup. `rehearsals` holds the changed k3s and the current one. Returns the cause if
+/// the changed k3s fails in the sandbox while the current one works there.
 ///
 /// # Errors
 /// Why the rehearsal has no result.
@@ -163,7 +165,7 @@ pub async fn rehearse(
 
     let [changed, _] = rehearsals;
     if changed.checks_names()
-        && let (Some(cause), _) = play(settings, None, init, &changed.with_local_arguments()).await?
+        && let (Some(cause), _) = try_rehearsal(settings, None, init, &changed.with_local_arguments()).await?
         && is_refused_argument(&cause)
     {
         return Ok(Some(cause));
@@ -192,12 +194,13 @@ pub async fn rehearse_flags(
     }
 }
 
+/// Returns the cause if the kubelet or kube-proxy refuses an argument other than the sentinel `LAST_ARGUMENT`.
 async fn rehearse_node(
     settings: &Settings,
     init: &dyn Init,
     node: &Rehearsal,
 ) -> anyhow::Result<Option<String>> {
-    let cause = play(settings, None, init, node).await?.0.unwrap_or_default();
+    let cause = try_rehearsal(settings, None, init, node).await?.0.unwrap_or_default();
     ensure!(is_refused_argument(&cause), "the kubelet has not read its arguments: {cause}");
 
     Ok(Some(cause).filter(|cause| !cause.contains(LAST_ARGUMENT)))
@@ -217,7 +220,7 @@ async fn rehearse_control_plane(
         return Ok(None);
     }
 
-    let (Some(cause), _) = play(settings, None, init, &whole).await? else { return Ok(None) };
+    let (Some(cause), _) = try_rehearsal(settings, None, init, &whole).await? else { return Ok(None) };
     if is_refused_argument(&cause) {
         return Ok(Some(cause));
     }
@@ -229,8 +232,8 @@ async fn rehearse_control_plane(
     compare_rehearsals(settings, None, init, [flags, &Rehearsal::default()]).await
 }
 
-/// The cause of a failure, and how long it took.
-async fn play(
+/// Runs one rehearsal. Returns the cause if k3s failed, and how long the run took.
+async fn try_rehearsal(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
@@ -245,28 +248,30 @@ async fn play(
     Ok((failure, clock::now() - began))
 }
 
+/// Runs the changed k3s. If it fails, runs the current one as a control, to rule out the sandbox and a slow
+/// machine.
 async fn compare_rehearsals(
     settings: &Settings,
     backup: Option<Backup<'_>>,
     init: &dyn Init,
     [changed, today]: [&Rehearsal; 2],
 ) -> anyhow::Result<Option<String>> {
-    let (Some(cause), took) = play(settings, backup, init, changed).await? else { return Ok(None) };
-    let (failure, usual) = play(settings, backup, init, today).await?;
+    let (Some(cause), took) = try_rehearsal(settings, backup, init, changed).await? else { return Ok(None) };
+    let (failure, usual) = try_rehearsal(settings, backup, init, today).await?;
     failure.map_or(Ok(()), |cause| Err(anyhow!("the sandbox fails without the change, too: {cause}")))?;
     let limit = find_rehearsal_timeout(settings);
     ensure!(took < limit || usual * 2 < limit, "this machine is too slow for it: {cause}");
     Ok(Some(cause))
 }
 
-/// A person waits for a rehearsal, so it gets only some times as long as the last drill took.
+/// Three times as long as the last drill took, within limits, because an operator waits for a rehearsal.
 fn find_rehearsal_timeout(settings: &Settings) -> Duration {
     let last = LAST.read(&settings.state_dir).assume_absent("the shortest time applies");
     let usual = Duration::from_secs(last.map_or(0, |last| last.seconds));
     usual.saturating_mul(3).clamp(REHEARSAL_TIMEOUT, DRILL_TIMEOUT)
 }
 
-/// k3s copies and defragments the database before it serves, at a low priority.
+/// The timeout grows with the snapshot, because k3s copies and defragments it at a low priority before it serves.
 fn find_drill_timeout(sandbox: &Path) -> Duration {
     let snapshot = fs::known_metadata(&sandbox.join("snapshot")).assume_absent("the shortest time applies");
     DRILL_TIMEOUT + snapshot::estimate_copy_time(snapshot.map_or(0, |file| file.len()))
@@ -291,14 +296,14 @@ async fn in_sandbox(
     let tried = attempt(settings, backup, init, &sandbox, rehearsal).await;
     // In any case the copy is deleted.
     let stopped = init.stop(service(rehearsal), Duration::from_secs(30)).await;
-    // A stop before the count has exited fails the unit, and systemd would call the machine degraded.
+    // Stopping the unit while it still counts objects fails it, and systemd would then call the machine degraded.
     init.forget_failure(service(rehearsal)).await;
     fs::remove_tree(&sandbox)?;
     tried.and_then(|objects| Ok(stopped.map(|()| objects)?))
 }
 
-/// The line with which k3s has ended, among those after `mark`.
-fn last_words(log: &str, mark: &str) -> Option<String> {
+/// The first fatal line that k3s has logged after `mark`, the line with which this run began.
+fn find_fatal_line(log: &str, mark: &str) -> Option<String> {
     let is_end = |line: &&str| {
         logtext::classify(line).is_some_and(|found| {
             matches!(found.rule, Rule::K3sComponentArgument | Rule::K3sFilesNewer | Rule::K3sFatal)
@@ -308,7 +313,7 @@ fn last_words(log: &str, mark: &str) -> Option<String> {
     line.filter(|_| log.contains(mark)).map(logtext::clean)
 }
 
-/// The objects that the API of the sandbox must have, and their paths.
+/// The address of the sandbox's API, and the number of objects of each kind that it must have.
 #[derive(Serialize, Deserialize)]
 struct Expected {
     api: SocketAddr,
@@ -353,7 +358,7 @@ async fn attempt(
     let mark = format!("k3s starts on backup {id}, {} ms after the boot", clock::since_boot().as_millis());
     fs::remove_tree(sandbox)?;
     fs::create_directory(sandbox, 0o700)?;
-    // After a disaster the copies count, not the file on this disk.
+    // A drill prefers a remote copy of the backup, because a restore after a disaster depends on those.
     let found = match (backup, rehearsal) {
         (Some(Backup { finder, id, peers }), None) => {
             Some((finder.clone(), finder.find_copy(id, peers, sandbox).await.map_err(bad)?))
@@ -380,7 +385,7 @@ async fn attempt(
 
     let load = Load::read();
     match start_and_count(init, sandbox, rehearsal, &mark, limit, free).await {
-        // A rehearsal has a control, which shows a slow machine.
+        // Only a drill checks the load, because a rehearsal's control run already reveals a slow machine.
         Err(Attempt::Bad(cause)) if rehearsal.is_none() && Load::read().was_starved_since(&load) => {
             Err(Starved(cause).into())
         }
@@ -388,7 +393,7 @@ async fn attempt(
     }
 }
 
-/// `free` is the memory that was free before, in MiB.
+/// Starts the sandbox, and waits for its count of objects. `free` is the memory that was free before, in MiB.
 async fn start_and_count(
     init: &dyn Init,
     sandbox: &Path,
@@ -398,8 +403,8 @@ async fn start_and_count(
     free: u64,
 ) -> Result<u64, Attempt> {
     let service = service(rehearsal);
-    // An old result must not count for this test.
-    let before = match init.state(service).await {
+    // Note when the unit last failed, so that an old failure does not count for this run.
+    let old_failure = match init.state(service).await {
         Known::Yes(state) if state.active == "failed" => Some(state.since_monotonic_us),
         _ => None,
     };
@@ -408,14 +413,17 @@ async fn start_and_count(
     let counted = sandbox.join("counted.json");
     while clock::now() < until {
         let state = init.state(service).await;
-        let failure =
-            state.yes().filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != before);
-        // While the count waits for a k3s that was killed, the unit has its result and is still starting.
+        let failure = state
+            .yes()
+            .filter(|state| state.active == "failed" && Some(state.since_monotonic_us) != old_failure);
+        // If k3s was killed, the unit already has its result, but stays "activating" while the count waits for
+        // k3s.
         let this_run = failure.or(state.yes().filter(|state| state.active == "activating"));
         if sandbox_limits::ran_out_of_memory(Path::new("/"), service, this_run) {
             return Err(anyhow!("the sandbox ran out of memory, of which {free} MiB were free").into());
         }
-        // The API may serve before the kubelet reads its arguments.
+        // A rehearsal of the kubelet ignores the count, because the API may serve before the kubelet reads its
+        // arguments.
         if !rehearsal.is_some_and(Rehearsal::is_of_node)
             && let Known::Yes(text) = fs::known_text(&counted)
         {
@@ -424,11 +432,11 @@ async fn start_and_count(
                 Counted::Err(cause) => Err(Attempt::Bad(cause)),
             };
         }
-        // systemd may wait for the count although k3s has ended.
+        // Check the log too, because systemd may still wait for the count although k3s has exited.
         let may_have_ended = rehearsal.is_some() || this_run.is_some_and(|state| state.result == "exit-code");
         if may_have_ended
             && let Known::Yes(log) = init.tail(service, 1_000).await
-            && let Some(words) = last_words(&log, mark)
+            && let Some(words) = find_fatal_line(&log, mark)
         {
             return Err(Attempt::Bad(format!("k3s has ended: {words}")));
         }
@@ -540,10 +548,10 @@ fn free_mib() -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok().map(|kib| kib >> 10)
 }
 
-/// Addresses reserved for documentation, in the order of the pods' networks.
+/// For each pod CIDR: its family as a flag of `ip`, and an address and a gateway from the documentation ranges.
 fn addresses(cluster_cidr: &str) -> Vec<(&'static str, &'static str, &'static str)> {
-    let six = |network: &str| network.contains(':');
-    let one = |network: &str| match six(network) {
+    let is_ipv6 = |network: &str| network.contains(':');
+    let one = |network: &str| match is_ipv6(network) {
         true => ("-6", "2001:db8::1", "2001:db8::2"),
         false => ("-4", "192.0.2.1", "192.0.2.2"),
     };

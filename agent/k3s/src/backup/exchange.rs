@@ -29,7 +29,7 @@ pub const PATH: &str = "/backups/";
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Bytes between two checks of the free disk space.
 const CHECK_EVERY_BYTES: u64 = 64 << 20;
-/// The most bytes per second, because etcd uses the same disk.
+/// The rate limit of a download, because etcd uses the same disk.
 const MAX_BYTES_PER_SECOND: u64 = 40 << 20;
 
 fn signed_text(challenge: &str, id: &str) -> String {
@@ -110,14 +110,15 @@ pub async fn fetch(
 ) -> anyhow::Result<()> {
     let url = format!("http://{from}{PATH}{id}");
     let proof = prove(http, &url, id, key, Duration::from_secs(10)).await?;
-    let (began, mut bytes, mut looked) = (clock::now(), 0_u64, 0_u64);
+    let (began, mut bytes, mut next_check_at) = (clock::now(), 0_u64, 0_u64);
     let mut write = |part: &[u8]| {
         bytes += part.len() as u64;
-        if bytes >= looked {
-            looked = bytes + CHECK_EVERY_BYTES;
+        if bytes >= next_check_at {
+            next_check_at = bytes + CHECK_EVERY_BYTES;
             backup_dir.has_room(CHECK_EVERY_BYTES).map_err(std::io::Error::other)?;
         }
         to.write_all(part)?;
+        // Return how long to pause, to stay within the rate limit.
         let taken = clock::now() - began;
         Ok(Duration::from_millis(bytes * 1_000 / MAX_BYTES_PER_SECOND).saturating_sub(taken))
     };

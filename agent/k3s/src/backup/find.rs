@@ -1,4 +1,4 @@
-//! Finds a backup on this machine, in the store, or on another machine.
+//! Finds a backup on this machine, on another machine, or in the store (the bucket for backups).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ impl Finder {
     /// The path of a backup, fetched into `scratch` if this machine does not have it. The caller checks
     /// whether it is complete.
     pub async fn find(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
-        match self.here(id)? {
+        match self.find_local(id)? {
             Some(path) => Ok(path),
             None => self.fetched(id, peers, scratch).await,
         }
@@ -37,11 +37,11 @@ impl Finder {
 
     /// Like [`Finder::find`], but prefers a copy from another place, to check that copies are good.
     pub async fn find_copy(&self, id: &str, peers: &[SocketAddr], scratch: &Path) -> anyhow::Result<PathBuf> {
-        let here = self.here(id)?;
+        let here = self.find_local(id)?;
         self.fetched(id, peers, scratch).await.or_else(|error| here.ok_or(error))
     }
 
-    fn here(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
+    fn find_local(&self, id: &str) -> anyhow::Result<Option<PathBuf>> {
         let path = self.backup_dir.path(id).with_context(|| format!("{id} is no name of a backup"))?;
         Ok(fs::known_there(&path)
             .assume_absent("it is then fetched from elsewhere")

@@ -1,6 +1,6 @@
-//! Makes a backup on a server. It downloads etcd's snapshot, checks it, adds the files that people wrote,
-//! encrypts all of it, and reads the result once. If an external database has the cluster, the backup has
-//! only the files.
+//! Makes a backup on a server: downloads and checks etcd's snapshot, adds the operator's configuration files,
+//! encrypts both, and reads the result back. With an external database, the backup has only the files. A sequence
+//! number orders the backups, and a `Certificate` is the record of the cluster's founding.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -36,7 +36,7 @@ use crate::passwords::PasswordHistory;
 /// Limits for configuration files.
 const MAX_BYTES: u64 = 1 << 20;
 const MAX_FILES: usize = 500;
-/// A store that hangs must not prevent a backup.
+/// The timeout for listing the store (the bucket), which must not prevent a backup if it hangs.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Makes backups on this machine.
@@ -89,12 +89,12 @@ impl BackupMaker {
         })
     }
 
-    /// A maker whose backups follow those in this store.
+    /// A maker whose sequence numbers continue after those of the backups in this store.
     pub fn with_store(self, store: Option<Arc<Store>>) -> Self {
         Self { store, ..self }
     }
 
-    /// Makes later backups follow the newest one in the status.
+    /// Makes later sequence numbers continue after that of the newest backup in the status.
     pub fn follow(&self, status: &Status) {
         if let Some(sequence) = status.backup.as_ref().and_then(|backup| backup.sequence) {
             self.reported.fetch_max(sequence, Ordering::Relaxed);
@@ -136,7 +136,7 @@ impl BackupMaker {
         self.backup_dir.has_room(size.saturating_mul(2))?;
         let scratch = self.backup_dir.scratch_dir()?;
         let known = self.list_sequences(&certificate.cluster_id).await;
-        // An older Muster finds the newest backup by its name, and the names of one second have a random order.
+        // Avoid two backups in one second: an older Muster orders them by name, and the names would sort randomly.
         let this_second = clock::utc_short(clock::wall_seconds());
         if self.backup_dir.names().iter().any(|name| name.starts_with(&this_second)) {
             tokio::time::sleep(Duration::from_secs(1)).await;
@@ -153,12 +153,12 @@ impl BackupMaker {
             }
             None => Some(self.snapshot(http, scratch.path(), size).await?),
         };
-        // After the snapshot, so that the list has even its youngest claim.
+        // List the PersistentVolumeClaims after the snapshot, so that even its newest one is included.
         let manifest = Manifest { local_claims: self.locate_local_claims(http).await, ..Manifest::default() };
         let revisions = revision::FILE.read(&self.paths.state_dir).into_result()?;
-        let chance: [u8; 19] = clock::random()?;
+        let random: [u8; 19] = clock::random()?;
         let about = About {
-            id: rule::name(taken_unix, [chance[0], chance[1], chance[2]]),
+            id: rule::name(taken_unix, [random[0], random[1], random[2]]),
             cluster: self.cluster.clone(),
             cluster_id: certificate.cluster_id.clone(),
             era: certificate.era,
@@ -169,18 +169,19 @@ impl BackupMaker {
             revision: 0,
             recovery,
             k3s: k3s.to_owned(),
-            salt: hex::encode(&chance[3..]),
+            salt: hex::encode(&random[3..]),
             token: self.key.age(),
             sequence: Some(next_sequence(taken_unix, known)),
             key_mark: Some(self.key.mark()),
             settings: revisions.map(|revisions| revisions.settled_number()),
             reserves_memory: memory_reserve::is_on(&self.paths).yes() == Some(&true),
         };
-        let one = self.clone();
-        tokio::task::spawn_blocking(move || one.pack(&scratch, file.as_deref(), about, manifest)).await?
+        let maker = self.clone();
+        tokio::task::spawn_blocking(move || maker.pack(&scratch, file.as_deref(), about, manifest)).await?
     }
 
-    /// `None` if the API does not answer, which must not prevent a backup.
+    /// The node of each claim with a local volume. `None` if the API does not answer, which must not prevent a
+    /// backup.
     async fn locate_local_claims(&self, http: &Http) -> Option<BTreeMap<String, String>> {
         if self.is_etcd_stopped {
             return None;
@@ -227,15 +228,17 @@ impl BackupMaker {
         Ok(about)
     }
 
-    /// The files that people wrote for k3s and Muster, without secrets of the cluster and of its database.
+    /// The operator's files for k3s and Muster, except those that contain a secret of the cluster or its database.
     fn files(&self, omitted: &mut BTreeMap<String, String>) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
         let mut secrets = self.secrets.clone();
         // A short password may occur in any file by chance. So only its own file is left out, and files with
         // the whole endpoint.
-        let place = self.datastore.as_ref().map(muster_database::database_address).transpose()?;
-        secrets.extend(place.as_ref().map(DatabaseAddress::endpoint));
+        let database = self.datastore.as_ref().map(muster_database::database_address).transpose()?;
+        secrets.extend(database.as_ref().map(DatabaseAddress::endpoint));
         let is_password = |content: &[u8]| {
-            place.as_ref().is_some_and(|place| content.trim_ascii() == place.password.expose().as_bytes())
+            database
+                .as_ref()
+                .is_some_and(|database| content.trim_ascii() == database.password.expose().as_bytes())
         };
         // Manifests come last, because only they can be many.
         let roots = [
@@ -246,13 +249,13 @@ impl BackupMaker {
         let is_secret =
             |content: &[u8]| is_password(content) || secrets.iter().any(|secret| holds(content, secret));
         let mut files = collect(&roots, is_secret, omitted);
-        // A change that has not proved itself yet is not restored.
+        // Save a change of settings that is still rolling out as failed, so that a restore does not apply it.
         if let Some(mut revisions) = revision::FILE.read(&self.paths.state_dir).into_result()? {
             if revisions.stamp.stage == Stage::Rolling {
                 let cause =
                     "the cluster was restored from a backup that was made during this change".to_owned();
                 revisions = revisions.end(Err(Failure { machine: self.name.clone(), cause }));
-                // It must not win over the real end of that change.
+                // Lower its stage, so that this copy cannot win over the real outcome of that change.
                 revisions.stamp.stage = Stage::Proposed;
             }
             files.push((revision::FILE.name.to_owned(), serde_json::to_vec(&revisions)?));
@@ -271,7 +274,7 @@ fn collect(
     while let Some(path) = open.pop() {
         let name = path.to_string_lossy().into_owned();
         let mut read = || {
-            // Only the directories themselves may be links.
+            // Follow symbolic links only for the roots themselves.
             let entry = try_yes!(if roots.contains(&path) {
                 fs::known_metadata(&path)
             } else {

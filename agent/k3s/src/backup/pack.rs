@@ -1,4 +1,5 @@
-//! A backup as one file: a description, then an archive that only the cluster token opens.
+//! The file format of a backup: a plain-text description, then an archive that is encrypted with the cluster
+//! token.
 //!
 //! ```text
 //! muster-backup 1\n
@@ -61,7 +62,8 @@ pub struct About {
     /// Name of the cluster.
     pub cluster: String,
     pub cluster_id: ClusterId,
-    /// The era of the cluster. A restored cluster has the next one.
+    /// The cluster's era, a number that grows whenever the machines start over. A restored cluster has the next
+    /// one.
     pub era: u64,
     /// Hash of the cluster's CA.
     pub ca: CaHash,
@@ -91,7 +93,7 @@ pub struct About {
     /// Its place in the order of the cluster's backups. Old backups are ordered by their time instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sequence: Option<i64>,
-    /// Tells a wrong token from a damaged file. Absent in old backups.
+    /// A fingerprint of the key, which distinguishes a wrong token from a damaged file. Absent in old backups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_mark: Option<String>,
 }
@@ -105,7 +107,7 @@ impl About {
         Rank { era: self.era, sequence: self.sequence.unwrap_or(self.taken_unix), id: &self.id }
     }
 
-    /// Why the backup is [`PackError::Sealed`] for this key.
+    /// Explains why this key cannot decrypt the backup, after a [`PackError::Sealed`].
     pub fn explain_seal(&self, key: &BackupKey) -> &'static str {
         match &self.key_mark {
             Some(mark) if *mark != key.mark() => "the token is not that of its cluster",
@@ -182,7 +184,7 @@ impl From<io::Error> for PackError {
     fn from(error: io::Error) -> Self {
         let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&error);
         while let Some(cause) = next {
-            // These two pass through the readers of other crates.
+            // Recover these two errors, which the tar and zstd readers pass on wrapped in I/O errors.
             match cause.downcast_ref::<PackError>() {
                 Some(PackError::Sealed) => return PackError::Sealed,
                 Some(PackError::Damaged(what)) => return PackError::Damaged(what.clone()),
@@ -258,7 +260,7 @@ struct DecryptingReader<R> {
     chunk: Vec<u8>,
     read: usize,
     number: u64,
-    over: bool,
+    is_last_chunk: bool,
 }
 
 impl<R: BufRead> DecryptingReader<R> {
@@ -279,7 +281,7 @@ impl<R: BufRead> DecryptingReader<R> {
             let ends_early = PackError::Damaged("its end is missing".to_owned());
             return Err(io::Error::other(if cut && last { ends_early } else { PackError::Sealed }));
         };
-        (self.chunk, self.read, self.over) = (opened, 0, last);
+        (self.chunk, self.read, self.is_last_chunk) = (opened, 0, last);
         self.number += 1;
         Ok(())
     }
@@ -288,7 +290,7 @@ impl<R: BufRead> DecryptingReader<R> {
 impl<R: BufRead> Read for DecryptingReader<R> {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         while self.read == self.chunk.len() {
-            if self.over {
+            if self.is_last_chunk {
                 return Ok(0);
             }
             self.open()?;
@@ -373,6 +375,7 @@ pub fn write(
     Ok(())
 }
 
+/// Reads the two header lines. Returns the description, and the lines' text, from which the key is derived.
 fn lines(from: &mut impl BufRead) -> Result<(About, String), PackError> {
     let mut lines = String::new();
     let mut line = |most: u64| {
@@ -416,10 +419,10 @@ pub fn open(path: &Path, key: &BackupKey, into: Option<&Path>) -> Result<(About,
     let mut from = BufReader::with_capacity(1 << 20, File::open(path)?);
     let (about, lines) = lines(&mut from)?;
     let key = cipher(key, &about, &lines)?;
-    let opener = DecryptingReader { from, key, chunk: Vec::new(), read: 0, number: 0, over: false };
+    let opener = DecryptingReader { from, key, chunk: Vec::new(), read: 0, number: 0, is_last_chunk: false };
     let mut archive = tar::Archive::new(zstd::Decoder::new(opener)?);
     let manifest = contents(&mut archive, into)?;
-    // The archive ends before its last chunk does.
+    // Read to the end, so that the last chunk is authenticated too. The tar archive ends before it does.
     io::copy(&mut archive.into_inner(), &mut io::sink())?;
     Ok((about, manifest))
 }

@@ -1,4 +1,6 @@
-//! What a rehearsal starts in the sandbox of `drill.rs`: a k3s, and the arguments of its control plane.
+//! Describes a rehearsal: a test of new flags or a new k3s release in the sandbox of `drill.rs`. Arguments that
+//! need the machine's files or addresses are called "local". They cannot work there, so only their names are
+//! checked.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,14 +16,14 @@ use super::sandbox_flags::PROVIDER;
 use crate::config::config_file::read_mapping;
 
 const API: &str = "kube-apiserver-arg";
-/// The flags that work without a kubelet, and without the machine's files and network.
+/// The flags that can be rehearsed, because they need no kubelet, and none of the machine's files or networks.
 const FLAGS: &str = "kube-apiserver-arg etcd-arg kube-controller-manager-arg kube-scheduler-arg enable-pprof \
     etcd-expose-metrics etcd-snapshot-retention secrets-encryption service-node-port-range supervisor-metrics";
 const GATES: &str = "feature-gates=";
 const KUBELET: &str = "kubelet-arg";
 const NODE_FLAGS: [&str; 2] = [KUBELET, "kube-proxy-arg"];
-/// No kubelet knows this argument, so none starts in the sandbox. k3s sorts the arguments, and the kubelet names
-/// the first one that it refuses. If that is this one, it has accepted all others.
+/// A sentinel that no kubelet knows, so that none starts in the sandbox. k3s sorts the arguments, and the kubelet
+/// reports the first one that it refuses. If it reports the sentinel, it has accepted all others.
 pub(super) const LAST_ARGUMENT: &str = "zz-no-such-flag";
 
 #[derive(Clone, Default)]
@@ -31,7 +33,7 @@ pub struct Rehearsal {
     pub(super) arguments: BTreeMap<String, Vec<String>>,
     /// The names of the arguments that cannot work in the sandbox.
     pub skipped: Vec<String>,
-    /// Those of them that a component in the sandbox would at least parse.
+    /// The skipped arguments that a component in the sandbox would at least parse.
     local_arguments: BTreeMap<String, Vec<String>>,
     /// The arguments of the kubelet and of kube-proxy that an agent does not have.
     node_arguments: BTreeMap<String, Vec<String>>,
@@ -49,7 +51,8 @@ impl Rehearsal {
 
     fn of_arguments(mut all: BTreeMap<String, Vec<String>>) -> Self {
         let (mut arguments, mut skipped, mut gates) = (BTreeMap::new(), Vec::new(), Vec::new());
-        // All components of k3s share one process, so the API server knows the kubelet's feature gates.
+        // Give all feature gates to the API server. It knows the kubelet's too, because k3s's components share a
+        // process.
         for flag in ["kubelet-arg", "kube-proxy-arg", API] {
             let (of_gates, rest): (Vec<String>, _) =
                 all.remove(flag).unwrap_or_default().into_iter().partition(|one| one.contains(GATES));
@@ -61,24 +64,25 @@ impl Rehearsal {
         }
         let mut local_arguments = BTreeMap::new();
         for (flag, given) in all {
-            // Arguments such as oidc-client-id are refused without the rest of their family.
+            // Skip a whole family (such as `oidc-*`) if one of it is local, because the others are refused without
+            // it.
             let family = |one: &str| name(one).split('-').next().unwrap_or_default().to_owned();
             let local: Vec<String> =
                 given.iter().filter(|one| is_local(one)).map(|one| family(one)).collect();
-            let runs = FLAGS.split(' ').any(|one| one == flag);
+            let is_rehearsable = FLAGS.split(' ').any(|one| one == flag);
             let (works, rest): (Vec<_>, Vec<_>) =
-                given.into_iter().partition(|one| runs && !local.contains(&family(one)));
+                given.into_iter().partition(|one| is_rehearsable && !local.contains(&family(one)));
             let shown =
                 |one| if flag.ends_with("-arg") { format!("{flag} {}", name(one)) } else { flag.clone() };
             skipped.extend(rest.iter().map(String::as_str).map(shown));
-            local_arguments.extend((runs && !rest.is_empty()).then(|| (flag.clone(), rest)));
+            local_arguments.extend((is_rehearsable && !rest.is_empty()).then(|| (flag.clone(), rest)));
             arguments.extend((!works.is_empty()).then_some((flag, works)));
         }
         skipped.dedup();
         Self { arguments, skipped, local_arguments, ..Self::default() }
     }
 
-    /// It starts no k3s if a change leaves the arguments of the sandbox as they are.
+    /// The rehearsal of a change of settings. It starts no k3s if the change affects no argument of the sandbox.
     pub fn of_change(old: &Settings, before: &Revision, new: &Settings, after: &Revision) -> Self {
         let (old, mut new) = (Self::of(old, before), Self::of(new, after));
         new.skipped.retain(|name| !old.skipped.contains(name));
@@ -91,7 +95,7 @@ impl Rehearsal {
         new
     }
 
-    /// Another release with today's arguments. The provider of encryption comes from the backup.
+    /// The rehearsal of another release with the current arguments. The encryption provider comes from the backup.
     pub fn of_release(settings: &Settings, revision: &Revision, binary: PathBuf) -> Self {
         let mut rehearsal = Self { binary: Some(binary), ..Self::of(settings, revision) };
         rehearsal.skipped.retain(|name| !name.ends_with(PROVIDER));
@@ -99,7 +103,7 @@ impl Rehearsal {
         rehearsal
     }
 
-    /// The same, with the arguments that need the machine. k3s may fail for them, but it checks their names first.
+    /// This rehearsal with its local arguments added. k3s may then fail, but it checks their names first.
     pub(super) fn with_local_arguments(&self) -> Self {
         let mut whole = self.clone();
         for (flag, given) in std::mem::take(&mut whole.local_arguments) {
@@ -108,8 +112,8 @@ impl Rehearsal {
         whole
     }
 
-    /// A rehearsal in which the kubelet and kube-proxy only read their arguments, and k3s then ends. `None` if this
-    /// machine's agent has them all.
+    /// A rehearsal in which the kubelet and kube-proxy only parse their arguments, and k3s then exits. `None` if a
+    /// k3s agent has all these arguments too, so that they are already tested.
     pub(super) fn of_node(&self) -> Option<Self> {
         let mut arguments = Some(self.node_arguments.clone()).filter(|all| !all.is_empty())?;
         arguments.entry(KUBELET.to_owned()).or_default().push(LAST_ARGUMENT.to_owned());
@@ -132,8 +136,8 @@ impl Rehearsal {
     }
 }
 
-/// Whether an argument needs the machine's files or addresses, which the sandbox lacks. The API server starts without
-/// reaching a URL such as its OIDC issuer.
+/// Whether an argument needs the machine's files or addresses, which the sandbox lacks. An HTTPS URL does not
+/// count, because the API server starts without reaching its OIDC issuer, for example.
 fn is_local(argument: &str) -> bool {
     let is_path = argument.contains('/') && !argument.contains("=https://");
     is_path || name(argument).ends_with("-address") || name(argument).ends_with("-port")

@@ -7,7 +7,7 @@ use muster_sys::edge::clock;
 
 use super::pack::{About, Reason};
 
-/// The name of a backup that is made now.
+/// The name of a backup that is made at the time `unix`. `chance` holds random bytes.
 pub fn name(unix: i64, chance: [u8; 3]) -> String {
     format!("{}-{}", clock::utc_short(unix), hex::encode(chance))
 }
@@ -17,7 +17,8 @@ fn is_kept_by_hand(why: Reason, taken_unix: i64, now_unix: i64) -> bool {
     why != Reason::Schedule && now_unix.saturating_sub(taken_unix) < 14 * DAY
 }
 
-/// Selects the backups of one lineage to keep: the latest, and those of `kept_by_age`.
+/// Selects the backups to keep, among those of one cluster and its restores: the latest, and those of
+/// `kept_by_age`.
 pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64) -> BTreeSet<&'a str> {
     let newest = all.clone().into_iter().map(About::rank).max();
     let mut kept = kept_by_age(all, now_unix);
@@ -25,30 +26,31 @@ pub fn kept<'a>(all: impl IntoIterator<Item = &'a About> + Clone, now_unix: i64)
     kept
 }
 
-/// All backups of the last day, the last of each day of a week and of each week of a month, and manual ones for two
-/// weeks.
+/// The retention policy. It keeps all backups for a day, the last of each day for a week, the last of each week
+/// for four weeks, and manual ones for two weeks.
 pub(super) fn kept_by_age<'a>(all: impl IntoIterator<Item = &'a About>, now_unix: i64) -> BTreeSet<&'a str> {
     let mut kept = BTreeSet::new();
-    let mut last: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
+    let mut last_of_period: BTreeMap<(u8, i64), (i64, &str)> = BTreeMap::new();
     for about in all {
         let (id, taken_unix, why) = (about.id.as_str(), about.taken_unix, about.why);
         let age = now_unix.saturating_sub(taken_unix);
         if age < DAY || is_kept_by_hand(why, taken_unix, now_unix) {
             kept.insert(id);
         }
-        for (kind, length, most) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY)] {
-            if age < most {
-                let place = last.entry((kind, taken_unix.div_euclid(length))).or_insert((taken_unix, id));
+        for (kind, length, max_age) in [(0, DAY, 7 * DAY), (1, 7 * DAY, 28 * DAY)] {
+            if age < max_age {
+                let place =
+                    last_of_period.entry((kind, taken_unix.div_euclid(length))).or_insert((taken_unix, id));
                 *place = (*place).max((taken_unix, id));
             }
         }
     }
-    kept.extend(last.into_values().map(|(_, id)| id));
+    kept.extend(last_of_period.into_values().map(|(_, id)| id));
     kept
 }
 
-/// Muster 0.4.0 does not record the recovery. Such a backup gets that of the one before it in its cluster, so `all`
-/// must be in the order of time.
+/// Fills in the recovery number, which Muster 0.4.0 did not record, from the previous backup of the same cluster.
+/// `all` must be sorted by time.
 pub(super) fn inherit_recoveries<'a>(all: impl IntoIterator<Item = &'a mut About>) {
     let mut last = BTreeMap::new();
     for about in all {

@@ -1,5 +1,5 @@
-//! The flags and files that k3s needs to read a backup's data. They come from the backup, because the machine
-//! that tests it may be an agent, or have newer settings.
+//! The flags and files that k3s needs to read a backup's data in the sandbox where backups are tested. They come
+//! from the backup, because the machine that tests it may be an agent, or have newer settings.
 //!
 //! Few flags matter. The CAs, the keys of service accounts and k3s's own keys for Secrets are in the snapshot.
 //! The networks never change, and Muster refuses `etcd-prefix` and `etcd-servers-overrides`. The other flags
@@ -26,7 +26,7 @@ use crate::secrets::{encryption, key_file};
 
 const API: &str = "kube-apiserver-arg";
 pub(super) const PROVIDER: &str = "encryption-provider-config";
-/// The API server checks the stored Services against it at its start.
+/// This flag matters because the API server checks the stored Services against the range when it starts.
 const NODE_PORTS: &str = "service-node-port-range";
 
 #[derive(Default)]
@@ -41,7 +41,8 @@ impl SandboxFlags {
     /// Reads the backup that is unpacked in `open`. `stored` is the encryption of its objects.
     ///
     /// # Errors
-    /// What the sandbox lacks to read them. That says nothing about the backup.
+    /// If the sandbox lacks something that it needs to decrypt the objects. That does not mean that the backup is
+    /// bad.
     pub(super) fn read(open: &Path, manifest: &Manifest, stored: Encryption) -> anyhow::Result<Self> {
         let server = Paths { root: open.join("files"), ..Paths::new(open, open) };
         let named = held::written(&server, K3sRole::Server).and_then(|mut all| all.remove(PROVIDER)?.pop());
@@ -58,16 +59,17 @@ impl SandboxFlags {
             }
         };
 
-        let later =
+        let from_drop_ins =
             own::drop_ins(&server).into_iter().rev().find_map(|mut file| file.keys.remove(NODE_PORTS));
         Ok(Self {
             has_k3s_keys: stored == Encryption::K3s || encryption::as_configured(&server) == Some(true),
-            node_ports: later.or_else(|| musters_keys(&server)?.remove(NODE_PORTS)),
+            node_ports: from_drop_ins.or_else(|| musters_keys(&server)?.remove(NODE_PORTS)),
             provider,
         })
     }
 
-    /// Adds the flags to k3s's configuration. A rehearsal may try other ports, but it cannot take keys away.
+    /// Adds the flags to k3s's configuration, `keys`. A port range under test wins, but encryption is never turned
+    /// off.
     pub(super) fn add_to(&self, keys: &mut Value) {
         if self.has_k3s_keys {
             keys[key_file::FLAG] = Value::Bool(true);
@@ -83,7 +85,7 @@ impl SandboxFlags {
     }
 }
 
-/// The content of the file that the server named as its provider, if the sandbox can use it.
+/// Reads the server's encryption configuration at `path`. Fails if the backup lacks it, or if it needs a KMS.
 fn read_provider(server: &Paths, manifest: &Manifest, path: &Path) -> anyhow::Result<Secret> {
     let shown = path.display();
     let content = read_file(server, manifest, path)?.with_context(|| {
@@ -95,7 +97,7 @@ fn read_provider(server: &Paths, manifest: &Manifest, path: &Path) -> anyhow::Re
         )
     })?;
 
-    // k3s judges a file that cannot be parsed.
+    // A file that cannot be parsed passes here, and is left for k3s to refuse.
     let documents = yaml::read_documents(content.expose()).unwrap_or_default();
     let resources = documents.iter().filter_map(|document| document["resources"].as_array()).flatten();
     let mut providers = resources.filter_map(|resource| resource["providers"].as_array()).flatten();

@@ -1,4 +1,4 @@
-//! Keeps the sandbox's own limits from counting against a backup or a release: quota, memory, and no network.
+//! Keeps the limits of the test sandbox (etcd's quota, memory, no network) from failing a good backup or release.
 
 use std::path::Path;
 
@@ -11,8 +11,8 @@ const QUOTA: &str = "quota-backend-bytes=";
 /// etcd's default quota. The sandbox has this much room in addition to the snapshot.
 const ROOM_BYTES: u64 = 2 << 30;
 
-/// Whether a key is left out of the sandbox's copy. No webhook is reachable there, and one that fails closed
-/// would refuse the objects that a new release writes at its start.
+/// Whether an etcd key is left out of the sandbox's copy: those of machines, and webhooks. No webhook is reachable
+/// there, and one that fails closed would refuse the objects that a new release writes at its start.
 pub(super) fn is_left_out(key: &[u8]) -> bool {
     snapshot::is_of_a_machine(key, |_| true)
         || key.starts_with(b"/registry/validatingwebhookconfigurations/")
@@ -37,12 +37,14 @@ pub(super) fn estimate_memory_mib(snapshot_bytes: u64) -> u64 {
     EMPTY_MIB + 3 * mib.min(SMALL_SNAPSHOT_MIB) + mib * 3 / 4
 }
 
-/// The API server keeps all objects decoded, which may take several times the size of the snapshot.
+/// The sandbox's memory limit: at least 3/4 of what is free, as decoded objects may take several times the
+/// snapshot.
 pub(super) fn choose_memory_mib(needed: u64, free: u64) -> u64 {
     needed.max(free / 4 * 3)
 }
 
-/// `this_run` is the state of the service, unless an earlier run may have left it. A failed one has no cgroup.
+/// Whether the sandbox was OOM-killed. `this_run` is the unit's state, or `None` if that may be from an earlier
+/// run. The state is checked first, because a failed unit has no cgroup left.
 pub(super) fn ran_out_of_memory(root: &Path, service: &str, this_run: Option<&UnitState>) -> bool {
     // With cgroup v1, systemd sees only the signal. A k3s that fails by itself ends with an exit code.
     if this_run.is_some_and(|state| matches!(&*state.result, "oom-kill" | "signal")) {

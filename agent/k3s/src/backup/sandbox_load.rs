@@ -1,4 +1,5 @@
-//! Tells whether the machine was too busy for a drill, which runs at the lowest priority.
+//! Tells whether the machine was too busy for a drill (a test restore of a backup), which runs at the lowest
+//! priority.
 
 use std::path::Path;
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use muster_core::types::Instant;
 use muster_sys::edge::{clock, fs};
 
-/// A drill that fails sooner has not run into one of k3s's timeouts.
+/// The shortest of k3s's timeouts. A drill that fails sooner has not failed because of the load.
 const SHORTEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The unit of `/proc/stat`.
 const TICK_MILLIS: u64 = 10;
@@ -30,10 +31,12 @@ impl Load {
             let ticks = text.split_whitespace().nth(column).and_then(|ticks| ticks.parse::<u64>().ok());
             Duration::from_millis(ticks.unwrap_or_default().saturating_mul(TICK_MILLIS))
         };
+        // The first line is "cpu user nice system idle iowait ...".
         Self { at, idle: read_column(4), waiting_for_disk: read_column(5) }
     }
 
-    /// Whether less than half a processor was free, or the disk was awaited for half of the time.
+    /// Whether, since `start`, less than half a processor was idle on average, or I/O wait took over half of the
+    /// time.
     pub(super) fn was_starved_since(&self, start: &Self) -> bool {
         let passed = self.at - start.at;
         let idle = self.idle.saturating_sub(start.idle);

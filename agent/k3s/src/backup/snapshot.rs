@@ -22,8 +22,8 @@ use crate::secrets::key_file::ENCRYPTED;
 
 /// Length of the checksum at the end.
 const SUM: u64 = 32;
-/// A revision as a key: its number, `_`, and its position within the transaction. A deletion has one more
-/// byte.
+/// The length of a revision as a key: 8 bytes for its number, `_`, and 8 for its position within the transaction.
+/// The key of a deletion (a tombstone) has one more byte, `t`.
 const REVISION: usize = 17;
 /// By how much a restore raises the revision: more than can be written since the snapshot.
 pub const RAISE: u64 = 1_000_000_000;
@@ -65,7 +65,7 @@ pub struct Summary {
     pub objects: BTreeMap<String, u64>,
     /// The passwords that decrypt k3s's CAs, as the first 12 digits of their SHA-256.
     pub tokens: BTreeSet<String>,
-    /// The greatest among the existing objects.
+    /// The highest variant of `Encryption` among the existing objects.
     pub encryption: Encryption,
 }
 
@@ -152,13 +152,14 @@ fn field_of(mut message: &[u8], wanted: u64) -> Option<&[u8]> {
     Some(b"")
 }
 
-/// etcd's `KeyValue` of a deletion: the key alone.
+/// Encodes etcd's `KeyValue` for a deletion, which has only the key. 2 is protobuf's wire type for bytes.
 fn deletion(key: &[u8]) -> Vec<u8> {
     [&varint(KEY << 3 | 2), &varint(key.len() as u64), key].concat()
 }
 
 /// etcd's `KeyValue` of a key that is created at this revision.
 fn creation(key: &[u8], value: &[u8], revision: u64) -> Vec<u8> {
+    // The fields 2, 3 and 4 are `create_revision`, `mod_revision` and `version`.
     let numbers = [(2, revision), (3, revision), (4, 1)]
         .map(|(field, number)| [varint(field << 3), varint(number)].concat());
     [&deletion(key), &numbers.concat(), &varint(VALUE << 3 | 2), &varint(value.len() as u64), value].concat()
@@ -187,7 +188,7 @@ pub(super) fn kind(key: &[u8]) -> Option<String> {
     Some(kind)
 }
 
-/// Reads a whole snapshot whose checksum was compared.
+/// Summarises a snapshot. `length` is the length of its database, as `checked` returns it.
 pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let bolt = Bolt::open(File::open(path)?, length)?;
     let buckets = bolt.buckets()?;
@@ -196,12 +197,12 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
     let mut summary = Summary::default();
     let mut kinds: Vec<String> = Vec::new();
     let mut places: HashMap<String, u32> = HashMap::new();
-    // Counted by a hash of the key, because a database may have millions of keys.
+    // The kind's index and the encryption of each existing object, by a hash of its key, as there may be millions.
     let mut living: HashMap<u64, (u32, Encryption)> = HashMap::new();
-    let mut strange = false;
+    let mut is_malformed = false;
     bolt.each(changes, &mut |revision, value| {
         let (Some(number), Some(key)) = (number_of(revision), key_of(value)) else {
-            strange = true;
+            is_malformed = true;
             return Ok(());
         };
         summary.revision = number;
@@ -227,7 +228,7 @@ pub fn summary(path: &Path, length: u64) -> Result<Summary, SnapshotError> {
         }
         Ok(())
     })?;
-    if strange {
+    if is_malformed {
         return Err(SnapshotError::Foreign("a change has another form"));
     }
     for (place, encryption) in living.into_values() {
@@ -285,7 +286,7 @@ pub fn name_of_node(key: &[u8]) -> Option<&str> {
 
 /// The API server stores a Node as protobuf, or as JSON if `storage-media-type` says so.
 fn read_node_address(node: &[u8]) -> Option<IpAddr> {
-    /// A `NodeAddress` of this type, up to the length of its address.
+    /// The protobuf encoding of a `NodeAddress` of the type `InternalIP`, up to the length of its address.
     const INTERNAL_IP: &[u8] = b"\x0a\x0aInternalIP\x12";
 
     if let Ok(node) = serde_json::from_slice::<serde_json::Value>(node) {
@@ -298,7 +299,8 @@ fn read_node_address(node: &[u8]) -> Option<IpAddr> {
     std::str::from_utf8(rest.get(..usize::from(*length))?).ok()?.parse().ok()
 }
 
-/// The Node that a key belongs to. These keys would keep out a new machine with the same name.
+/// The Node that a key belongs to. A restore deletes such keys, which would block a new machine with the same
+/// name.
 fn find_node(key: &[u8]) -> Option<&str> {
     let key = std::str::from_utf8(key).ok()?.strip_prefix("/registry/")?;
     let object =
@@ -344,12 +346,12 @@ pub fn raised(
     let mut last = None;
     let mut writer = Writer::new(to)?;
     let mut revision = 0;
-    // `key` comes before `meta`.
+    // Buckets come in the order of their names, so `key` has set `revision` before `meta` needs it.
     for bucket in &buckets {
         let mut tree = writer.bucket(bucket);
         match bucket.name.as_slice() {
             b"key" => {
-                let mut going: BTreeSet<Vec<u8>> = BTreeSet::new();
+                let mut to_delete: BTreeSet<Vec<u8>> = BTreeSet::new();
                 let mut entries = Entries::new();
                 bolt.each(bucket, &mut |key, value| {
                     last = number_of(key);
@@ -362,9 +364,9 @@ pub fn raised(
                     }
                     if let Some(object) = key_of(value).filter(|object| gone(object)) {
                         if key.len() > REVISION {
-                            going.remove(object);
+                            to_delete.remove(object);
                         } else {
-                            going.insert(object.to_vec());
+                            to_delete.insert(object.to_vec());
                         }
                     }
                     tree.put(key, &require_directory(key_of(value).unwrap_or_default(), value))
@@ -377,9 +379,9 @@ pub fn raised(
                 let wanted =
                     rekey(entries.clone()).map_err(|error| SnapshotError::Passwords(error.to_string()))?;
                 let key = |id: &String| [BOOTSTRAP, id.as_bytes()].concat();
-                going.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
+                to_delete.extend(entries.keys().filter(|id| !wanted.contains_key(*id)).map(key));
                 let mut place = 0;
-                for object in going {
+                for object in to_delete {
                     tree.put(&[&at(place)[..], b"t"].concat(), &deletion(&object))?;
                     place += 1;
                 }
@@ -387,6 +389,7 @@ pub fn raised(
                     tree.put(&at(place), &creation(&key(id), value, revision))?;
                     place += 1;
                 }
+                // An empty change ensures that the new revision exists.
                 tree.put(&at(place), b"")?;
             }
             b"meta" => {

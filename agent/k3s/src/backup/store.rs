@@ -1,4 +1,5 @@
-//! The store of backups: a bucket in S3, in Google's storage or in Azure's.
+//! The store of backups: a bucket in S3, Google Cloud Storage or Azure. It also holds a heartbeat, which shows
+//! that the cluster is alive, and a marker (`restored`), which is a lock that lets only one machine restore it.
 //!
 //! ```text
 //! FOLDER/CLUSTER-MARK/            the mark comes from the token: two clusters of one name do not meet
@@ -71,7 +72,7 @@ fn list_intact(all: &[Described]) -> Vec<BackupInfo> {
     all.iter().filter_map(|one| one.about.as_ref()).map(About::info).collect()
 }
 
-/// For readings that credentials may lack, because they may only write.
+/// Treats a denied read as an empty result, because the credentials may be write-only.
 fn unless_denied<T: Default>(result: Result<T, StoreError>) -> Result<T, StoreError> {
     match result {
         Err(StoreError::Denied(_)) => Ok(T::default()),
@@ -128,12 +129,12 @@ impl Store {
         Self { bucket, root: format!("{folder}{cluster}-{}", key.mark()), name }
     }
 
-    /// Its place, as the settings name it.
+    /// The store's location, as the settings name it.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    fn place(&self, stored: &StoredBackup) -> String {
+    fn object_key(&self, stored: &StoredBackup) -> String {
         format!("{}/{}/{}{END}", self.root, stored.cluster, stored.id)
     }
 
@@ -164,7 +165,7 @@ impl Store {
         if stored.bytes == 0 {
             return Ok(None);
         }
-        let start = self.bucket.get(&self.place(stored), 0, pack::START).await?;
+        let start = self.bucket.get(&self.object_key(stored), 0, pack::START).await?;
         let start = start.ok_or_else(|| failed(format!("{} is gone", stored.id)))?;
         match pack::about_in(&start) {
             Ok(about) => Ok(Some(about).filter(|about| about.id == stored.id)),
@@ -173,11 +174,12 @@ impl Store {
         }
     }
 
-    /// One object may fail on its own, as after a rule of the bucket has archived it.
+    /// Lists the backups with their descriptions. One may be unreadable on its own, as after the bucket has
+    /// archived it.
     async fn describe_all(&self, cache: &mut DescriptionCache) -> Result<Vec<Described>, StoreError> {
         let mut all = Vec::new();
         for stored in self.list().await? {
-            let key = (self.place(&stored), stored.bytes);
+            let key = (self.object_key(&stored), stored.bytes);
             let result = match cache.0.get(&key) {
                 Some(known) => Ok(known.clone()),
                 None => self.about(&stored).await,
@@ -192,21 +194,23 @@ impl Store {
         Ok(all)
     }
 
-    /// Reads everything that a restore rests on. See [`StoreContents::new`] for `named`. Once the list is read, no
-    /// failure counts as a denial: there may be backups.
+    /// Reads everything that a restore depends on. See [`StoreContents::new`] for `named`. Once listing works, no
+    /// failure is returned as `Denied`, because there may be backups.
     pub async fn read_contents(
         &self,
         named: Option<&str>,
         cache: &mut DescriptionCache,
     ) -> Result<StoreContents, StoreError> {
-        // The heartbeat comes first: once it is old, the list has the last server's final backup.
+        // Read the heartbeat first: if it is old, the list that follows is sure to have the last server's final
+        // backup.
         let heartbeat = match self.read_heartbeat().await {
             Err(StoreError::Denied(cause)) if !self.list().await?.is_empty() => return Err(failed(cause)),
             result => result?,
         };
         let mut all = self.describe_all(cache).await?;
 
-        // The last backup of a cluster that 0.4.0 has backed up is taken to be from after its last recovery.
+        // Muster 0.4.0 recorded no recovery number, so the cluster's last backup gets the heartbeat's if it has
+        // none.
         if let Some(roster) = heartbeat.as_ref().and_then(|heartbeat| heartbeat.roster.as_ref()) {
             let mut described = all.iter_mut().rev().filter_map(|one| one.about.as_mut());
             if let Some(last) = described.find(|about| about.cluster_id == roster.cluster) {
@@ -236,7 +240,7 @@ impl Store {
 
     /// Fetches a backup into a file. The caller checks whether it is complete.
     pub async fn fetch(&self, stored: &StoredBackup, to: &mut File) -> Result<(), StoreError> {
-        let fetched = self.bucket.fetch(&self.place(stored), stored.bytes, to).await;
+        let fetched = self.bucket.fetch(&self.object_key(stored), stored.bytes, to).await;
         fetched.map_err(|error| failed(format!("{}: {error}", stored.id)))
     }
 
@@ -272,8 +276,9 @@ impl Store {
         format!("{}/alive", self.root)
     }
 
-    /// Reads what decides whether this cluster may write here. A cluster whose credentials may only write finds an
-    /// empty folder: if it fell silent, it would be restored elsewhere.
+    /// Reads what decides whether this cluster may write here. With write-only credentials the folder counts as
+    /// empty, so the cluster keeps writing. Otherwise its heartbeat would stop, and it would be restored
+    /// elsewhere.
     pub async fn read_folder(
         &self,
         cluster: &ClusterId,
@@ -305,7 +310,7 @@ impl Store {
         Ok(markers)
     }
 
-    /// Records that a cluster with this name serves.
+    /// Writes the heartbeat, which records that a cluster with this name is running.
     pub async fn write_heartbeat(&self, roster: &Roster) -> Result<(), StoreError> {
         let body = serde_json::to_vec(roster).map_err(failed)?;
         self.bucket.put(&self.heartbeat_key(), &body, WriteIf::Always).await.map(drop)
@@ -330,10 +335,12 @@ impl Store {
         }))
     }
 
-    /// Claims the right to restore a cluster. Only one nominee has it at a time.
+    /// Tries to take the lock for restoring a cluster, by writing `me` into the marker with a conditional write.
+    /// `Restorer::yields_to` decides, from `heard` and `replaces`, whether another machine's marker may be taken
+    /// over.
     ///
     /// # Errors
-    /// A text for people. It is then unknown whether the claim worked; a second call finds out.
+    /// If the store fails. It is then unknown whether this machine has the lock, and a second call finds out.
     pub async fn claim(
         &self,
         cluster: &str,
@@ -343,7 +350,8 @@ impl Store {
     ) -> Result<ClaimResult, StoreError> {
         let key = self.mark(cluster);
         let text = serde_json::to_vec(me).map_err(failed)?;
-        // Some stores accept a condition and ignore it, so another machine's mark is never overwritten.
+        // Read the marker first, because a store that silently ignores conditions would overwrite another
+        // machine's.
         let found = self.read(&key).await?;
         if let Some((other, _)) = found.as_ref().filter(|(other, _)| other.node != me.node)
             && !other.yields_to(me, heard, replaces)
@@ -351,6 +359,7 @@ impl Store {
             return Ok(ClaimResult::By(other.clone()));
         }
         let mut put = self.bucket.put(&key, &text, WriteIf::Absent).await?;
+        // Write it again as a test. Only a store that refuses this second write enforces conditions.
         if put == PutResult::Done && found.is_none() {
             put = match self.bucket.put(&key, &text, WriteIf::Absent).await? {
                 PutResult::Unmet => return Ok(ClaimResult::Ours),
@@ -373,13 +382,14 @@ impl Store {
         })
     }
 
-    /// Records a machine that restores a cluster on a person's command, for stores that ignore conditions.
+    /// Writes the marker unconditionally, for a restore that an operator has ordered on a store that ignores
+    /// conditions.
     pub async fn claim_for_operator(&self, cluster: &str, me: &Restorer) -> Result<(), StoreError> {
         let text = serde_json::to_vec(me).map_err(failed)?;
         self.bucket.put(&self.mark(cluster), &text, WriteIf::Always).await.map(drop)
     }
 
-    /// Makes the right permanent, before the vote for the restored cluster begins.
+    /// Makes this machine's lock permanent, before the machines vote to accept the restored cluster.
     pub async fn seal(&self, cluster: &str, node: &str) -> Result<ClaimResult, StoreError> {
         let key = self.mark(cluster);
         let (now, tag) = self.read(&key).await?.ok_or_else(|| failed("its mark is gone"))?;
@@ -410,7 +420,7 @@ impl Store {
         format!("{}/{cluster}/{RESTORED}", self.root)
     }
 
-    /// The machine in the mark, and the mark's tag.
+    /// The machine that the marker names, and the marker's version for a conditional write.
     async fn read(&self, key: &str) -> Result<Option<(Restorer, Version)>, StoreError> {
         let Some(found) = self.bucket.get_whole(key).await? else { return Ok(None) };
         let restorer = serde_json::from_slice(&found.body).map_err(failed)?;

@@ -1,4 +1,5 @@
-//! The files of a revision: checks them, and puts them in place and back.
+//! Checks and installs the files of a revision (a version of the cluster's settings), and restores the originals
+//! when a later revision drops them. A revision can also "prune" a file, which removes the machine's own copy.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,18 +23,19 @@ const MAX_BYTES: usize = text::MOST;
 /// What [`PLACED`] has for a file that was pruned.
 const PRUNED: &str = "pruned";
 
-/// The files that Muster has placed or pruned, each with the content that it replaced.
+/// The original content of each file that Muster has placed or pruned; `None` if there was no such file.
 pub const REPLACED: StateFile<BTreeMap<String, Option<String>>> =
     StateFile::json("revision-files.json", "the cluster's files then stay here when a revision removes them");
 
-/// The digest with which each file that keeps its edits was last placed.
+/// The digest of what Muster last wrote, for each file whose local edits are kept until the revision's text
+/// changes.
 pub const PLACED: StateFile<BTreeMap<String, String>> =
     StateFile::json("revision-placed.json", "the cluster's files then replace their edited copies here");
 
-/// The place of a file, unless the file or its directory is a link.
+/// The path of a file. Fails if the file or its directory is a symbolic link.
 fn unlinked(paths: &Paths, name: &str) -> anyhow::Result<PathBuf> {
     let path = path_of(paths, name)?;
-    // A file that a setting names may lie below a link, as k3s's data directory often is.
+    // For a file that a setting names, check only the file: its directory may well be a link, as k3s's often is.
     let is_named = FileKind::of(name).is_some_and(FileKind::needs_setting);
     for part in path.ancestors().take(if is_named { 1 } else { name.split('/').count() }) {
         let is_link = fs::known_entry(part).into_result()?.is_some_and(|entry| entry.is_symlink());
@@ -62,7 +64,7 @@ pub fn check(paths: &Paths, name: &str, text: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The file that this machine has under a name once a revision is in force.
+/// The content that the file `name` will have on this machine once the revision is in force.
 pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<String> {
     if revision.files.contains_key(name) || revision.pruned_files().contains(name) {
         return revision.files.get(name).cloned();
@@ -75,11 +77,12 @@ pub fn read_with(paths: &Paths, revision: &Revision, name: &str) -> Option<Strin
     }
 }
 
-/// Places the files of a revision, and removes those that it prunes. The original of a file is saved before it is replaced, and
-/// forgotten after it is back, so this may be repeated after a crash at any point.
+/// Writes the files of a revision, and removes those that it prunes. An original is saved before it is replaced,
+/// and forgotten only after it is restored, so this may be repeated after a crash at any point.
 pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
     let (state, files) = (&paths.state_dir, &revision.files);
-    // The two kinds of pod share a directory, so two names may mean one file.
+    // Do not prune a path that is also written. Both kinds of static pod share a directory, so two names may
+    // collide.
     let mut pruned = revision.pruned_files();
     pruned.retain(|name| files.keys().all(|other| path_of(paths, other).ok() != path_of(paths, name).ok()));
 
@@ -88,6 +91,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
     let write =
         |path, text: &str| place::put(&[WantedFile { path, content: Secret::new(text.into()), mode: 0o600 }]);
 
+    // Restore the originals of the files that the revision no longer mentions.
     for (name, original) in replaced.clone() {
         if files.contains_key(&name) || pruned.contains(&name) {
             continue;
@@ -108,7 +112,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
     for name in pruned {
         let path = unlinked(paths, &name)?;
         let Some(text) = fs::read_text(&path)? else { continue };
-        // A file that has appeared again is a person's, so it is saved, too.
+        // A pruned file that has reappeared is an operator's, so save it as the new original.
         if !replaced.contains_key(&name) || placed.get(&name).is_some_and(|mark| mark == PRUNED) {
             replaced.insert(name.clone(), Some(text));
             REPLACED.write(state, &replaced)?;
@@ -126,6 +130,7 @@ pub fn put(paths: &Paths, revision: &Revision) -> anyhow::Result<()> {
         }
 
         let digest = FileKind::of(name).is_some_and(FileKind::keeps_edits).then(|| digest_of(text));
+        // Keep local edits while the revision's text is the one that was last written.
         if digest.is_some() && placed.get(name) == digest.as_ref() && !fs::known_there(&path).is_absent() {
             continue;
         }

@@ -1,4 +1,4 @@
-//! The keys of a k3s configuration file that affect creating or joining a cluster.
+//! Parses k3s's configuration files, for the keys that decide whether k3s creates or joins a cluster.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,12 +18,12 @@ pub const MARK: &str = "# Written by muster";
 /// The start of the last line of Muster's file.
 const CHECKSUM: &str = "# Checksum: ";
 
-/// Muster's configuration with the line that reveals an edit.
+/// Appends a checksum line to Muster's configuration, so that a later edit can be detected.
 pub fn with_checksum(text: &str) -> String {
     format!("{text}{CHECKSUM}{}\n", &digest_of(text)[..16])
 }
 
-/// Older versions wrote no checksum.
+/// Whether the text no longer matches its checksum. False without a checksum, because older versions wrote none.
 pub(super) fn is_edited(text: &str) -> bool {
     text.rfind(CHECKSUM).is_some_and(|end| with_checksum(&text[..end]) != text)
 }
@@ -38,15 +38,15 @@ pub fn musters_keys(paths: &Paths) -> Option<BTreeMap<String, Value>> {
     read_mapping(text_for_k3s(&paths.config()).yes().filter(|text| is_musters(text))?).ok()
 }
 
-/// Reads a text. An empty one is a file without keys.
+/// Parses a k3s configuration. An empty text is a file without keys.
 pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
     let map = read_mapping(text)?;
     let text_of = |key: &str| map.get(key).map(scalar).filter(|value| !value.is_empty());
-    let set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
+    let is_set = |key: &str| map.get(key).is_some_and(|value| !is_false(value));
     Ok(ConfigFile {
         digest: digest_of(text),
         by_muster: is_musters(text),
-        cluster_init: set("cluster-init"),
+        cluster_init: is_set("cluster-init"),
         server: text_of("server").or_else(|| text_of("s")),
         token_file: text_of("token-file").map(PathBuf::from),
         inline_token: ["token", "t", "agent-token"].iter().any(|key| text_of(key).is_some()),
@@ -60,8 +60,8 @@ pub fn parse_config(text: &str) -> Result<ConfigFile, YamlError> {
     })
 }
 
-/// An argument among those of a key that decides which cluster the node is in, such as
-/// `etcd-arg: force-new-cluster`.
+/// Finds an argument in this key's value that decides which cluster the node is in, such as `etcd-arg:
+/// force-new-cluster`.
 pub fn deciding(key: &str, value: &Value) -> Option<String> {
     deciding_argument(key, value).map(|argument| format!("{key}: {argument}"))
 }
@@ -80,6 +80,7 @@ pub fn read_mapping(text: &str) -> Result<BTreeMap<String, Value>, YamlError> {
     Ok(keys)
 }
 
+/// A value as text. Of a list, the last item counts.
 fn scalar(value: &Value) -> String {
     match value {
         Value::Null => String::new(),

@@ -1,4 +1,5 @@
-//! Blocks creating a cluster while k3s's own files ask for something that Muster cannot take over by itself.
+//! Blocks the creation of a cluster (its "founding") while k3s's existing files have settings that Muster cannot
+//! adopt by itself. The "gate" is Muster's check before each start of k3s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,10 +20,10 @@ use super::render::is_musters_service;
 use crate::Paths;
 use crate::facts::critical_keys_of;
 
-/// Why no cluster may be created here. The datastore is permanent, and its password needs a file of its own;
-/// another installer's service is about to be replaced; and a file that names a server may mean another
-/// cluster. `is_ours` returns whether a host is in this group. A member or joining machine accepts its
-/// cluster as it is.
+/// Why no cluster may be created here; `None` if nothing conflicts, or if this machine already has or joins one. A
+/// conflict is an external datastore (permanent, and its password needs a file of its own), a flag in another
+/// installer's unit (which Muster will replace), or a server URL that may belong to another cluster. `is_ours`
+/// says whether a host is one of Muster's machines.
 pub fn blocks_founding(
     record: Option<&Record>,
     settings: &K3sSettings,
@@ -52,7 +53,7 @@ struct Conflict {
 
 /// What the operator must do.
 enum Fix {
-    /// Muster has no such setting, for this reason.
+    /// The keys must go, because Muster has no such setting. The text gives the reason.
     TakeOut(&'static str),
     /// The keys work only in `config.yaml`, for this reason.
     MoveToConfig(&'static str),
@@ -77,7 +78,8 @@ fn find_conflicts(
         }
         conflicts
     };
-    // Muster's own datastore wins over `config.yaml` and the variables. It cannot override a drop-in.
+    // Which keys conflict in `config.yaml` and the environment. Muster's own datastore overrides theirs, if it has
+    // one.
     let not_overruled: fn(&str) -> bool =
         if settings.datastore.is_some() { names_server } else { is_elsewhere };
 
@@ -227,7 +229,7 @@ pub fn flags(unit: &str) -> BTreeMap<String, Value> {
     found.into_iter().map(|(key, values)| (key, value(values))).collect()
 }
 
-/// The operator's flags that Muster would obey in `config.yaml`.
+/// The flags that Muster would obey if the operator moved them into `config.yaml`.
 fn obeyed(flags: &BTreeMap<String, Value>) -> impl Iterator<Item = &String> {
     let refused: BTreeSet<&str> = refused_k3s_keys(flags).into_iter().map(|(key, _)| key).collect();
     let named = ["node-name", "node-ip", "tls-san"];

@@ -1,4 +1,5 @@
-//! The variables with which Kubernetes's Go client notices a dead API server after 5 s instead of 45.
+//! Shortens an add-on's HTTP/2 pings with two environment variables, so that its Kubernetes client notices a dead
+//! API server after 5 s instead of 45.
 //!
 //! Helm and k3s merge a container's variables by name, so these two outlast their updates.
 
@@ -11,6 +12,7 @@ use crate::objects::deployment::Deployment;
 const VARIABLES: [(&str, &str); 2] =
     [("HTTP2_READ_IDLE_TIMEOUT_SECONDS", "2"), ("HTTP2_PING_TIMEOUT_SECONDS", "3")];
 
+/// Who has set the variables: nobody (`Default`), Muster (`Short`), or possibly the user (`Users`).
 pub(super) fn read(deployment: &Deployment) -> Pings {
     let Some(container) = deployment.first_container() else { return Pings::Users };
     let find = |name: &str| container.env.iter().find(|variable| variable.name == name);
@@ -20,12 +22,12 @@ pub(super) fn read(deployment: &Deployment) -> Pings {
             |(name, value)| find(name).is_some_and(|found| found.value.as_deref() == Some(value));
         return if VARIABLES.into_iter().all(is_unchanged) { Pings::Short } else { Pings::Users };
     }
-    // A variable would override one from the user's ConfigMap or Secret.
+    // `envFrom` counts as the user's, because Muster's variables would override those from a ConfigMap or Secret.
     let may_be_set = !container.env_from.is_empty() || VARIABLES.iter().any(|(name, _)| find(name).is_some());
     if may_be_set { Pings::Users } else { Pings::Default }
 }
 
-/// The patch fails if the Deployment has changed since it was read.
+/// Adds or removes the variables. The patch fails if the Deployment has changed since it was read.
 pub(super) fn build_patch(deployment: &Deployment, are_short: bool) -> Value {
     let variables = VARIABLES.map(|(name, value)| {
         if are_short {

@@ -1,4 +1,5 @@
-//! Muster's values for k3s's Traefik. They are in a Secret that the `HelmChart` names.
+//! Manages the Helm values with which Muster gives k3s's Traefik two replicas. They are in a Secret that the
+//! `HelmChart` lists in `valuesSecrets`.
 //!
 //! k3s reads only one `HelmChartConfig` for a chart, so that object belongs to the user. Its values come after
 //! those of the `HelmChart`, and win.
@@ -64,7 +65,7 @@ struct HelmSpec {
 struct ValuesSecret {
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
-    /// A patch replaces the whole list, so it must write these back.
+    /// Kept because a patch replaces the whole list, and so must write these fields back.
     #[serde(flatten)]
     other_fields: Map<String, Value>,
 }
@@ -87,18 +88,22 @@ impl TraefikValues {
         is_from_k3s(&self.chart.metadata, AddOn::Traefik)
     }
 
-    /// Whether Muster's values have lost their reason. `is_deployed` says that k3s's chart has a Deployment, and a
-    /// user's values may make it a DaemonSet.
+    /// Whether Muster's values are no longer needed, and should be removed. `is_deployed` says that Traefik is
+    /// k3s's own and runs as a Deployment.
     pub(super) fn are_stray(&self, is_deployed: bool) -> bool {
         match self.find_author() {
+            // The chart does not refer to the Secret, so an existing one is a leftover.
             Author::K3s | Author::User => self.has_secret,
+            // The user has added values, which may have turned the Deployment into a DaemonSet.
             Author::Both => !is_deployed,
-            // Helm may be installing k3s's Deployment again. A user's tool may put the Secret's name back.
+            // A missing Deployment proves nothing, because Helm may be reinstalling it, so only a foreign chart
+            // counts. A reference without the Secret is ignored, because a user's tool may keep putting it back.
             Author::Muster => self.has_secret && !self.is_from_k3s(),
             Author::OlderMuster => !self.is_from_k3s(),
         }
     }
 
+    /// Who has configured Traefik: a `HelmChartConfig` is the user's, and a reference to the Secret is Muster's.
     pub(super) fn find_author(&self) -> Author {
         match (self.config.is_none(), self.names_secret()) {
             _ if self.find_old_config().is_some() => Author::OlderMuster,
@@ -117,7 +122,8 @@ impl TraefikValues {
         self.chart.spec.values_secrets.iter().flatten().filter(|secret| !secret.is_musters())
     }
 
-    /// A user may have applied a copy of the text. The API knows Muster 0.5.0 as the field manager `unknown`.
+    /// The `HelmChartConfig`, if Muster 0.5.0 wrote it and nobody has changed it. A user may have applied the same
+    /// text, so its only field manager must be `unknown`, as which that version appears.
     fn find_old_config(&self) -> Option<&HelmObject> {
         self.config.as_ref().filter(|Object { metadata, spec, .. }| {
             spec.values_content == Some(OLD_TRAEFIK_VALUES.concat())
@@ -127,7 +133,8 @@ impl TraefikValues {
         })
     }
 
-    /// The patch fails if the chart has changed since it was read.
+    /// Adds or removes the chart's reference to the Secret. The patch fails if the chart has changed since it was
+    /// read.
     fn build_patch(&self, names_secret: bool) -> Value {
         // With `ignoreUpdates`, Helm also runs if somebody has deleted the Secret.
         let own = json!({ "name": SECRET, "keys": [KEY], "ignoreUpdates": true });
@@ -140,7 +147,7 @@ impl TraefikValues {
         })
     }
 
-    /// Kubernetes deletes the Secret with its chart.
+    /// The Secret with the values. The chart owns it, so that Kubernetes deletes both together.
     fn build_secret(&self) -> Value {
         let owner = json!({
             "apiVersion": "helm.cattle.io/v1", "kind": "HelmChart", "name": "traefik", "uid": self.chart.metadata.uid,
@@ -169,20 +176,21 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// The old values go last, so Helm never runs without any.
+    /// Creates the Secret and refers to it. Old values are deleted last, so that Helm never runs without any.
     pub(super) async fn add_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
         match self.put(WriteMode::Create, SECRETS, &found.build_secret(), WHAT).await {
             Ok(()) | Err(KubeError::Status { status: 409, .. }) => {}
             Err(error) => return Err(error),
         }
 
-        // A k3s that does not know the field must refuse it, and not drop it.
+        // Validate strictly, so that a k3s that does not know `valuesSecrets` fails instead of dropping the field.
         let strictly = format!("{CHART}?fieldValidation=Strict");
         self.put(WriteMode::Merge, &strictly, &found.build_patch(true), WHAT).await?;
         self.delete_old_config(found).await
     }
 
-    /// The Secret goes first: after a crash, only its name on the chart shows that something is left.
+    /// Removes Muster's values. The reference outlasts the Secret, so that after a crash it shows the unfinished
+    /// work.
     pub(super) async fn remove_traefik_values(&self, found: &TraefikValues) -> Result<(), KubeError> {
         let secret: Option<Object<IgnoredAny, IgnoredAny, Managed>> =
             self.find_object(&format!("{SECRETS}/{SECRET}")).await?;

@@ -1,4 +1,4 @@
-//! What the kubelets report about the directories of local volumes.
+//! Finds out from pods and their `FailedMount` events whether the directory of a local volume is missing.
 
 use muster_core::types::chain;
 use muster_features::local_volumes::LocalClaim;
@@ -34,14 +34,15 @@ impl FailedMount {
     }
 }
 
-/// The kubelet creates a pod's sandbox only after it has mounted all volumes.
+/// Whether a pod has mounted its volumes. A sandbox proves it, because the kubelet creates that only afterwards.
 pub(super) fn has_mounted(pod: &Pod) -> bool {
     let has_sandbox =
         pod.status.conditions.find("PodReadyToStartContainers").is_some_and(|one| one.status == "True");
     has_sandbox || pod.status.container_statuses.iter().any(|container| container.state.running.is_some())
 }
 
-/// An event outlives its cause by an hour, so the pod must still wait.
+/// Whether a pod waits for the volume's missing directory. An event is not enough: it outlives its cause by an
+/// hour.
 pub(super) fn waits_for_directory(pod: &Pod, volume: &str, failures: &[FailedMount]) -> bool {
     let mut its_own = failures.iter().filter(|failure| failure.pod.uid.as_ref() == Some(&pod.metadata.uid));
     !has_mounted(pod) && its_own.any(|failure| failure.misses_directory_of(volume))
@@ -53,7 +54,7 @@ impl KubeReader<'_> {
         Ok(events.items)
     }
 
-    /// The pods on a Node that name a claim.
+    /// The scheduled pods that use a PersistentVolumeClaim.
     pub(super) async fn list_users(&self, namespace: &str, claim: &str) -> Result<Vec<Pod>, KubeError> {
         let path = format!("/api/v1/namespaces/{namespace}/pods");
         let mut pods: List<Pod> = self.read(&path, LIST_BYTES, "the pods").await?;
@@ -61,12 +62,13 @@ impl KubeReader<'_> {
         Ok(pods.items)
     }
 
-    /// Adds what the claims' pods prove. It lists pods only for the claims that are in doubt.
+    /// Updates each claim with what its pods show about its directory. Pods are listed only for claims in doubt.
     pub(super) async fn add_mounts(&self, claims: &mut [LocalClaim]) -> Result<(), KubeError> {
         if claims.is_empty() {
             return Ok(());
         }
-        // A flood of events must not hide the claims from a machine that is being terminated.
+        // Go on without events if they cannot be read, because a terminating machine still needs the list of
+        // claims.
         let failures = self.list_failed_mounts().await.unwrap_or_else(|error| {
             tracing::warn!(error = %chain(&error), "volumes without their directory cannot be reported");
             Vec::new()
@@ -88,7 +90,7 @@ impl KubeReader<'_> {
 fn judge_directory(claim: &mut LocalClaim, users: &[Pod], failures: &[FailedMount]) {
     claim.lacks_directory = users.iter().any(|pod| waits_for_directory(pod, &claim.volume, failures));
 
-    // A machine that has only registered its Node again still has the directory.
+    // A pod has mounted the directory, so this is the same machine, which has only registered its Node again.
     if !claim.creates_directory && users.iter().any(has_mounted) {
         claim.predates_node = false;
     }

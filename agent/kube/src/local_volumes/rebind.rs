@@ -1,4 +1,5 @@
-//! Binds a claim to the copy of its directory on another node.
+//! Moves a PersistentVolumeClaim to another node, to which an operator has copied the directory of its local
+//! volume.
 //!
 //! The node affinity of a PersistentVolume cannot change, so the volume is replaced by one of the same name. The claim
 //! is never touched: Kubernetes calls it `Lost` for a moment, and then binds it again.
@@ -30,13 +31,13 @@ use crate::objects::{DataObject, List, Object};
 use crate::{KubeApi, KubeError, KubeReader, NodeInfo};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
-/// The label of the ConfigMap, and its annotation with the claim.
+/// The key of the ConfigMap's label, and of its annotation that names the claim.
 const REBIND: &str = "muster.internal/rebind";
 const POLICY: &str = "persistentVolumeReclaimPolicy";
 const SELECTED_NODE: &str = "local.path.provisioner/selected-node";
 /// Kubernetes looks at a lost claim every 15 seconds.
 const BINDING_TIMEOUT_SECONDS: u32 = 90;
-/// An older ConfigMap belongs to no running command.
+/// A ConfigMap of this age belongs to no running command, so its rebind was interrupted.
 const INTERRUPTED_AFTER_SECONDS: i64 = 120;
 
 /// A claim with its volume, as they are before the first change.
@@ -47,7 +48,8 @@ pub struct Rebind {
     claim: String,
     claim_uid: String,
     volume_name: String,
-    /// With the fields that Muster does not know, and the reclaim policy from before any interrupted attempt.
+    /// The whole object, with fields that Muster does not know, and the reclaim policy from before any
+    /// interruption.
     volume: Value,
     /// `None` if an interrupted attempt has deleted the volume.
     volume_uid: Option<String>,
@@ -125,7 +127,7 @@ impl KubeReader<'_> {
         serde_json::from_str(text).map(Some).with_context(|| format!("{path} cannot be read"))
     }
 
-    /// Fails if the old copy may still change. `live` names the machines whose Muster answers.
+    /// Fails if a pod on the old node may still write to the data. `live` names the machines whose Muster answers.
     pub async fn refuse_writers(&self, plan: &Rebind, target: &str, live: &[String]) -> anyhow::Result<()> {
         if plan.old_node == target {
             return Ok(());
@@ -157,7 +159,8 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// The caller has found the directory on `target`, and has called [`KubeReader::refuse_writers`].
+    /// Moves the claim. The caller must have found the directory on `target`, and called
+    /// [`KubeReader::refuse_writers`].
     pub async fn rebind(&self, plan: &Rebind, target: &NodeInfo, live: &[String]) -> anyhow::Result<()> {
         self.save_volume(plan).await?;
         self.delete_volume_and_keep_data(plan).await?;
@@ -192,7 +195,7 @@ impl KubeApi<'_> {
     }
 
     async fn require_directory(&self, volume: &Volume, node: &str) -> anyhow::Result<()> {
-        // An operator who has created a volume by hand has chosen its type.
+        // Only provisioned volumes are changed, because an operator who creates one by hand has chosen its type.
         let is_provisioned =
             volume.metadata.annotation(PROVISIONER).is_some_and(|by| by.contains("local-path"));
         let Some((namespace, claim)) = volume.claim() else { return Ok(()) };
@@ -216,7 +219,8 @@ impl KubeApi<'_> {
         Ok(())
     }
 
-    /// Not on the claim, whose owner could otherwise choose the directory of the new volume.
+    /// Saves the volume in a ConfigMap. Saved on the claim, it would let the claim's owner choose the new
+    /// directory.
     async fn save_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
         let name = name_config_map(&plan.volume_name);
         let claim = format!("{}/{}", plan.namespace, plan.claim);
@@ -243,7 +247,7 @@ impl KubeApi<'_> {
         self.put(WriteMode::Merge, path, &retain, what).await?;
         self.delete(path, uid, what).await?;
 
-        // Kubernetes keeps a volume for as long as it is bound.
+        // Remove the finalizers, because they keep a volume for as long as it is bound.
         let release = json!({ "metadata": { "uid": uid, "finalizers": null } });
         match self.put(WriteMode::Merge, path, &release, what).await {
             Err(KubeError::Status { status: 404, .. }) => Ok(()),
@@ -251,7 +255,7 @@ impl KubeApi<'_> {
         }
     }
 
-    /// A pod that waits for the directory stays on its Node, so its controller must create another one.
+    /// Deletes the pods that wait for the directory, so that their controllers recreate them on the new node.
     async fn delete_pods_without_volume(&self, plan: &Rebind) -> Result<(), KubeError> {
         for pod in self.list_waiting_pods(&plan.namespace, &plan.claim).await? {
             if !has_mounted(&pod) && !pod.has_ended() {
@@ -292,7 +296,7 @@ fn copy_volume(old: &Value) -> Value {
 fn build_volume(old: &Value, node: &NodeInfo) -> Value {
     let mut volume = copy_volume(old);
     if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
-        // The servers write the new holder.
+        // Drop the old machine's instance ID. The servers record the new one later.
         annotations.remove(INSTANCE);
         if let Some(selected) = annotations.get_mut(SELECTED_NODE) {
             *selected = json!(node.name);

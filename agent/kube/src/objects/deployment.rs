@@ -58,7 +58,7 @@ pub struct TemplateSpec {
 #[derive(Deserialize)]
 pub struct Container {
     pub name: String,
-    /// Only compared as a whole.
+    /// Raw JSON, because Muster only compares it as a whole.
     pub lifecycle: Option<Value>,
     #[serde(default)]
     pub env: Vec<Variable>,

@@ -25,7 +25,7 @@ pub struct Taint {
     #[serde(default, deserialize_with = "none_if_empty", skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     pub effect: String,
-    /// A patch replaces the whole list, so it must write these back.
+    /// Kept because a patch replaces the whole list of taints, and so must write these fields back.
     #[serde(flatten)]
     other_fields: Map<String, Value>,
 }
@@ -41,7 +41,7 @@ impl Taint {
     }
 }
 
-/// As `kubectl taint` takes it.
+/// Formats the taint in the syntax of `kubectl taint`.
 impl std::fmt::Display for Taint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.value {
@@ -73,7 +73,7 @@ pub struct Resources {
     pub pods: Option<String>,
 }
 
-/// The API itself writes empty texts here until the kubelet has reported.
+/// A Node's `nodeInfo`. The API fills it with empty strings until the kubelet has reported.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct SystemInfo {

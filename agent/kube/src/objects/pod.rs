@@ -1,4 +1,4 @@
-//! Pods.
+//! The fields of a Pod that Muster reads.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +23,7 @@ impl Pod {
             || self.metadata.labels.contains_key(POD_TEST)
     }
 
-    /// The names of its claims, without the namespace.
+    /// The names of its PersistentVolumeClaims, without the namespace.
     pub fn list_claims(&self) -> impl Iterator<Item = &str> {
         let claims = self.spec.volumes.iter().filter_map(|volume| volume.persistent_volume_claim.as_ref());
         claims.map(|claim| claim.claim_name.as_str())
@@ -56,7 +56,7 @@ pub struct PodSpec {
 #[serde(rename_all = "camelCase")]
 pub struct PodVolume {
     pub persistent_volume_claim: Option<ClaimSource>,
-    /// One of them names the kind of any other volume, such as `emptyDir`.
+    /// For any other volume, one of these keys is its kind, such as `emptyDir`.
     #[serde(flatten)]
     pub other_fields: BTreeMap<String, IgnoredAny>,
 }

@@ -54,7 +54,8 @@ impl Toleration {
 }
 
 impl Scheduling {
-    /// A toleration with a time limit only delays the eviction, so it does not count.
+    /// Whether the pod may stay on a Node with this taint. A toleration with a time limit only delays the
+    /// eviction.
     pub fn tolerates(&self, taint: &Taint) -> bool {
         taint.effect == PREFER_NO_SCHEDULE
             || self.tolerations.iter().any(|one| one.matches(taint) && one.toleration_seconds.is_none())
@@ -70,7 +71,7 @@ impl Scheduling {
     /// Whether its selector and affinity match the labels of this Node.
     pub fn selects(&self, node: &Node) -> bool {
         let labels = &node.metadata.labels;
-        // A term with fields names its Node.
+        // A term with `matchFields` pins the pod to one Node by name, and counts as not met.
         let is_met = |term: &NodeTerm| {
             term.match_fields.is_empty() && term.match_expressions.iter().all(|one| one.holds(labels))
         };

@@ -1,4 +1,4 @@
-//! Selectors of labels.
+//! Kubernetes's label selectors, and their evaluation.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub fn has_labels(labels: &Labels, wanted: &Labels) -> bool {
 }
 
 impl Requirement {
-    /// The operators `Gt` and `Lt` of a node affinity are not evaluated, and never hold.
+    /// Whether the labels meet the requirement. The operators `Gt` and `Lt` are not supported, and never match.
     pub fn holds(&self, labels: &Labels) -> bool {
         let label = labels.get(&self.key);
         let is_listed = label.is_some_and(|label| self.values.contains(label));

@@ -30,7 +30,7 @@ impl Volume {
         source.is_some_and(|source| source.kind.as_deref() != Some("Directory"))
     }
 
-    /// A Node must meet one of these to use the volume. Without any, every Node can.
+    /// The terms of its node affinity, of which a Node must meet one. Without any, every Node can use the volume.
     pub fn node_terms(&self) -> &[NodeTerm] {
         let required = self.spec.node_affinity.as_ref().and_then(|affinity| affinity.required.as_ref());
         required.map_or(&[], |selector| &selector.node_selector_terms)

@@ -1,4 +1,5 @@
-//! Puts the policy in force. Several servers may do that at once, and any of them may stop halfway.
+//! Installs the admission policy that keeps k3s agents from writing orders (labels and annotations that make
+//! Muster act) on Nodes. Several servers may do this at once, and any of them may stop halfway.
 //!
 //! ```text
 //! policy (pending) --> binding --> enforced --> earlier orders removed --> policy (in force)
@@ -17,7 +18,7 @@ use crate::{ETCD_NAME, ETCD_REMOVAL, KubeApi, KubeError, KubeReader, NodeInfo};
 
 pub const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
 pub const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
-/// An API server loads changed policies once a second, so the others may be later than this one.
+/// An extra wait for the other API servers, each of which loads changed policies once a second.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(2);
 const ENFORCEMENT_ATTEMPTS: usize = 30;
 
@@ -31,7 +32,7 @@ impl Stored {
         self.binding.as_ref().is_some_and(|binding| contains(&binding["spec"], &build_binding()["spec"]))
     }
 
-    /// `None` if an object is missing, or somebody has changed it.
+    /// The stage of the stored policy. `None` if the policy or its binding is missing, or somebody has changed it.
     fn stage(&self) -> Option<Stage> {
         let policy = self.policy.as_ref().filter(|_| self.is_bound())?;
         Stage::ALL.into_iter().find(|stage| contains(&policy["spec"], &build_policy(*stage)["spec"]))
@@ -44,7 +45,8 @@ impl KubeReader<'_> {
         Ok(self.read_policy().await?.stage() == Some(Stage::InForce))
     }
 
-    /// The policy comes first, so that its version also guards a write that follows from the binding.
+    /// Reads the policy before its binding, so that the policy's version also protects a write based on the
+    /// binding.
     async fn read_policy(&self) -> Result<Stored, KubeError> {
         let policy = self.find_object(&format!("{POLICIES}/{NAME}")).await?;
         let binding = self.find_object(&format!("{BINDINGS}/{NAME}")).await?;
@@ -53,7 +55,7 @@ impl KubeReader<'_> {
 }
 
 impl KubeApi<'_> {
-    /// Takes the steps that are missing. `own_node` is this server's Node.
+    /// Takes the steps of the installation that are still missing. `own_node` is this server's Node.
     pub async fn protect_nodes(&self, own_node: &str) -> anyhow::Result<()> {
         let stored = self.read_policy().await?;
         if stored.stage().is_none() {
@@ -72,7 +74,8 @@ impl KubeApi<'_> {
         }
         self.await_enforcement(own_node).await?;
 
-        // If the policy is still pending after these were read, none of their orders has ever counted.
+        // Read the policy last: if it is still pending then, no order read here has ever been trusted, so all may
+        // go.
         let nodes = self.nodes_as_written("").await?;
         let removals = self.read_removals().await?;
         let stored = self.read_policy().await?;
@@ -127,7 +130,8 @@ impl KubeApi<'_> {
         )
     }
 
-    /// The servers then restore the entries that they have saved.
+    /// Empties the list of removed machines, which may be forged. The servers then restore the entries in their
+    /// files.
     async fn clear_unprotected_removals(&self, listed: &ListedRemovals) -> Result<(), KubeError> {
         if listed.removals.0.is_empty() && listed.unreadable.is_empty() {
             return Ok(());
@@ -161,7 +165,8 @@ impl KubeApi<'_> {
     }
 }
 
-/// k3s removes the etcd member that a deleted Node names. If the name was right, its server writes it again.
+/// Whether a Node names another Node's etcd member, which k3s would remove if this Node were deleted. Removing the
+/// annotation is safe, because a server writes its own again.
 fn names_other_member(node: &NodeInfo) -> bool {
     let Some(member) = &node.etcd_name else { return false };
     member.rsplit_once('-').is_none_or(|(host, _)| host != node.name)

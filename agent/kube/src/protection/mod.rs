@@ -1,7 +1,8 @@
-//! An order on a Node counts only while the API server keeps agents from writing one.
+//! Reads Nodes without trusting forged orders. An order is a label or annotation that makes Muster act, such as a
+//! request to reboot. It counts only while Muster's admission policy keeps k3s agents from writing one.
 //!
-//! Whoever reads an order asks the policy itself, with a dry run. So a policy that is missing, deleted or not
-//! enforced never passes for one in force.
+//! Before it trusts an order, a reader sends a dry run that the policy must refuse. So a policy that is missing or
+//! not enforced is never mistaken for one in force.
 
 mod install;
 pub mod policy;
@@ -37,7 +38,8 @@ impl Orders {
         if node.labels.contains_key(ORDER) {
             orders.labels.push(ORDER);
         }
-        // With the taint it has been carried out, and tells Muster to remove that taint if the machine returns.
+        // Once the Node has the out-of-service taint, the label is no order any more. It then only tells Muster to
+        // remove that taint if the machine returns.
         if node.labels.contains_key(DESTROYED) && !node.is_out_of_service() {
             orders.labels.push(DESTROYED);
         }
@@ -69,7 +71,7 @@ impl KubeReader<'_> {
             return Known::Yes(node);
         }
         match self.ask_policy(name).await {
-            // The first reading may be older than the removal of unprotected orders.
+            // Read the Node again, because the first reading may predate the removal of unprotected orders.
             Ok(Some(Stage::InForce)) => self.node_as_written(name).await,
             Ok(_) => {
                 ignore_orders(&mut node);
@@ -91,7 +93,7 @@ impl KubeReader<'_> {
         Ok(nodes)
     }
 
-    /// Fails unless orders count now. `node` is any Node that this client may patch.
+    /// Fails unless the policy is in force. `node` is any Node that this client may patch.
     pub async fn require_protection(&self, node: &str) -> anyhow::Result<()> {
         ensure!(self.ask_policy(node).await? == Some(Stage::InForce), UNPROTECTED);
         Ok(())
@@ -115,7 +117,7 @@ impl KubeReader<'_> {
         Ok(self.ask_policy(node).await?.is_some())
     }
 
-    /// `None` if the policy did not refuse the dry run.
+    /// Sends a dry run, and reads the policy's stage from its refusal. `None` if the policy did not refuse it.
     async fn ask_policy(&self, node: &str) -> Result<Option<Stage>, KubeError> {
         let patch = json!({ "metadata": { "annotations": { PROBE: "true" } } });
         let answer = self.dry_run_patch(&format!("/api/v1/nodes/{node}"), &patch).await?;

@@ -1,5 +1,5 @@
-//! The ValidatingAdmissionPolicy that keeps an agent's credentials away from everything that Muster and k3s
-//! obey on a Node, and from the record of removed machines. `docs/development/threats.md` has the reason for each rule.
+//! The ValidatingAdmissionPolicy that keeps a k3s agent from changing the labels and annotations that Muster and
+//! k3s obey on a Node (orders), or the list of removed machines. `docs/development/threats.md` explains each rule.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ pub const NAME: &str = "muster-node-protection";
 /// The annotation that a dry run sets, to make the policy answer with its stage.
 pub const PROBE: &str = "muster.internal/probe";
 
-/// The policy reveals its stage in a refusal, because an agent may not read the policy itself.
+/// How far the policy is installed. It reveals this in a refusal, because an agent may not read the policy itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// Nodes may still have orders from the time without the policy.
@@ -18,7 +18,7 @@ pub enum Stage {
 impl Stage {
     pub const ALL: [Self; 2] = [Self::Pending, Self::InForce];
 
-    /// Other versions of Muster compare these texts.
+    /// The text of the refusal. It must not change, because other versions of Muster compare it.
     pub fn message(self) -> &'static str {
         match self {
             Self::Pending => "Muster's probe: earlier orders on Nodes are being removed",
@@ -27,7 +27,8 @@ impl Stage {
     }
 }
 
-/// An administrator's real requests for Nodes are never evaluated, so no fault in the policy can lock one out.
+/// The requests that the policy checks. An administrator's real ones for Nodes are exempt, so no bug locks one
+/// out.
 const SUBJECTS: &str = "request.dryRun
   || request.resource.resource == 'configmaps'
   || request.userInfo.username == 'system:k3s-controller'
@@ -36,7 +37,8 @@ const SUBJECTS: &str = "request.dryRun
 
 const PROBE_RULE: &str = "!request.dryRun || !('muster.internal/probe' in variables.newAnnotations)";
 
-/// The limit on their number keeps the other rules within CEL's budget.
+/// k3s's controller may change only flannel's fields. At most 32 annotations keep the rules within CEL's cost
+/// budget.
 const CONTROLLER_RULE: &str = "request.userInfo.username != 'system:k3s-controller' || (
   variables.changedMetadata.all(k, k in ['annotations', 'managedFields', 'resourceVersion'])
   && variables.changedAnnotations.all(k, k.startsWith('flannel.alpha.coreos.com/'))
@@ -48,21 +50,23 @@ const CONTROLLER_RULE: &str = "request.userInfo.username != 'system:k3s-controll
   && variables.newConditions.all(c,
     c.type != 'NetworkUnavailable' || c.status == 'False' || c in variables.oldConditions))";
 
-/// NodeRestriction checks the name, too, but `enable-admission-plugins` can replace that plugin.
+/// A kubelet may change only its own Node. NodeRestriction checks that too, but that plugin may be turned off.
 const KUBELET_RULE: &str = "!request.userInfo.username.startsWith('system:node:') || (
   request.userInfo.username == 'system:node:' + object.metadata.name
   && variables.reservedLabels.all(k, k == 'muster.internal/cordoned')
   && variables.reservedAnnotations.all(k, k in ['muster.internal/instance', 'muster.internal/pod-test'])
   && !variables.changedMetadata.exists(k, k in ['finalizers', 'ownerReferences']))";
 
-/// A worker has the token of every DaemonSet. Whoever may delete Nodes can already do more than give orders.
+/// A service account may give orders only if it may delete Nodes, which is the greater right. The others are not
+/// trusted, because a worker has the token of every DaemonSet.
 const SERVICE_ACCOUNT_RULE: &str = "!request.userInfo.username.startsWith('system:serviceaccount:') || (
   variables.reservedLabels.size() == 0
   && variables.reservedAnnotations.size() == 0
   && !('ownerReferences' in variables.changedMetadata))
   || authorizer.group('').resource('nodes').check('delete').allowed()";
 
-/// Add-ons often may create or write any ConfigMap in `kube-system`, and their tokens are on the workers.
+/// Protects the list of removed machines from add-ons, which often may write any ConfigMap in `kube-system`, and
+/// whose tokens are on the workers.
 const REMOVALS_RULE: &str = "request.resource.resource != 'configmaps' || request.namespace != 'kube-system'
   || authorizer.group('').resource('nodes').check('delete').allowed()";
 
@@ -81,7 +85,8 @@ const MAPS: [(&str, &str, &str); 5] = [
     ("Annotations", "Metadata", "annotations"),
 ];
 
-/// Each map has the variables `newNAME` and `oldNAME`, and `changedNAME` with the keys that differ.
+/// The policy's CEL variables. Each of `MAPS` gets `newNAME`, `oldNAME`, and `changedNAME` with the keys that
+/// differ.
 fn list_variables() -> Vec<Value> {
     let mut variables = Vec::new();
     let mut define = |name: &str, expression: &str| {
@@ -163,7 +168,7 @@ fn build_object(kind: &str, spec: Value) -> Value {
     })
 }
 
-/// Whether a stored value has every field of the wanted one. The API adds defaults.
+/// Whether a stored value has every field of the wanted one. It may have more, because the API adds defaults.
 pub(super) fn contains(stored: &Value, wanted: &Value) -> bool {
     match (stored, wanted) {
         (_, Value::Object(fields)) => fields.iter().all(|(key, field)| contains(&stored[key], field)),

@@ -1,4 +1,5 @@
-//! Warns if an automatic restore would find no k3s: after the loss of all machines, only `k3s.sources` is left.
+//! Checks daily that `k3s.sources` offers the cluster's k3s release, and warns if not. After the loss of all
+//! machines, an automatic restore could download k3s from nowhere else.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(600);
 pub(super) struct SourceCheck {
     pub(super) worker: Arc<Worker>,
     pub(super) release: String,
-    /// A single failure is not reported.
+    /// Whether the previous check failed. Only two failures in a row cause a warning.
     pub(super) has_failed: bool,
 }
 

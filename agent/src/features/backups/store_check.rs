@@ -1,4 +1,4 @@
-//! Checks the store when the service starts, so that nobody relies on one that does not work.
+//! Checks the store (the bucket for backups) at startup and then daily, so that nobody relies on a broken one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use muster_sys::edge::clock;
 use crate::engine::tasks::{Output, Sensor};
 
 const INTERVAL: Duration = Duration::from_secs(86_400);
-/// It doubles with each failure. A new role may need minutes before a cloud accepts it.
+/// The first delay of an exponential backoff. A cloud may need minutes before it accepts a new IAM role.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct StoreChecker {

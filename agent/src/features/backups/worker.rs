@@ -1,4 +1,5 @@
-//! Carries out one backup step. It may take minutes.
+//! Runs one backup step: it prunes, makes, copies, tests or uploads a backup, which may take minutes. The store is
+//! the bucket for backups, and a `Certificate` is the record of the cluster's founding, not a TLS certificate.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,15 +27,19 @@ pub(super) struct Worker {
 pub(super) enum Finished {
     /// The names of the files that are left.
     Pruned(Vec<String>),
+    /// On failure: the cause, and the troubleshooting rule that explains it, if any.
     MadeOrCopied(Option<(String, Option<Rule>)>),
     Tested {
         failure: Option<String>,
+        /// Whether the test may have failed only because this machine was overloaded.
         was_starved: bool,
     },
+    /// The backup's ID, and the cause if the upload failed.
     Uploaded(String, Option<String>),
 }
 
-/// etcd's gateway reaches its own member through k3s's proxy, if there is one. No retry cures that.
+/// Logs a failure and returns its cause, with `Rule::K3sProxy` if k3s's HTTP proxy is to blame. etcd's gateway
+/// reaches its own member through that proxy, so no retry would help.
 fn not_made(cause: &anyhow::Error) -> (String, Option<Rule>) {
     let cause = logged(Rule::BackupFailed, format!("{cause:#}"));
     let rule = logtext::read(&cause).pop().map(|finding| finding.pattern.rule);
@@ -84,13 +89,13 @@ impl Worker {
         }
     }
 
-    fn places(&self, from: &[IpAddr]) -> Vec<SocketAddr> {
+    fn peer_endpoints(&self, from: &[IpAddr]) -> Vec<SocketAddr> {
         from.iter().map(|address| SocketAddr::new(*address, self.settings.gossip_port)).collect()
     }
 
     async fn copy(&self, id: &str, from: &[IpAddr], cluster: &ClusterId) -> anyhow::Result<()> {
         let mut failed = anyhow!("no machine that answers has it");
-        for at in self.places(from) {
+        for at in self.peer_endpoints(from) {
             match self.copy_from(at, id, cluster).await {
                 Ok(()) => {
                     tracing::info!(id, "backup copied from another machine");
@@ -119,7 +124,8 @@ impl Worker {
 
     async fn test(&self, id: &str, from: &[IpAddr]) -> Finished {
         let result =
-            drill::run(&self.settings, &self.finder, id, &self.places(from), self.init.as_ref()).await;
+            drill::run(&self.settings, &self.finder, id, &self.peer_endpoints(from), self.init.as_ref())
+                .await;
         let was_starved = result.as_ref().is_err_and(|cause| cause.is::<drill::Starved>());
 
         let failure = match result {
@@ -136,7 +142,7 @@ impl Worker {
                 );
                 None
             }
-            // Another machine may have the room for it.
+            // This machine could not run the test. Unless it was overloaded, that is no failure of the backup.
             Err(cause) => {
                 tracing::info!(cause = format!("{cause:#}"), "this machine cannot test a backup now");
                 was_starved

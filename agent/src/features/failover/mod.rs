@@ -1,4 +1,5 @@
-//! Probes the machines that have fallen silent, and takes traffic away from the dead ones.
+//! Fast failover: probes machines that seem to be down, and takes traffic away from the dead ones before
+//! Kubernetes notices. To "mark" their pods and endpoints is to set them to not ready.
 
 mod prober;
 mod sensors;
@@ -26,10 +27,11 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::kubelets::KubeletLeases;
 use crate::engine::tasks::Probe;
 
-/// k3s dials the same server again until its next check, a second later. Each such attempt would wait for 10 s.
+/// Connections are aborted repeatedly, because k3s redials the dead server until its next health check, a second
+/// later, and each such connection would hang for 10 s.
 const ABORT_ROUNDS: u32 = 6;
 const ABORT_INTERVAL: Duration = Duration::from_millis(250);
-/// An empty file in the state directory.
+/// An empty file in the state directory, which records that this machine has created a cluster.
 const CREATOR_FILE: &str = "created-cluster";
 const NO_ADMIN: &str = "there is no admin certificate";
 
@@ -39,11 +41,11 @@ pub(super) struct FailoverDriver {
     prober: Probe<Prober>,
     targets: watch::Sender<Targets>,
     backends: Probe<BackendSensor>,
-    /// The machines that `backends` reads.
+    /// The machines whose pods `backends` reads: the name of each Node, by its address.
     unreachable: BTreeMap<IpAddr, String>,
-    /// The objects from which this tick's marks follow.
+    /// The pods and EndpointSlices on which this tick's decision is based.
     found: Option<Arc<BackendObjects>>,
-    /// A reading that began earlier does not show the last marks.
+    /// When the last marking ended. A reading that began earlier is stale.
     valid_from: Instant,
 }
 
@@ -65,7 +67,7 @@ impl Driver for FailoverDriver {
 
     async fn read(&mut self, tick: Tick<'_>, context: &Context<'_>) -> Failover {
         let probed = self.prober.get(tick.now);
-        // A reading that lacks a dead machine would count on its pods.
+        // Ignore a reading that misses a dead machine, because that machine's pods would count as healthy.
         let is_complete = self.unreachable.keys().eq(&probed.unreachable);
         let reading =
             self.backends.get(tick.now).filter(|reading| is_complete && reading.began >= self.valid_from);

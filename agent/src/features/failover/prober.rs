@@ -1,4 +1,5 @@
-//! Finds the machines that have stopped answering this one.
+//! Finds dead machines with TCP probes. A machine counts as unreachable only if it has answered before, because a
+//! firewall may drop all probes to a healthy one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -17,12 +18,13 @@ use crate::engine::tasks::{Output, Sensor};
 pub(super) const API_PORT: u16 = 6443;
 const KUBELET_PORT: u16 = 10250;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// A firewall may be opened later.
+/// How often a machine that has never answered is probed again, in case a firewall was opened.
 const HIDDEN_INTERVAL: Duration = Duration::from_secs(300);
 const MOST_FIRST_PROBES: usize = 8;
 
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Probed {
+    /// The servers to whose API this machine is retransmitting packets.
     pub stalled: BTreeSet<IpAddr>,
     pub unreachable: BTreeSet<IpAddr>,
 }
@@ -30,7 +32,10 @@ pub(super) struct Probed {
 #[derive(Clone, Copy, PartialEq)]
 enum History {
     HasAnswered,
-    Hidden { probed: Instant },
+    /// It has never answered. `probed` is the time of the last attempt.
+    Hidden {
+        probed: Instant,
+    },
 }
 
 pub(super) struct Prober {
@@ -88,7 +93,8 @@ impl Sensor for Prober {
 
         let stalled = if targets.are_own_servers { list_stalled(&targets.all) } else { BTreeSet::new() };
         let mut asked = BTreeSet::from_iter(targets.suspects.keys().copied());
-        // The other servers tell one server's death from a fault of this agent's own link.
+        // Probe all servers, because their answers distinguish one dead server from a fault of this machine's
+        // link.
         if !stalled.is_empty() {
             asked.extend(&targets.all);
         }
@@ -99,6 +105,7 @@ impl Sensor for Prober {
         let unreachable = self.find_unreachable(asked.into_iter().collect()).await;
         output.publish(Probed { stalled, unreachable });
 
+        // Start the next round after the interval, or as soon as the targets change.
         match timeout(ROUND_INTERVAL, self.targets.changed()).await {
             Ok(Err(_closed)) => ROUND_INTERVAL,
             Ok(Ok(())) | Err(_) => Duration::ZERO,

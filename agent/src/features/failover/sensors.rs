@@ -1,4 +1,4 @@
-//! What a server reads from Kubernetes for fast failover.
+//! The background readers (sensors) with which a server polls Kubernetes for fast failover.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,16 +16,17 @@ use crate::engine::tasks::{Output, Sensor};
 
 const ORIGIN_INTERVAL: Duration = Duration::from_secs(60);
 const LEASE_INTERVAL: Duration = Duration::from_secs(1);
-/// The other API servers list a dead one as ready again every few seconds, until its own lease has expired.
+/// Short, because the other API servers list a dead one as ready again every few seconds, until its lease expires.
 const BACKEND_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 
+/// Reads whether the cluster was created with fast failover, which decides the setting's default.
 pub(super) struct OriginSensor(pub Reader);
 
 impl Sensor for OriginSensor {
     type Reading = Option<Origin>;
 
-    /// The last answer stays while the API is down, because that is when it is needed.
+    /// Keeps the last answer while the API is down, because that is when failover needs it.
     async fn read(&mut self, output: &Output<Option<Origin>>) -> Duration {
         let Known::Yes(api) = self.0.kube() else { return RETRY_INTERVAL };
         match api.read_origin().await {
@@ -41,6 +42,7 @@ impl Sensor for OriginSensor {
     }
 }
 
+/// Lists the Nodes whose kubelets are late in renewing their Leases.
 pub(super) struct OverdueSensor {
     pub reader: Reader,
     pub leases: KubeletLeases,
@@ -64,6 +66,7 @@ pub(super) struct BackendReading {
     pub objects: Arc<BackendObjects>,
 }
 
+/// Reads the pods of the unreachable `machines`, and the EndpointSlices that send traffic to them.
 pub(super) struct BackendSensor {
     pub reader: Reader,
     pub machines: BTreeMap<IpAddr, String>,

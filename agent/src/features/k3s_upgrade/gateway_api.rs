@@ -1,5 +1,5 @@
-//! Holds a staged release of k3s that would overwrite the user's own installation of the Gateway API.
-//! `muster upgrade k3s` refuses such a release, but `k3s.version` stages it without a command.
+//! Blocks an upgrade to a downloaded k3s release that would overwrite the user's own Gateway API CRDs. `muster
+//! upgrade k3s` refuses such a release itself, but the setting `k3s.version` bypasses that command.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ pub(super) enum UsersCrd {
 }
 
 impl UsersCrd {
+    /// Why the upgrade to `release` must wait; `None` if it may go ahead.
     pub(super) fn object_to(&self, release: &str) -> Option<String> {
         match self {
             Self::Unknown => Some("waits for the API, to check for your own Gateway API CRDs".to_owned()),

@@ -1,4 +1,4 @@
-//! Stages the archive with the images of the next k3s release in the background.
+//! Downloads the airgap archive (the container images) of the next k3s release, on machines that use one.
 
 use std::path::PathBuf;
 
@@ -17,15 +17,17 @@ use crate::engine::k3s::fetch::INSTALL_LOCK;
 pub(super) struct Images {
     /// The release whose archive this machine needs and lacks.
     lacks: Option<String>,
-    /// Whether the cluster runs that release already.
+    /// Whether no upgrade is pending, so that a missing archive is that of the release that the cluster already
+    /// runs.
     pub(super) catches_up: bool,
-    /// Why the last attempt to fetch it has failed.
+    /// Why the last download of the archive failed.
     pub(super) failure: Option<String>,
 }
 
 impl Images {
-    /// The newest release whose images are here; `None` on a machine without an archive. `upgraded_to` is
-    /// the cluster's release, if this machine's image may have the archive of an older one.
+    /// Notes which archive is missing. Returns the newest release whose images are here, or `None` on a machine
+    /// without an archive. `runs` is the running release, and `next` the target of an upgrade. `upgraded_to` is
+    /// the cluster's release, if this machine's disk image may contain the archive of an older one.
     pub(super) fn observe(
         &mut self,
         paths: &Paths,
@@ -34,16 +36,18 @@ impl Images {
         upgraded_to: Option<&str>,
     ) -> Option<String> {
         let names = archive::names(&paths.data_dir);
-        // A machine that may depend on an archive must not upgrade without one.
-        let needs = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
-        let has =
+        // An unreadable directory counts as having an archive, so that such a machine does not upgrade without
+        // one.
+        let uses_archive = !names.is_absent() && names.yes().is_none_or(|names| !names.is_empty());
+        let has_archive_of =
             |release| names.yes().is_some_and(|names| names.iter().any(|name| archive::is_of(name, release)));
-        let lacks = next.or(upgraded_to).filter(|release| needs && !has(release));
+        let lacks = next.or(upgraded_to).filter(|release| uses_archive && !has_archive_of(release));
         self.catches_up = next.is_none();
         self.lacks = lacks.map(str::to_owned);
-        next.filter(|_| lacks.is_none()).or(runs).filter(|_| needs).map(str::to_owned)
+        next.filter(|_| lacks.is_none()).or(runs).filter(|_| uses_archive).map(str::to_owned)
     }
 
+    /// The release whose archive is missing.
     pub(super) fn lacks(&self) -> Option<&str> {
         self.lacks.as_deref()
     }
@@ -76,7 +80,8 @@ impl Images {
     }
 }
 
-/// The release's binary is staged at `binary` first: its checksum shows which source has that release.
+/// Downloads a release's archive. It first downloads the binary to `binary` if that is missing, because the
+/// binary's checksum shows which source has the release.
 pub(super) async fn stage_archive(
     settings: K3sSettings,
     paths: Paths,

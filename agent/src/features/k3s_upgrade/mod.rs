@@ -1,4 +1,5 @@
-//! Reads the request for another k3s, and fetches its images. The core fetches the binary, and restarts k3s.
+//! The I/O side of k3s upgrades: reads the operator's request, checks for obstacles, and downloads the new
+//! release's archive of images. Muster's engine, not this file, downloads the binary and restarts k3s.
 
 mod gateway_api;
 mod images;
@@ -33,11 +34,11 @@ impl requests::Request for Upgrade {
 pub(super) struct UpgradeDriver {
     crd_check: Probe<CrdCheck>,
     images: Images,
-    /// The suppliers of the previous tick.
+    /// The peers that offered k3s's files on the previous tick, kept to detect new offers.
     suppliers: Suppliers,
 }
 
-/// The staged release, if this server would begin to install the Gateway API with it.
+/// The downloaded next release, if upgrading to it would make this server install k3s's Gateway API chart.
 fn find_release_with_chart<'a>(record: &Record, context: &'a Context<'_>) -> Option<&'a str> {
     let release = &context.k3s().running;
     let (runs, next) = release.runs.as_deref().zip(release.next.as_deref())?;
@@ -67,10 +68,11 @@ impl Driver for UpgradeDriver {
             context.attempts::<FetchImages>().find(|(step, _)| self.images.lacks() == Some(&step.release));
         self.images.failure = attempt.and_then(|(_, attempt)| attempt.failure.clone());
 
-        // During an attempt and its pause, the warning in `supply` has better advice than the runner's.
+        // Request no download while one runs or is in backoff. `supply` warns meanwhile, with specific advice.
         let is_due = attempt.is_none_or(|(_, attempt)| attempt.is_over(now));
-        // Both downloads would write the staged binary.
+        // Also wait for the engine's download of k3s, because both downloads would write the same binary.
         let may_begin = is_due && !k3s.fetch.is_busy();
+        // The archive of the cluster's current release is fetched only after that release's binary is installed.
         let awaits_binary = self.images.catches_up && k3s.installed() != self.images.lacks();
         let lacks_images = match self.images.lacks() {
             Some(release) if may_begin && !awaits_binary => {
@@ -99,7 +101,8 @@ impl Driver for UpgradeDriver {
         self.suppliers = context.k3s().suppliers().borrow().clone();
     }
 
-    /// A failure says nothing about another release, or about a server that has got the archive since.
+    /// Ends the backoff after a failed download if another release is needed now, or a server newly offers this
+    /// one.
     fn is_obsolete(&self, step: &FetchImages, _: View<'_, K3sUpgrade>, context: &Context<'_>) -> bool {
         if context.last_attempt::<FetchImages>().is_some_and(|attempt| attempt.is_running()) {
             return false;

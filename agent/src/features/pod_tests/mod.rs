@@ -1,4 +1,5 @@
-//! Takes the readings of this machine's pod test, and steers the tests that this server runs.
+//! Tests that machines can run pods. Each machine probes the pod network, and reads the result of its own test. A
+//! server also runs the test pods for the machines that are assigned to it.
 
 mod containerd;
 mod prober;
@@ -36,7 +37,7 @@ const LOG_LINES: usize = 1_500;
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct PodTestDriver {
-    /// A test cleans up and ends when its receiver is dropped.
+    /// The latest result of each running test. A test cleans up and ends when its receiver is dropped.
     running: BTreeMap<Assignment, watch::Receiver<Option<PodAnswer>>>,
     slots: Arc<Semaphore>,
     log: Probe<LogReader>,
@@ -54,7 +55,7 @@ impl Sensor for LogReader {
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
         let log = self.init.tail(self.role.service(), LOG_LINES).await;
-        // The gate's line comes first, and soon leaves the tail.
+        // Remember a proxy once seen, because it is logged only before k3s starts, and soon leaves the log's tail.
         let was_proxied = output.peek(|last| last.is_proxied);
 
         output.publish(LogClues {
@@ -79,7 +80,7 @@ impl Driver for PodTestDriver {
     }
 
     async fn read(&mut self, _: Tick<'_>, context: &Context<'_>) -> PodTests {
-        // A test that has failed stays in the plan, so that the runner reports it and tries again.
+        // Failed tests do not count as started, so they stay in the plan, and are reported and retried.
         let attempts = context.attempts::<Assignment>().filter(|(_, attempt)| attempt.failure.is_none());
         PodTests::new(
             self.read_own_test(context),
@@ -89,8 +90,8 @@ impl Driver for PodTestDriver {
 
     fn update_sensors(&mut self, seen: View<'_, PodTests>, context: &Context<'_>) {
         let role = if seen.record.is_member_server() { K3sRole::Server } else { K3sRole::Agent };
-        let fails = seen.own.test.failed_part.is_some();
-        self.log.run_if(fails, || LogReader { init: Arc::clone(&context.k3s().init), role });
+        let is_failing = seen.own.test.failed_part.is_some();
+        self.log.run_if(is_failing, || LogReader { init: Arc::clone(&context.k3s().init), role });
         self.steer_prober(seen, context, role);
 
         let wanted = list_assignments(seen);
@@ -159,8 +160,8 @@ impl PodTestDriver {
 
         let reader = Reader { role, ..context.reader() };
         let PodTestDriver { network, peers, .. } = self;
-        let may_hold = role == K3sRole::Server && !seen.heard().any(|claim| claim.balances);
-        let floating = context.settings.floating_address.filter(|_| may_hold);
+        let servers_hold_address = role == K3sRole::Server && !seen.heard().any(|peer| peer.balances);
+        let floating = context.settings.floating_address.filter(|_| servers_hold_address);
         let wanted = Peers { machines: list_peers(seen.shared()), floating };
         peers.send_if_modified(|last| std::mem::replace(last, wanted) != *last);
 

@@ -1,4 +1,4 @@
-//! Probes the pods' network and the ingress from this machine, round after round.
+//! Periodically probes the pod network, DNS and the ingress from this machine. A round probes each target once.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -28,7 +28,7 @@ const TARGETS_LIFETIME: Duration = Duration::from_secs(600);
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Peers {
     pub(super) machines: Vec<String>,
-    /// The floating address, if a server such as this machine holds it.
+    /// The floating address (virtual IP), if this machine is a server, and servers hold that address.
     pub(super) floating: Option<IpAddr>,
 }
 
@@ -40,6 +40,7 @@ pub(super) struct Prober {
     pub(super) cluster_domain: String,
     pub(super) began: Instant,
     pub(super) peers: watch::Receiver<Peers>,
+    /// The cached targets, and when they were read from the API.
     pub(super) targets: Option<(Instant, NetworkTargets)>,
     pub(super) failed_rounds: u32,
 }
@@ -47,7 +48,7 @@ pub(super) struct Prober {
 impl Prober {
     async fn find_targets(&mut self, now: Instant) -> anyhow::Result<NetworkTargets> {
         let has_same_peers = !self.peers.has_changed()?;
-        // A new cluster gets its ingress a little later than its first pods.
+        // The cache expires sooner while the prober is young, because a new cluster's ingress appears late.
         if let Some((read, targets)) = &self.targets
             && has_same_peers
             && now < *read + TARGETS_LIFETIME.min(*read - self.began)
@@ -66,14 +67,15 @@ impl Prober {
             targets.addresses.extend(api.find_portless_service().await?);
         }
 
-        // On a new machine, and in a new cluster, more pods are about to start.
+        // Cache only a complete list, because on a new machine or in a new cluster more pods are about to start.
         let has = |wanted: Target| targets.addresses.iter().any(|(target, _)| *target == wanted);
         let is_complete = has(Target::Dns) && peers.into_iter().all(|peer| has(Target::Machine(peer)));
         self.targets = is_complete.then(|| (now, targets.clone()));
         Ok(targets)
     }
 
-    /// Returns the pod that has sent the probes, and the error of each.
+    /// Sends the probes from a pod's network namespace, or else from the host. Returns that pod, and each probe's
+    /// error.
     async fn send(
         &self,
         sources: &[SourcePod],
@@ -97,7 +99,7 @@ impl Prober {
         task::blocking(move || network_probe::any_resolves_root(addresses)).await
     }
 
-    async fn play_round(&mut self) -> anyhow::Result<Round> {
+    async fn probe_all_targets(&mut self) -> anyhow::Result<Round> {
         let began = clock::now();
         let NetworkTargets { sources, mut addresses, policies } = self.find_targets(began).await?;
         let dns = addresses.iter().find(|(target, _)| *target == Target::Dns).map(|(_, address)| *address);
@@ -162,7 +164,7 @@ impl Sensor for Prober {
     const MAX_AGE: Duration = Duration::from_secs(150);
 
     async fn read(&mut self, output: &Output<Self::Reading>) -> Duration {
-        let has_passed = match self.play_round().await {
+        let has_passed = match self.probe_all_targets().await {
             Ok(round) => {
                 let failure = round.list_failures().next().cloned();
                 let is_same = |last: &Round| last.source == round.source && last.results == round.results;
@@ -170,7 +172,7 @@ impl Sensor for Prober {
                     let probes = round.results.len();
                     tracing::info!(source = ?round.source, probes, ?failure, "the pods' network was probed");
                 }
-                // The next round uses the pods that exist then.
+                // No pod could send the probes, so the next round looks for pods again.
                 if round.source.is_none() {
                     self.targets = None;
                 }

@@ -1,4 +1,5 @@
-//! Runs one machine's pod test until that machine withdraws its request, and then removes every trace of it.
+//! Tests whether one machine can start a pod. The test runs until that machine withdraws its request, and then
+//! deletes the pod and the published result (the "answer").
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,11 +15,11 @@ use tokio::time::sleep;
 
 use crate::engine::client::Writer;
 
-/// How long an obstacle may last. A healthy start has some, such as a network that is not up yet. A stuck pod
-/// takes up to 35 s to open a test, and its report is due after 90 s.
+/// How long an obstacle may last before the test fails. Even a healthy start has some, such as a network that is
+/// not up yet. A stuck pod takes up to 35 s to trigger a test, and must be reported within 90 s.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(40);
 const WAITING_TIMEOUT: Duration = Duration::from_secs(75);
-/// After this time a new pod takes over, which has no back-off, and other machines get their turn.
+/// After this time the pod is replaced, which resets the kubelet's backoff and frees the slot for other machines.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(120);
 const FAST_INTERVAL: Duration = Duration::from_secs(1);
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
@@ -61,14 +62,14 @@ impl Tester {
             sleep(FAST_INTERVAL).await;
         };
 
-        // The clean-up of an earlier test may remove the answer.
+        // Keep repeating the answer, because the clean-up of an earlier test may remove it.
         loop {
             self.send_answer(result.clone(), Part::default()).await?;
             sleep(REPEAT_INTERVAL).await;
         }
     }
 
-    /// Follows one pod. Returns the result if it is final.
+    /// Watches one test pod. Returns the final result, or `None` if the attempt has timed out.
     async fn make_attempt(&self) -> anyhow::Result<Option<PodResult>> {
         if !self.is_enabled {
             return Ok(Some(PodResult::Skipped));
@@ -77,13 +78,13 @@ impl Tester {
         let pod = self.connect()?;
         let began = clock::now();
         let mut reported = None;
-        let mut answered = began;
+        let mut api_answered_at = began;
 
         let result = loop {
             let progress = pod.advance().await;
             let lasted = clock::now() - began;
             if progress.is_ok() {
-                answered = clock::now();
+                api_answered_at = clock::now();
             }
             let failure = match progress {
                 Ok(Progress::Passed) => break Some(PodResult::Passed),
@@ -97,7 +98,7 @@ impl Tester {
                 Ok(Progress::Waiting(step)) if lasted >= WAITING_TIMEOUT && reported.is_none() => {
                     Some((Part::Start, step.to_owned()))
                 }
-                Err(error) if clock::now() >= answered + BLOCKED_TIMEOUT => return Err(error.into()),
+                Err(error) if clock::now() >= api_answered_at + BLOCKED_TIMEOUT => return Err(error.into()),
                 Ok(_) | Err(_) => None,
             };
 
@@ -112,7 +113,8 @@ impl Tester {
             sleep((lasted / 8).clamp(FAST_INTERVAL, SLOW_INTERVAL)).await;
         };
 
-        // Before the answer: while the request is open, another server would clean up after a crash.
+        // Delete the pod before the final answer, because another server cleans up after a crash only while the
+        // request is open.
         pod.delete().await?;
         Ok(result)
     }

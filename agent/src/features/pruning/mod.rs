@@ -1,5 +1,6 @@
-//! Bounds the data that rejoins, repairs and recoveries leave on the disk. `decide/redundant.rs` says which of it
-//! may go, and a mark in each such directory remembers that. A directory without the mark stays.
+//! Deletes old data that rejoins, repairs and recoveries have moved aside. A directory is deleted only if a marker
+//! file in it says that other servers hold the same data (`decide/redundant.rs` decides that). The marker names a
+//! `Branch`, which is one cluster between two quorum recoveries, and counts only for that branch.
 
 mod programs;
 
@@ -26,7 +27,7 @@ use crate::engine::driver::{Driver, Launch, Tick};
 use crate::engine::marker::{MARK, Mark, list_discarded};
 use crate::engine::tasks::{Output, Probe, Sensor};
 
-/// How long the newest redundant data stays, for a person who looks for the cause.
+/// How long the newest redundant directory is kept, so that an operator can investigate.
 const KEEP_SECONDS: i64 = 30 * 86_400;
 const KEPT_RECOVERIES: u64 = 2;
 const INTERVAL: Duration = Duration::from_secs(3_600);
@@ -39,10 +40,11 @@ fn names(directory: &Path) -> anyhow::Result<Vec<String>> {
     Ok(fs::known_names(directory).into_result()?.unwrap_or_default())
 }
 
-/// Whether it has something that other servers may lack: a snapshot that a person took, an earlier database, or
-/// the key of a root CA.
+/// Whether a directory has something that other servers may lack: a manual snapshot, an earlier database, or the
+/// key of a root CA.
 fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
-    // A database on a disk of its own is moved aside there.
+    // If the database has a disk of its own, it is moved aside on that disk, so `directory` is the database
+    // itself.
     let is_database = resolved(&paths.data_dir.join("server/db"))?.as_deref() == directory.parent();
     let db = if is_database { directory.to_owned() } else { directory.join("server/db") };
     let is_root_ca = |name: &String| name.starts_with("root-ca") || name.starts_with("intermediate-ca");
@@ -52,14 +54,14 @@ fn has_unique_files(directory: &Path, paths: &Paths) -> anyhow::Result<bool> {
         || names(&directory.join("server/tls"))?.iter().any(is_root_ca))
 }
 
-/// Deletes everything but the keys for Secrets, which are small and may have differed from those of the others.
+/// Empties a directory, except for the encryption keys for Secrets, which are small and may be unique to it.
 fn delete_directory(directory: &Path) -> anyhow::Result<()> {
     let server = directory.join("server");
     let has_keys = names(&server.join("cred"))?.iter().any(|name| name.starts_with("encryption-config"));
     delete_entries(&server, if has_keys { &["cred"] } else { &[] })?;
     delete_entries(directory, if has_keys { &[MARK, "server"] } else { &[MARK] })?;
 
-    // The mark goes last, so that the next round finishes after a crash.
+    // The marker is deleted last, so that the next round finishes the job after a crash.
     fs::remove(&directory.join(MARK))?;
     if !has_keys {
         fs::remove_directory(directory)?;
@@ -130,7 +132,7 @@ impl Pruner {
         for snapshot in names(&copies)?.iter().filter(|name| name.starts_with(SCHEDULED)) {
             fs::remove(&copies.join(snapshot))?;
         }
-        // They stay if they are not empty.
+        // Remove the directory and its parent. That fails, as it should, if they are not empty.
         let _ = copies.ancestors().take(2).try_for_each(fs::remove_directory);
         Ok(fs::remove(log)?)
     }
@@ -141,7 +143,7 @@ impl Pruner {
         Ok(self.find_discarded(mounts, now_unix)?.into_iter().chain(logs).collect())
     }
 
-    /// Deletes those of the `admitted` paths that are still due.
+    /// Deletes those of the `admitted` (approved) paths that still qualify for deletion.
     fn delete(&self, admitted: &[PathBuf], mounts: &Mounts, now_unix: i64) -> anyhow::Result<()> {
         for directory in self.find_discarded(mounts, now_unix)?.iter().filter(|path| admitted.contains(path))
         {

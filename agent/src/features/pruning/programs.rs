@@ -1,4 +1,4 @@
-//! Finds and deletes the programs of k3s's earlier releases.
+//! Finds and deletes the binaries that earlier releases of k3s have unpacked into the data directory.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::engine::tasks::{Output, Sensor};
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A change of k3s before this moment has settled.
+/// The time before which a change of k3s counts as settled: `SETTLE_TIME` ago, or the boot if that is later.
 fn compute_settled_unix() -> i64 {
     let settle_time = clock::since_boot().min(SETTLE_TIME);
     clock::wall_seconds().saturating_sub_unsigned(settle_time.as_secs())
@@ -23,7 +23,7 @@ pub(super) struct ProgramSearch {
 }
 
 impl Sensor for ProgramSearch {
-    /// Whether some are unused.
+    /// Whether any unpacked release is unused.
     type Reading = bool;
     const DELAY: Duration = SEARCH_INTERVAL;
 
@@ -37,7 +37,7 @@ impl Sensor for ProgramSearch {
     }
 }
 
-/// It looks again for those that are unused.
+/// Checks again which unpacked releases are unused, and deletes them.
 pub(super) async fn delete_unused(data_dir: PathBuf) -> anyhow::Result<()> {
     let deletion = move || remove_unused(&data_dir, &fs::on_host("/proc"), compute_settled_unix());
     let removed = spawn_blocking(deletion).await?.context("old programs of k3s could not be deleted")?;

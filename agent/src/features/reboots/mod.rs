@@ -22,9 +22,9 @@ use crate::engine::driver::{Driver, Launch, Tick};
 const REBOOT_FLAGS: [&str; 2] = ["/run/reboot-required", "/run/reboot-needed"];
 
 pub(super) struct RebootDriver {
-    /// Whether `muster reboot` names this machine, by the last reading of its Node.
+    /// Whether `muster reboot` has ordered a reboot of this machine, as of the last reading of its Node.
     is_ordered: bool,
-    /// Attempts that fail must not use up the reboots of a day.
+    /// Whether the pending reboot is recorded already, so that failed attempts do not use up the daily limit.
     has_recorded: bool,
 }
 
@@ -67,15 +67,16 @@ impl Driver for RebootDriver {
         }
 
         if !controls.has_traffic_left() {
-            // etcd drops writes while its leader changes. In the shutdown, that would happen just as all
-            // clients of the floating address reconnect.
+            // The load balancers still send clients here, so wait. Hand over etcd's leadership meanwhile: etcd
+            // drops writes while its leader changes, which in the shutdown would hit the clients as they all
+            // reconnect.
             if step.get().role == Role::Server {
                 controls.pass_leadership_on().await;
             }
             return Ok(Outcome::Begun);
         }
 
-        // Before version 257, systemd lets root reboot in spite of an inhibitor.
+        // Check for an inhibitor lock here, because before version 257 systemd lets root reboot in spite of one.
         if let Some(obstacle) = inhibitor::of_reboot(&controls.k3s().paths.root) {
             return Ok(Outcome::Refused(obstacle));
         }

@@ -38,11 +38,12 @@ struct SealedToken {
     sealed: String,
 }
 
+/// The path and query with which the machine `of` asks for the token. `key` is its one-time public key.
 fn question(of: &NodeId, key: &[u8]) -> String {
     format!("{PATH}?of={}&key={}", of.as_str(), hex::encode(key))
 }
 
-fn read(query: &str) -> Option<(NodeId, Vec<u8>)> {
+fn parse_query(query: &str) -> Option<(NodeId, Vec<u8>)> {
     let (of, key) = query.strip_prefix("of=")?.split_once("&key=")?;
     Some((of.parse().ok()?, hex::decode(key).ok().filter(|key| key.len() == 32)?))
 }
@@ -53,7 +54,7 @@ fn statement(challenge: &str, question: &str) -> String {
 }
 
 /// The key that both sides derive from their key exchange. It encrypts a single message.
-fn shared(own: EphemeralPrivateKey, theirs: &[u8], message: &str) -> Option<LessSafeKey> {
+fn derive_key(own: EphemeralPrivateKey, theirs: &[u8], message: &str) -> Option<LessSafeKey> {
     agree_ephemeral(own, &UnparsedPublicKey::new(&X25519, theirs), |shared| {
         let prk = Salt::new(HKDF_SHA256, SALT).extract(shared);
         let info = [message.as_bytes()];
@@ -63,6 +64,7 @@ fn shared(own: EphemeralPrivateKey, theirs: &[u8], message: &str) -> Option<Less
     .ok()?
 }
 
+/// A fixed nonce is safe, because each key encrypts only one message.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }
@@ -96,32 +98,34 @@ impl Handover {
             return None;
         }
         let nothing = || Some(response(StatusCode::NOT_FOUND, "there is no token for this machine\n"));
-        let asked = request.uri().query().and_then(read);
+        let asked = request.uri().query().and_then(parse_query);
         let (Some((of, key)), Some(next)) = (asked, lock(&self.offer).clone()) else { return nothing() };
         let is_member = next.members.contains(&of);
         if !is_member && !next.is_for_worker(&of) {
             return nothing();
         }
         let question = question(&of, &key);
-        let met = self.challenges.verify(request, |challenge, proof| {
+        let verified = self.challenges.verify(request, |challenge, proof| {
             let signed = signed::open(&self.cluster, &statement(challenge, &question), proof);
             signed.is_ok_and(|(by, _)| by == of)
         });
-        let Some(challenge) = met else { return Some(self.challenges.issue()) };
+        let Some(challenge) = verified else { return Some(self.challenges.issue()) };
         let message = statement(&challenge, &question);
         let secret =
             if is_member { next.text() } else { NextWorkerToken::derive(&self.cluster, &next.token).text() };
-        match self.give(&secret, &key, &message) {
+        match self.encrypt_for(&secret, &key, &message) {
             Some(text) => Some(Response::new(Body::from(self.signer.sign(&self.cluster, &message, &text)))),
             None => nothing(),
         }
     }
 
-    fn give(&self, secret: &[u8], theirs: &[u8], message: &str) -> Option<String> {
+    fn encrypt_for(&self, secret: &[u8], theirs: &[u8], message: &str) -> Option<String> {
         let own = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
         let key = hex::encode(own.compute_public_key().ok()?);
         let mut sealed = secret.to_vec();
-        shared(own, theirs, message)?.seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed).ok()?;
+        derive_key(own, theirs, message)?
+            .seal_in_place_append_tag(nonce(), Aad::empty(), &mut sealed)
+            .ok()?;
         serde_json::to_string(&SealedToken { key, sealed: hex::encode(&sealed) }).ok()
     }
 }
@@ -157,7 +161,7 @@ impl TokenClient {
         ensure!(self.trusted.contains(&by), "{at} is not a server that this machine knows");
         let opened = || {
             let given: SealedToken = serde_json::from_str(text).ok()?;
-            let key = shared(own, &hex::decode(given.key).ok()?, &message)?;
+            let key = derive_key(own, &hex::decode(given.key).ok()?, &message)?;
             let mut sealed = zeroize::Zeroizing::new(hex::decode(given.sealed).ok()?);
             parse(key.open_in_place(nonce(), Aad::empty(), &mut sealed).ok()?)
         };

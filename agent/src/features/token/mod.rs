@@ -1,4 +1,5 @@
-//! The new token on this machine: its file, and asking a server for it.
+//! This machine's part in `muster token rotate`: it fetches the new cluster token from a server, saves it with the
+//! stage of the rotation, and offers it to other machines. A worker gets only the derived worker token.
 
 mod handover;
 mod worker;
@@ -30,7 +31,7 @@ use crate::engine::context::{Context, Controls};
 use crate::engine::driver::{Driver, Launch, Supplies, Tick};
 use crate::engine::listen::{Route, route};
 
-/// How long machines that were off get the new token.
+/// How long the new token stays on offer, for machines that were off during the rotation.
 const HANDOVER_PERIOD: Duration = Duration::from_secs(30 * 24 * 3_600);
 const NOT_RECEIVED: &str = "the new token has not been received yet";
 
@@ -39,18 +40,21 @@ pub(super) struct TokenDriver {
     state_dir: PathBuf,
     cluster: String,
 
-    /// The token under which this agent has started; none with a worker token.
+    /// The cluster token with which this Muster process started; `None` on a machine with a worker token.
     began: Option<Secret>,
     worker: Option<Worker>,
+    /// The new token with the state of its rotation, as saved in the token file.
     next: Option<NextToken>,
-    /// The file's modification time when it was last read.
+    /// The token file's modification time when it was last read.
     read: Option<SystemTime>,
+    /// Counts the requests, to ask the servers round-robin.
     turn: usize,
     http: Arc<Http>,
     signer: Arc<Signer>,
     handover: Arc<Handover>,
+    /// A token that a server has sent, and that is not saved yet.
     received: Option<NextToken>,
-    /// When this agent restarts to derive everything from the new token.
+    /// When Muster restarts to derive all its keys from the new token.
     restarts: Option<Instant>,
 }
 
@@ -88,7 +92,7 @@ impl Driver for TokenDriver {
     fn update_sensors(&mut self, seen: View<'_, Token>, _: &Context<'_>) {
         if let Some(next) = self.next.as_ref().filter(|_| seen.own.tokens.is_some()) {
             let age = clock::wall_seconds().saturating_sub(next.made_unix);
-            // The saved lists follow only in a step, which may fail.
+            // Exclude removed machines here too, because the step that updates the saved lists may fail.
             let (members, workers) =
                 (&next.members - &seen.peers.removed, &next.workers - &seen.peers.removed);
             let offered = NextToken { members, workers, ..next.clone() };
@@ -120,7 +124,8 @@ impl Driver for TokenDriver {
             TokenStep::ListWorkers(workers) => self.next.clone().map(|next| NextToken { workers, ..next }),
             TokenStep::Reach(stage) => self.next.clone().map(|next| NextToken { stage, ..next }),
         };
-        // `muster token rotate` may have written the file since the decision.
+        // Save only if the file is unchanged, because `muster token rotate` may have written it since the
+        // decision.
         match next.filter(|_| self.modified_at() == self.read) {
             Some(next) => self.save(next, controls.wake),
             None => Ok(Outcome::Begun),
@@ -143,8 +148,8 @@ impl Driver for TokenDriver {
     }
 }
 
-/// An agent that starts in the middle of a change still accepts the old worker token. So it counts as started under
-/// the old token, and restarts at the end like the others.
+/// The token with which this process counts as started. In the middle of a rotation that is the old one, because
+/// the process still accepts the old worker token, and so must restart at the end like the others.
 fn find_starting_token(settings: &Settings) -> Option<Secret> {
     let token = settings.token.cluster()?;
     let next = next_token_file::FILE.read(&settings.state_dir).assume_absent("the settings do not load then");
@@ -161,7 +166,7 @@ impl TokenDriver {
         let written = self.modified_at();
         if written != self.read {
             self.read = written;
-            // It must not replace a token that a command has written since.
+            // Drop a received token, so that it cannot replace one that a command has just written.
             self.received = None;
             // A damaged file is reported, and the last token stays in use.
             if let Ok(next) = next_token_file::FILE.read(&self.state_dir).into_result() {
@@ -217,7 +222,7 @@ impl TokenDriver {
         Ok(controls.start_job(request, |driver: &mut Self, given| driver.received = Some(given)))
     }
 
-    /// A step counts once it is on the disk.
+    /// Writes the token file, and only then updates the state in memory, because a step must survive a crash.
     fn save(&mut self, next: NextToken, wake: &Notify) -> anyhow::Result<Outcome> {
         next_token_file::FILE.write(&self.state_dir, &next)?;
         if self.next.as_ref().map(|one| one.stage) != Some(next.stage) {
@@ -233,7 +238,7 @@ impl TokenDriver {
         GroupToken::Cluster(token.clone()).id(&self.cluster)
     }
 
-    /// The part of the claim about the token.
+    /// What this machine gossips about its tokens. It contains their IDs, never the tokens.
     fn claim(&self) -> TokenClaim {
         let Some(began) = &self.began else {
             let id = |worker: &Worker| GroupToken::Worker(worker.began.clone()).id(&self.cluster);

@@ -1,4 +1,4 @@
-//! Proves a store: tries each thing that Muster asks of it, on a small object of its own.
+//! Checks the store (the bucket for backups): tries each operation that Muster needs, on a small test object.
 
 use muster_core::backup::{Ability, Outcome, StoreCheck};
 use muster_sys::edge::clock;
@@ -34,7 +34,7 @@ impl Store {
     async fn read_sample(&self, key: &str) -> Result<WholeObject, StoreError> {
         let missing = || failed("the bucket does not have the object that it has just accepted");
         let whole = self.bucket.get_whole(key).await?.ok_or_else(missing)?;
-        // Backups are fetched in parts.
+        // Test a range request too, because backups are fetched in parts.
         let part = self.bucket.get(key, 1, 4).await?.ok_or_else(missing)?;
 
         if whole.body != key.as_bytes() || part != key.as_bytes()[1..5] {
@@ -54,11 +54,12 @@ impl Store {
         Ok(())
     }
 
-    /// A false condition must stop a write, and a true one must not.
+    /// Tests conditional writes: a false condition must stop a write, and a true one must not.
     async fn try_conditions(&self, key: &str, read: Option<WholeObject>) -> Result<(), StoreError> {
         let mut trials = vec![(WriteIf::Absent, PutResult::Unmet)];
         if let Some(WholeObject { version, .. }) = &read {
             trials.push((WriteIf::Same(version), PutResult::Done));
+            // The previous write has changed the object, so the same version is stale now.
             trials.push((WriteIf::Same(version), PutResult::Unmet));
         }
 

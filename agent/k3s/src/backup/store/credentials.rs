@@ -1,4 +1,4 @@
-//! The credentials for the store: a file with an access key, or the machine's identity in its cloud.
+//! The credentials for the backups' bucket: a file with an access key, or the machine's identity in its cloud.
 
 use std::path::PathBuf;
 use std::sync::Arc;
