@@ -1,6 +1,6 @@
 //! The facts about k3s on this node, and the parsers of its output.
 //!
-//! Every fact is three-valued. This module does no I/O: the texts come from `probe`.
+//! Most facts are a `Known`: yes, absent, or unknown. This module does no I/O, because `probe` supplies the texts.
 
 use muster_core::config::k3s_flags::decides_cluster;
 use muster_core::decide::Learner;
@@ -27,16 +27,15 @@ pub struct InstalledBinary {
     pub sha256: Known<String>,
 }
 
-/// The version in the output of `k3s --version`. Its first line is `k3s version v1.33.1+k3s1 (<commit>)`. The
-/// first word is the name under which the program was called, so a download under a temporary name prints
-/// that name (seen on a real k3s).
+/// The version in the output of `k3s --version`, whose first line is `k3s version v1.33.1+k3s1 (<commit>)`. The
+/// first word is ignored, because it is the file's name, which differs for a download.
 pub fn parse_version(text: &str) -> Option<&str> {
     let version = text.lines().next()?.split_once(" version ")?.1.split_whitespace().next()?;
     version.starts_with('v').then_some(version)
 }
 
-/// The critical keys of a configuration drop-in, and those with an equally critical argument. A file that
-/// cannot be parsed has the key [`UNREADABLE`].
+/// The keys of a k3s drop-in that decide which cluster k3s joins, by themselves or through an argument. A file
+/// that cannot be parsed yields the key [`UNREADABLE`].
 pub fn critical_keys_of(text: &str) -> Vec<String> {
     match read_mapping(text) {
         Ok(map) => map.iter().filter_map(|(key, value)| critical(key, value)).collect(),
@@ -48,8 +47,8 @@ fn critical(key: &str, value: &Value) -> Option<String> {
     if decides_cluster(key) { Some(brief(key)) } else { deciding(key, value) }
 }
 
-/// The `K3S_` variables that an environment file or a unit drop-in sets and Muster decides, and the lines of
-/// a drop-in that replace a command. The variables have no effect: our units unset them last.
+/// Lists what an environment file or unit drop-in sets against Muster: `K3S_` variables that Muster decides, and
+/// `ExecStart` or `ExecCondition`. The variables have no effect, because Muster's units unset them.
 pub fn variables_of(text: &str) -> Vec<String> {
     let mut found = Vec::new();
     for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
@@ -122,7 +121,7 @@ pub fn parse_members(body: &[u8]) -> Result<Vec<ListedMember>, serde_json::Error
     serde_json::from_slice::<List>(body).map(|list| list.members)
 }
 
-/// This node's member: by the name on its disk, or else by its node name.
+/// This node's etcd member: found by the member name on its disk or, without one, by its node name.
 pub fn own_member<'a>(
     members: &'a [ListedMember],
     etcd_name: Option<&str>,
@@ -173,18 +172,18 @@ pub struct K3sFacts {
     pub server_unit: Known<UnitState>,
     /// The agent's unit; absent when it is not installed.
     pub agent_unit: Known<UnitState>,
-    /// Services of k3s that somebody else installed, by the text of their files.
+    /// The roles whose service file was not written by Muster.
     pub strangers: Vec<K3sRole>,
-    /// One of them that is in use next to Muster's own service. Its unit counts as absent here.
+    /// A stranger that is in use next to Muster's own service. Its unit is reported as absent in this struct.
     pub intruder: Option<K3sRole>,
-    /// A certificate that k3s made with its CA. Without one the CA is an operator's own, put there before the
-    /// first start.
+    /// Whether k3s has issued a certificate with its CA. If not, a CA on disk was placed there by an operator
+    /// before the first start.
     pub issued: Known<()>,
     /// config.yaml.
     pub config: Known<ConfigFile>,
     /// The token file that config.yaml names.
     pub token: Known<TokenFile>,
-    /// Files that are not ours; absent when there are none.
+    /// Drop-ins and environment files that affect which cluster k3s is in; absent when there are none.
     pub foreign: Known<Vec<Foreign>>,
     /// The data directory.
     pub disk: DiskFacts,
@@ -222,8 +221,7 @@ impl K3sFacts {
         self.config.yes().map_or(Datastore::Etcd, |config| config.datastore)
     }
 
-    /// The data that makes this machine a server: etcd's log or, with an external database, the keys on its
-    /// disk.
+    /// Whether this machine has a server's data: etcd's log or, with an external database, the CA on its disk.
     pub fn kept(&self) -> Known<()> {
         let (wal, keys) = (&self.disk.wal, self.disk.ca.as_ref().map(|_| ()));
         match self.config.yes().map(|config| config.datastore) {
@@ -246,9 +244,9 @@ impl K3sFacts {
     /// Describes a k3s in use that Muster did not install: it has data, and its service runs or is enabled.
     /// Leftovers do not count.
     pub fn stranger(&self) -> Option<String> {
-        let lasts =
+        let is_in_use =
             |role: &&K3sRole| self.unit(**role).yes().is_some_and(|unit| unit.is_up() || unit.enabled);
-        let role = self.strangers.iter().find(lasts)?;
+        let role = self.strangers.iter().find(is_in_use)?;
         let there = |fact: &Known<()>| fact.yes().is_some();
         let data = match role {
             K3sRole::Server if there(&self.disk.wal) => "data of an etcd member",
@@ -285,7 +283,7 @@ impl K3sFacts {
     }
 }
 
-/// How long after a boot a Node may still have its Ready condition from before.
+/// How long after a boot a Node may still show its Ready condition from before the boot.
 const OLD_READY_LASTS: std::time::Duration = std::time::Duration::from_secs(300);
 
 /// Whether a Node is Ready. A condition from another boot than the given one does not count.
@@ -296,8 +294,8 @@ fn ready_in(node: &NodeInfo, boot_id: Option<&String>) -> Known<bool> {
     node.ready.clone().and_then(NodeReady::known)
 }
 
-/// Forgets a Ready condition from before the start of k3s, `age` seconds ago. Some kubelets write nothing at a
-/// start that changes nothing, so it counts again once Kubernetes would have noticed their silence.
+/// Marks a Ready condition as unknown if it predates the start of k3s, `age` seconds ago. Some kubelets do not
+/// update an unchanged condition, so it counts again once Kubernetes would have noticed a dead kubelet.
 pub fn since_start(mut node: NodeInfo, age: Option<i64>, now_unix: i64) -> NodeInfo {
     const SILENCE_IS_NOTICED: i64 = 60;
     let started = age.filter(|age| *age < SILENCE_IS_NOTICED).map(|age| clock::utc(now_unix - age));

@@ -1,4 +1,5 @@
-//! k3s's passwords: every set that the token has, and the one that k3s's files name.
+//! k3s's server and agent passwords, which are derived from Muster's token. A rotated token also yields the
+//! earlier passwords, so this module finds out which set k3s's files use.
 
 use muster_core::config::Settings;
 use muster_core::identity::{ClusterKeys, successor};
@@ -10,7 +11,7 @@ use muster_sys::edge::fs;
 use super::Paths;
 use super::config::spec::Passwords;
 
-/// The newest set first.
+/// The current set of passwords, and the sets from before token rotations, newest first.
 #[derive(Clone)]
 pub struct PasswordHistory {
     newest: Passwords,
@@ -23,7 +24,7 @@ impl Passwords {
         PasswordHistory::of(settings).in_use(&Paths::of(settings)).clone()
     }
 
-    /// k3s's name for the server password. It reveals nothing of a password that Muster derived.
+    /// The hash by which k3s identifies the server password. It reveals nothing of a password that Muster derived.
     pub fn id(&self) -> String {
         TokenFile::parse(self.server.expose()).password_hash12
     }

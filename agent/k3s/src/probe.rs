@@ -45,7 +45,8 @@ const CONTAINERD_SOCKET: &str = "run/k3s/containerd/containerd.sock";
 /// An etcd that is still starting accepts connections and does not answer.
 const LEARNER_TIMEOUT: Duration = Duration::from_millis(500);
 const LEARNER_INTERVAL: Duration = Duration::from_millis(250);
-/// Long enough for the answers of a k3s that works, because a person may have placed the tombstone.
+/// How often to look for the tombstone. A healthy k3s answers sooner, which matters if an operator placed the
+/// file.
 const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 const TOMBSTONE: &str = "server/db/etcd/tombstone";
 
@@ -81,7 +82,7 @@ pub struct Probe {
     exits: Mutex<Exits>,
 }
 
-/// The cached findings of the journal, with the unit, its state and the time.
+/// The cached findings of the journal. They are valid only for the role and unit state in `of`.
 struct JournalCache {
     at: Instant,
     of: (K3sRole, UnitState),
@@ -207,7 +208,7 @@ impl Probe {
         }
         let base = format!("https://{at}");
         if ping.is_absent() {
-            // Nothing listens yet, so six more refused connections would add nothing.
+            // Nothing listens yet, so the other endpoints would refuse the connection, too.
             return EndpointFacts {
                 ping,
                 ca: Known::Absent,
@@ -218,7 +219,8 @@ impl Probe {
                 learner: None,
             };
         }
-        // Without a vote, k3s leaves most requests unanswered, and each would wait for its timeout.
+        // While its etcd member is a learner or removed, k3s leaves most requests unanswered. Stop waiting as soon
+        // as either is detected, rather than run into each timeout.
         let learner = match self.learner(facts).await {
             Some(learner) => Some(learner),
             None => tokio::select! {
@@ -281,7 +283,8 @@ impl Probe {
         EndpointFacts { ping, ca, members, etcd_healthy, api_ready, node, learner: None }
     }
 
-    /// k3s writes a tombstone when its member is removed, and may run for ten seconds more.
+    /// Completes when k3s has written the tombstone of a removed etcd member. k3s may run for ten seconds after
+    /// that.
     async fn await_removal(&self) {
         loop {
             tokio::time::sleep(REMOVAL_INTERVAL).await;
@@ -367,7 +370,7 @@ async fn servers(api: &KubeReader<'_>) -> Known<Vec<ListedMember>> {
     }
 }
 
-/// A server on an external database, in the place of a member of etcd.
+/// Describes a server on an external database as if it were an etcd member.
 pub fn server(node: &NodeInfo) -> ListedMember {
     let addresses = node.addresses.iter().filter_map(|address| address.parse().ok());
     ListedMember {
@@ -386,10 +389,11 @@ fn journal_of(server: &Known<UnitState>, agent: &Known<UnitState>, ready: bool) 
     let units = [(K3sRole::Server, server), (K3sRole::Agent, agent)];
     let known = || units.iter().filter_map(|(role, state)| Some((*role, state.yes()?)));
     if let Some((role, state)) = known().find(|(_, state)| state.is_up()) {
-        // Until the gate logs its line, the log ends with an earlier run. Only a restart continues that one.
+        // The gate (Muster's check before a start) has not logged yet, so the journal still ends with an earlier
+        // run. That run matters only after an automatic restart.
         let is_outdated = state.is_at_gate() && state.restarts == 0;
-        let counts = (!ready || state.sub == "auto-restart") && !is_outdated;
-        return if counts { Known::Yes(role) } else { Known::Absent };
+        let is_worth_reading = (!ready || state.sub == "auto-restart") && !is_outdated;
+        return if is_worth_reading { Known::Yes(role) } else { Known::Absent };
     }
     if let (Known::Unknown(unread), _) | (_, Known::Unknown(unread)) = (server, agent) {
         return Known::Unknown(unread.clone());
@@ -481,13 +485,14 @@ pub fn foreign(paths: &Paths) -> Known<Vec<Foreign>> {
     if found.is_empty() { Known::Absent } else { Known::Yes(found) }
 }
 
-/// Everything that the gate needs except the ledger. Reads only local files.
+/// The facts for the gate, Muster's check before every k3s start. The caller supplies the ledger, which records
+/// this machine's membership. Reads only local files.
 pub fn gate_facts(paths: &Paths, ledger: Known<GateLedger>) -> GateFacts {
     let config = config(paths);
     let (mut disk, mut token) = (disk(paths), token(&config));
     if let Some(certificate) = ledger.yes().and_then(|ledger| ledger.certificate.as_ref()) {
-        // A CA that followed the one on the certificate counts as that one. The bundle on a server's disk
-        // proves itself.
+        // Map a rotated CA back to the cluster's first CA, which the ledger names. The bundle on a server's disk
+        // is accepted if a known CA has signed it.
         let mut kept = Permanent::read(&paths.state_dir, certificate);
         if let Known::Yes(bundle) = ca_of_servers(paths) {
             kept.learn(&bundle);

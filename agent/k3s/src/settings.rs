@@ -1,4 +1,4 @@
-//! The configuration of a machine that may have k3s: the loader, with k3s's own files as one of its inputs.
+//! Loads Muster's settings on a machine that may have k3s, so that k3s's own files are one of the inputs.
 
 use std::io;
 use std::path::Path;
@@ -30,7 +30,7 @@ impl K3sFiles for K3sOnDisk {
     fn permanent_flags(&self, root: &Path, state: &Path, ca: &CaHash) -> Option<PermanentFlags> {
         let mut kept = Permanent::read(state, ca);
         if permanent::FILE.read(state).is_unknown() {
-            // k3s's files still have the values.
+            // The state file is unreadable, so take the permanent values from k3s's own files.
             kept.keep(&Paths::under(root), &[]);
         }
         kept.into_keys()

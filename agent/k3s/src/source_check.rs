@@ -10,7 +10,7 @@ use super::facts::parse_version;
 use super::release::fetch::{AskVersion, RunBinary, sum_of_file, wanted_sum};
 use super::release::{Arch, Download, Location, candidate, transfer};
 
-/// Succeeds if one source has `release`, whose binary is at `installed`.
+/// Succeeds if a source offers `release` with the same checksum as the binary at `installed`.
 pub async fn check_sources(configured: &K3sSettings, release: &str, installed: &Path) -> Result<()> {
     let sha256 = if configured.version == release { configured.sha256.clone() } else { None };
     let settings = K3sSettings { version: release.to_owned(), sha256, ..configured.clone() };
@@ -51,7 +51,7 @@ pub async fn find_image_release(settings: &K3sSettings) -> Option<String> {
     None
 }
 
-/// The release that a source would give. A local file is run only once its checksum is right.
+/// The release that a source would supply. A local file is run for its version only if its checksum is right.
 async fn read_release(source: &BinarySource, settings: &K3sSettings) -> Result<String> {
     let download = locate(source, settings)?;
     let sum = wanted_sum(&download).await?;

@@ -1,4 +1,4 @@
-//! The supervisor of a k3s server, this host's or another's: `/ping`, `/cacerts`, `/db/info`.
+//! A client for the supervisor API of a k3s server, on this host or another: `/ping`, `/cacerts`, `/db/info`.
 //!
 //! Addresses are base URLs without a slash at the end, such as `https://10.77.0.2:6443`. Passwords are sent
 //! only to a server whose certificate a pinned CA has signed.
@@ -69,7 +69,7 @@ impl<'a> SupervisorApi<'a> {
         self.cacerts(base).await.map(|bundle| bundle.hash().clone())
     }
 
-    /// Whether the server accepts this server password. A server that starts or fails gives an unknown.
+    /// Whether the server accepts this server password. Unknown while the server is starting or failing.
     pub async fn accepts_password(&self, base: &str, ca: &CaBundle, password: &Secret) -> Known<bool> {
         let url = format!("{base}/db/info");
         let request = HttpRequest {

@@ -1,5 +1,5 @@
-//! The health of the local k3s: etcd's space, disk and leader, the essential pods, the scheduler and the
-//! controllers.
+//! Reads the health of the local k3s: etcd's size, disk latency, leader and alarms, and the `kube-system`
+//! workloads.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const MIN_WRITES: u64 = 100;
 /// Values from etcd's own metrics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct EtcdMetrics {
-    /// Bytes of its database on the disk.
+    /// The size of etcd's database file.
     pub bytes: Option<u64>,
     /// The bytes that hold data. The rest is free for new data.
     pub in_use: Option<u64>,
@@ -29,7 +29,7 @@ pub struct EtcdMetrics {
     pub quota: Option<u64>,
     /// The minor version of the cluster, which is that of its oldest member.
     pub cluster_version: Option<u32>,
-    /// Writes to the log so far, by how long they took at most, in seconds.
+    /// The histogram of WAL fsync latency: (upper bound in seconds, cumulative count).
     pub writes: Vec<(f64, u64)>,
 }
 
@@ -76,8 +76,8 @@ impl EtcdMetrics {
             .map(|((at_most, now), (_, then))| now.checked_sub(*then).map(|new| (*at_most, new)))
             .collect::<Option<_>>()?;
         let (_, all) = *since.last()?;
-        let enough = all - all / 100;
-        let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= enough)?;
+        let count_at_p99 = all - all / 100;
+        let (at_most, _) = since.iter().find(|(_, count)| all >= MIN_WRITES && *count >= count_at_p99)?;
         // The last bucket has no upper bound, so use that of the previous one.
         let known = if at_most.is_finite() { *at_most } else { since.iter().rev().nth(1)?.0 };
         Some(Duration::from_secs_f64(known))
@@ -133,7 +133,8 @@ pub struct Lacking {
     pub cause: Option<String>,
 }
 
-/// The workloads of a list that lack pods. An add-on such as Traefik has only a Job until it is installed.
+/// The workloads in a list response that lack pods. A running `helm-install-` Job counts, too, because an add-on
+/// such as Traefik has no other workload until it is installed.
 pub fn lacking(kind: &str, body: &[u8]) -> Result<Vec<Lacking>, serde_json::Error> {
     #[derive(Default, Deserialize)]
     #[serde(default, rename_all = "camelCase")]
@@ -187,7 +188,7 @@ pub async fn system(api: &KubeReader<'_>) -> Known<Vec<Lacking>> {
     Known::Yes(all)
 }
 
-/// Why a pod of this workload does not run: one of its containers waits, or it has no Node.
+/// Why a pod of this workload does not run: a container's waiting reason, or why the pod is not scheduled.
 fn cause(workload: &str, pods: &[u8]) -> Option<String> {
     let list: List<Pod> = serde_json::from_slice(pods).ok()?;
     let begin = format!("{}-", workload.split_once('/')?.1);

@@ -28,13 +28,13 @@ pub(super) fn words(command: &str) -> Vec<String> {
     all
 }
 
-/// Describes a stray word that makes k3s run with other flags than its Node lists, and the fix. It quotes no
-/// value, because any may be a secret.
+/// Describes a stray word (neither a flag nor a value) that makes k3s run with other flags than its Node lists,
+/// and the fix. The text quotes no value, because any value may be a secret.
 pub(super) fn stray_word(words: &[String]) -> Option<String> {
     let name = |word: &String| brief(word.split('=').next().unwrap_or_default());
     let mut rest = words.iter().skip_while(|word| *word != "server" && *word != "agent");
     let (mut last, mut is_switch) = (name(rest.next()?), false);
-    // A variable may stand for any number of words.
+    // Stop at a `$VARIABLE`, because it may expand to any number of words.
     while let Some(word) = rest.next().filter(|word| !word.starts_with('$')) {
         if word.starts_with('-') {
             let (flag, has_value) = (word.trim_start_matches('-'), word.contains('='));

@@ -1,5 +1,5 @@
-//! The flags that a node's k3s was started with. k3s records them on the Node, with those from its
-//! configuration files and without its tokens (`pkg/nodeconfig`).
+//! The flags that a node's k3s was started with, for adopting a cluster that another tool installed. k3s records
+//! them in Node annotations, including those from its configuration files, with tokens masked (`pkg/nodeconfig`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 
 /// k3s's text in the place of a secret.
 const MASK: &str = "********";
-/// Stands for a word that is neither a flag nor a value, and has flags after it.
+/// A pseudo flag that records a stray word: one that is neither a flag nor a value, and has flags after it.
 const STRAY: &str = "(stray word)";
 /// Short and old names, and variables whose name is not that of their flag.
 const ALIASES: [(&str, &str); 13] = [
@@ -39,7 +39,7 @@ const DEFAULTS: [(&str, &str); 5] = [
     ("secrets-encryption", "false"),
     ("write-kubeconfig", "/etc/rancher/k3s/k3s.yaml"),
 ];
-/// Flags that only lead a node to its cluster and its files. Muster replaces them with its own.
+/// Flags that only tell a node where its cluster and its files are. Muster replaces them with its own.
 const REPLACED: [&str; 10] = [
     "agent-token",
     "agent-token-file",
@@ -54,10 +54,10 @@ const REPLACED: [&str; 10] = [
 ];
 /// Flags that Muster writes from settings of its own, and that k3s takes as lists with commas.
 const LISTS: [&str; 6] = ["cluster-cidr", "cluster-dns", "disable", "node-ip", "service-cidr", "tls-san"];
-/// The others that Muster writes from settings of its own.
+/// Single-valued flags that Muster writes from settings of its own.
 const SINGLES: [&str; 4] = ["advertise-address", "cluster-domain", "flannel-backend", "node-name"];
 
-/// The values of each flag, in one spelling. `Debug` leaves them out, because k3s masks only some secrets.
+/// The normalised values of each flag. `Debug` omits the values, because k3s masks only some secrets.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct K3sFlags(BTreeMap<String, Vec<String>>);
 
@@ -71,7 +71,8 @@ fn long_name(name: &str) -> String {
     ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, long)| long).to_owned()
 }
 
-/// k3s has split each word that begins with a dash at its first `=`, even if it is the value of another flag.
+/// Parses the Node's argument list. k3s splits every word that begins with a dash at its first `=`, even the value
+/// of another flag, so such a value is joined again.
 fn parse(words: Vec<String>) -> BTreeMap<String, Vec<String>> {
     let (mut flags, mut words) = (BTreeMap::<_, Vec<_>>::new(), words.into_iter().peekable());
     words.next_if(|role| !role.starts_with('-'));
@@ -99,7 +100,7 @@ impl K3sFlags {
         let mut flags = parse(serde_json::from_str(node.annotations.get(NODE_ARGUMENTS)?).ok()?);
         let variables: BTreeMap<String, String> =
             serde_json::from_str(node.annotations.get(NODE_ENVIRONMENT)?).ok()?;
-        // Muster's unit keeps all other variables.
+        // Only the variables that Muster's unit unsets become flags. The others stay in effect.
         for (name, value) in variables.into_iter().filter(|(name, _)| UNSET.split(' ').any(|one| one == name))
         {
             let flag = name.trim_start_matches("K3S_").to_ascii_lowercase().replace('_', "-");
@@ -130,13 +131,13 @@ impl K3sFlags {
         Some(flags)
     }
 
-    /// Whether k3s was told its address. Otherwise it chooses one at each start.
+    /// Whether `node-ip` is set. Otherwise k3s chooses an address at each start.
     pub fn pins_address(node: &NodeInfo) -> bool {
         let words = node.annotations.get(NODE_ARGUMENTS).and_then(|text| serde_json::from_str(text).ok());
         Self::spelled(parse(words.unwrap_or_default())).has("node-ip")
     }
 
-    /// The full paths in the values of the flags that Muster hands on.
+    /// The absolute paths in the values of the flags that Muster passes through to k3s.
     pub fn named_paths(&self) -> impl Iterator<Item = &str> {
         let values = self.0.iter().filter(|(name, _)| is_for_operators(name)).flat_map(|(_, values)| values);
         values.filter_map(|value| value.rsplit('=').next()).filter(|value| value.starts_with('/'))
@@ -150,6 +151,7 @@ impl K3sFlags {
         )
     }
 
+    /// Normalises the flags: splits lists, keeps the last value of a flag that Muster manages, and drops defaults.
     fn spelled(mut flags: BTreeMap<String, Vec<String>>) -> Self {
         flags.retain(|name, values| {
             if LISTS.contains(&name.as_str()) {
@@ -174,7 +176,7 @@ impl K3sFlags {
         self.0.contains_key(flag)
     }
 
-    /// The flags that Muster has no setting for and hands on as they are, as keys of a `config.yaml`.
+    /// The flags that Muster has no setting for and passes through unchanged, as keys of a `config.yaml`.
     pub fn handed_on(&self) -> BTreeMap<String, Value> {
         let is_own =
             |name: &str| REPLACED.contains(&name) || LISTS.contains(&name) || SINGLES.contains(&name);
@@ -195,7 +197,7 @@ impl K3sFlags {
         self
     }
 
-    /// The names of the flags with which k3s would behave differently. The API's certificate may gain names.
+    /// The names of the flags that make k3s behave differently in `after`. Added `tls-san` names do not count.
     pub fn differences(&self, after: &Self) -> Vec<String> {
         let is_same = |name: &str| {
             let [old, new] = [self, after].map(|flags| BTreeSet::from_iter(flags.values(name)));
@@ -265,7 +267,7 @@ impl K3sFlags {
     }
 }
 
-/// How a running cluster gets rid of a flag. `reason` is what Muster says about it in its own settings.
+/// Advice on removing a flag from a running cluster. `reason` is why Muster's settings refuse the flag.
 fn way_out(flag: &str, reason: &str) -> String {
     match flag {
         "bind-address" | "apiserver-bind-address" => {

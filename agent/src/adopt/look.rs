@@ -1,4 +1,4 @@
-//! Gathers the facts from a running k3s server. It only reads.
+//! Inspects a running k3s server that another tool installed, before Muster adopts its cluster. It only reads.
 
 use anyhow::{Context, anyhow};
 use muster_core::k3s::K3sRole;
@@ -13,7 +13,7 @@ use muster_sys::edge::http::Http;
 use super::flags::K3sFlags;
 use super::{Etcd, Found, Machine, Storage, running, service};
 
-/// These paths with the data directory that another tool's k3s uses.
+/// Returns `paths` with the data directory that the other tool's k3s uses.
 pub fn with_its_data(paths: Paths, role: K3sRole) -> Paths {
     let running = running::find(&paths).filter(|found| found.role == role).and_then(|found| found.data_dir);
     match running.or_else(|| service::data_dir(&paths, role)) {
@@ -37,7 +37,7 @@ pub fn local_api<'a>(http: &'a Http, paths: &Paths, role: K3sRole) -> anyhow::Re
     })
 }
 
-/// A k3s with expired certificates keeps running, and refuses its own administrator.
+/// Why the API does not answer. It looks for expired certificates, with which k3s runs on but refuses its admin.
 pub fn explain_silent_api(paths: &Paths, role: K3sRole) -> String {
     let now = muster_sys::edge::clock::wall_seconds();
     let certificates = muster_host::certificates(&paths.data_dir);
@@ -64,11 +64,11 @@ pub async fn look(http: &Http, paths: &Paths) -> anyhow::Result<Found> {
     let (has_log, has_sqlite) = (is_there("etcd/member/wal")?.is_some(), is_there("state.db")?.is_some());
     let servers = || machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
     let names_datastore = servers().any(|flags| flags.has("datastore-endpoint"));
-    // As in k3s, a log of etcd wins over every flag.
+    // As in k3s, an existing etcd log wins over every flag.
     let storage = if has_log || has_etcd_role && !names_datastore {
         Storage::Etcd(etcd(http, paths, &api, has_log && has_sqlite).await)
     } else if servers().next().is_none() {
-        // A file of sqlite may be left from earlier.
+        // A sqlite file proves nothing here, because it may be left over from an earlier setup.
         anyhow::bail!("no server lists its flags on a Node, so the datastore is not known");
     } else if has_sqlite && !names_datastore {
         Storage::Sqlite
@@ -84,7 +84,7 @@ fn machine(node: NodeInfo) -> Machine {
         address: node.addresses.iter().find_map(|address| address.parse().ok()),
         server: node.is_server(),
         ready: node.ready == Known::Yes(NodeReady::Ready),
-        // The report's JSON has a text here.
+        // Empty rather than absent, because the JSON report has a string here.
         k3s_version: node.version.as_deref().map(brief).unwrap_or_default(),
         flags: K3sFlags::of(&node),
         member: node.etcd_name,

@@ -1,5 +1,5 @@
-//! A k3s cluster that another tool has installed: what it consists of, what puts it at risk, and the files
-//! with which Muster takes it over. The rules are in `decide/adoption.rs`.
+//! Adoption of a k3s cluster that another tool has installed: what the cluster consists of, what puts it at risk,
+//! and the files with which Muster takes it over. The decisions are in `muster_core`'s `decide/adoption.rs`.
 
 mod command_line;
 pub mod flags;
@@ -37,7 +37,7 @@ pub struct Found {
     pub data_dir: PathBuf,
     pub storage: Storage,
     pub machines: Vec<Machine>,
-    /// Those of this machine.
+    /// This machine's certificates.
     pub certificates: Known<Vec<CertificateSeen>>,
 }
 
@@ -81,7 +81,7 @@ pub struct Machine {
     /// The name of its etcd member.
     #[serde(skip)]
     pub member: Option<String>,
-    /// `None` if its Node does not have them.
+    /// k3s's flags. `None` if the Node's annotations do not list them.
     #[serde(skip)]
     pub flags: Option<K3sFlags>,
 }
@@ -121,8 +121,8 @@ fn too_old(release: &str) -> Option<String> {
     })
 }
 
-/// Without `node-ip`, a VPN or a cloud controller may give the Node another address than etcd has. Muster would
-/// move etcd to that one, and k3s would not find its own member.
+/// Refuses a machine whose Node address differs from its etcd address, as a VPN or cloud controller may cause
+/// without `node-ip`. Muster would move etcd to the Node's address, and k3s would not find its own member.
 fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
     let Storage::Etcd(etcd) = &found.storage else { return None };
     let member = etcd.members.yes()?.iter().find(|member| Some(&member.name) == one.member.as_ref())?;
@@ -133,11 +133,12 @@ fn other_etcd_address(found: &Found, one: &Machine) -> Option<String> {
     })
 }
 
-/// What the servers rely on, and a machine that becomes a server later would lack.
+/// The files that the servers rely on, and that a machine promoted to server later would lack.
 pub fn only_on_servers(found: &Found, paths: &Paths) -> Vec<String> {
     let flags = found.machines.iter().filter(|one| one.server).filter_map(|one| one.flags.as_ref());
     let mut files: BTreeSet<PathBuf> = flags.flat_map(K3sFlags::named_paths).map(PathBuf::from).collect();
-    // k3s makes the files in the directories of its data, and writes its logs. Guides put policies next to those.
+    // Skip logs and k3s's own data, except files directly in `server`, where guides tell operators to put
+    // policies.
     let is_policy = |path: &PathBuf| path.parent() == Some(&found.data_dir.join("server"));
     files.retain(|path| {
         is_policy(path) || !path.starts_with(&found.data_dir) && !path.starts_with("/var/log")

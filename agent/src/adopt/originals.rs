@@ -1,4 +1,4 @@
-//! k3s's files and flags from before Muster took it over: saving them, clearing them away, and putting them back.
+//! Saves, removes and restores k3s's files and flags from before Muster took it over, so that it can be undone.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::flags::K3sFlags;
 use super::service::{gate_drop_in, unit_file};
 
-/// No `Debug`: the files hold tokens.
+/// The saved flags and files. No `Debug`, because the files contain tokens.
 #[derive(Serialize, Deserialize)]
 pub struct Originals {
     pub flags: K3sFlags,
@@ -67,7 +67,7 @@ pub(crate) const FILE: StateFile<Originals> =
 pub(crate) struct Before {
     /// Muster's files and directories that were there before the adoption.
     pub(crate) existing: BTreeSet<PathBuf>,
-    /// Whether an undo has passed its checks.
+    /// Whether an undo has passed its checks, so that a repeated command continues without them.
     pub(crate) undoing: bool,
 }
 
@@ -114,6 +114,7 @@ impl Originals {
         Ok(saved)
     }
 
+    /// Whether the files were saved from a k3s of this role.
     pub fn are_of(&self, paths: &Paths, role: K3sRole) -> bool {
         self.files.last().is_some_and(|(unit, _)| *unit == unit_file(paths, role))
     }
@@ -134,8 +135,8 @@ impl Originals {
         Ok(())
     }
 
-    /// Puts every file back, and forgets the copies. There is no unit meanwhile, so that a boot does not start
-    /// k3s with half of them.
+    /// Restores every file, and deletes the saved copies. The unit is removed first and restored last, so that a
+    /// reboot in between does not start k3s with half of the files.
     pub fn put_back(self, paths: &Paths) -> anyhow::Result<()> {
         self.files.last().map_or(Ok(()), |(unit, _)| fs::remove_synced(unit))?;
         self.files.iter().try_for_each(|(path, file)| file.put(path))?;

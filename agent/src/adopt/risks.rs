@@ -1,4 +1,4 @@
-//! Judges what was found. The advice is for plain k3s, because Muster does not run there.
+//! Assesses the risks of a cluster that another tool installed. The advice is for plain k3s, without Muster.
 
 use std::net::SocketAddr;
 
@@ -11,9 +11,9 @@ use serde::Serialize;
 use super::{Etcd, Found, Machine, Storage};
 
 const DAY: i64 = 86_400;
-/// Every release of k3s renews a certificate at its start from then on.
+/// Within this time of a certificate's expiry, every k3s release renews it at startup.
 const RENEWED_WITHIN: i64 = 90 * DAY;
-/// k3s takes a snapshot every 12 hours.
+/// An older snapshot counts as stale. k3s takes one every 12 hours.
 const OLDEST_SNAPSHOT: i64 = 2 * DAY;
 
 #[derive(Debug, Default, Serialize)]
@@ -48,6 +48,7 @@ impl Assessment {
         self.risks.push(Why::named(name, detail.into(), next.into()));
     }
 
+    /// The fact's value. An unknown fact is added to `unchecked`.
     fn checked<'a, T>(&mut self, fact: &'a Known<T>) -> Option<&'a T> {
         if let Known::Unknown(unread) = fact {
             self.unchecked.push(format!("{} ({})", unread.what, unread.cause));
@@ -97,7 +98,8 @@ impl Assessment {
         }
     }
 
-    /// Without its data, k3s joins only if it has both a server and a token.
+    /// Flags each server that would create a new cluster after losing its data, because it lacks `server` or a
+    /// token.
     fn first_servers(&mut self, found: &Found) {
         let servers: Vec<&Machine> = found.machines.iter().filter(|one| one.server).collect();
         for server in &servers {
@@ -167,10 +169,10 @@ impl Assessment {
         let voters: Vec<&ListedMember> = members.iter().filter(|member| !member.is_learner).collect();
         // A Node may lack the annotation with its member's name.
         let node = |member: &ListedMember| {
-            let is = |one: &&Machine| {
+            let is_its_node = |one: &&Machine| {
                 one.member.as_ref().map_or(one.name == member.node_name(), |name| *name == member.name)
             };
-            machines.iter().find(is)
+            machines.iter().find(is_its_node)
         };
         for member in voters.iter().filter(|member| node(member).is_none()) {
             self.add(

@@ -9,7 +9,7 @@ use muster_sys::edge::fs;
 
 use super::service::unit_file;
 
-/// The directories of systemd's units, in its order.
+/// The directories of systemd's units, in order of precedence.
 const UNIT_DIRECTORIES: [&str; 3] = ["etc/systemd/system", "usr/lib/systemd/system", "lib/systemd/system"];
 
 #[derive(Debug, PartialEq, Eq)]
@@ -17,11 +17,11 @@ pub struct Running {
     pub role: K3sRole,
     /// The name of its unit, without `.service`.
     pub service: String,
-    /// k3s hides its flags from its command line, but a server works in the directory `server` of its data.
+    /// A server's data directory. k3s hides its command line, so this is the parent of its working directory.
     pub data_dir: Option<PathBuf>,
 }
 
-/// The k3s that a service runs on this machine. One in a container belongs to another cluster.
+/// The k3s that a service runs on this machine. A k3s in a container is ignored, as part of another cluster.
 pub fn find(paths: &Paths) -> Option<Running> {
     let processes = paths.root.join("proc");
     fs::known_names(&processes).assume_absent("k3s's unit shows it, too")?.iter().find_map(|pid| {
@@ -59,7 +59,7 @@ impl Running {
         }
         let (word, target) = (shell_word(Path::new(old)), shell_word(&wanted));
         let mut steps = vec![format!("systemctl disable --now {word}")];
-        // A package's file stays. One in /etc wins over it.
+        // Move a unit in /etc, but only copy a package's unit. The copy in /etc overrides it.
         steps.push(format!(
             "{} -b {} {target}",
             if *unit == places[0] { "mv" } else { "cp" },

@@ -1,4 +1,5 @@
-//! The systemd service with which another tool runs k3s on this machine.
+//! Inspects the systemd service with which another tool runs k3s here, and adds the gate to it: Muster's check
+//! before every start, which keeps k3s from creating a second cluster.
 
 use std::path::{Path, PathBuf};
 
@@ -32,7 +33,7 @@ pub fn foreign_unit(paths: &Paths, role: K3sRole) -> Known<String> {
     text.and_then(|text| if is_musters_service(&text) { Known::Absent } else { Known::Yes(text) })
 }
 
-/// The drop-in that makes the unit ask the gate. `to_etcd` also makes k3s move its data out of sqlite.
+/// The drop-in that makes the unit run the gate. With `to_etcd`, it also makes k3s migrate from sqlite to etcd.
 pub fn gate_drop_in(paths: &Paths, role: K3sRole, to_etcd: bool) -> WantedFile {
     let [muster, state, data] =
         [&paths.muster, &paths.state_dir, &paths.data_dir].map(|path| unit_path(path));
@@ -77,34 +78,35 @@ pub fn refusals(paths: &Paths, role: K3sRole) -> anyhow::Result<Vec<String>> {
         key => USUAL_KEYS.split_whitespace().any(|usual| usual == key),
     };
     let (shown, binary) = (file.display(), paths.binary.display().to_string());
-    let place = |key: &str, value: &str| {
+    let file_and_line = |key: &str, value: &str| {
         let start = value.split(' ').next().unwrap_or_default();
         let at = text.lines().position(|line| line.trim_start().starts_with(key) && line.contains(start));
         format!("{shown}:{}", at.unwrap_or(0) + 1)
     };
-    let lost = |(key, value): &(&str, &str)| {
+    let describe_lost_line = |(key, value): &(&str, &str)| {
         if let Some(name) = variables_of(value).first() {
             let config = paths.config();
             return format!(
                 "sets {name} in {}. Move that setting into {}",
-                place(key, value),
+                file_and_line(key, value),
                 config.display()
             );
         }
         format!(
             "has {} in {}, and Muster replaces that file. Move the line, with its [section], into {shown}.d/own.conf",
             brief(key),
-            place(key, value)
+            file_and_line(key, value)
         )
     };
-    let mut found: Vec<String> = lines.iter().filter(|line| !is_usual(line)).map(lost).collect();
+    let mut found: Vec<String> =
+        lines.iter().filter(|line| !is_usual(line)).map(describe_lost_line).collect();
     if !lines.contains(&("KillMode", "process")) {
         found.push(format!(
             "lacks KillMode=process in {shown}, so a restart of k3s would end its pods. Add it"
         ));
     }
     let command = lines.iter().rfind(|(key, _)| *key == "ExecStart").map_or("", |(_, command)| command);
-    let (words, at) = (command_line::words(command), place("ExecStart", command));
+    let (words, at) = (command_line::words(command), file_and_line("ExecStart", command));
     if words.first() != Some(&binary) {
         found.push(format!(
             "does not run k3s from {binary}. Copy k3s there, and begin the command in {at} with that path"

@@ -1,5 +1,5 @@
-//! Translates k3s's flags into Muster's settings. What all machines of a role share goes into the group's
-//! settings, which new machines get, too. The rest stays with its machine.
+//! Translates an adopted k3s's flags into Muster's settings. Flags that all machines of a role share become the
+//! cluster's settings, which new machines get, too. The other flags stay with their machine.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ pub fn of_machine(flags: &K3sFlags, data_dir: &Path) -> Value {
     })
 }
 
-/// The settings of the first machine, whose flags are `own`. Invitations hand them on.
+/// The settings of the first adopted server, whose flags are `own`. `muster invite` passes them to the others.
 pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
     let of_role = |server: bool| found.machines.iter().filter(move |one| one.server == server);
     let (servers, seeds) = (shared(of_role(true)), of_role(true).filter_map(|one| one.address));
@@ -41,6 +41,7 @@ pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
     let servers = servers.unwrap_or_default();
 
     let mut all = of_machine(own, &found.data_dir);
+    // `| 1` rounds up to an odd number of servers.
     all["servers"] = json!(of_role(true).count() | 1);
     all["founding"] = json!("never");
     all["seeds"] = json!(seeds.collect::<Vec<_>>());
@@ -59,13 +60,13 @@ pub fn of_group(found: &Found, own: &K3sFlags) -> Value {
     all
 }
 
-/// The flags that these machines have in common. One machine alone does not show which are its own.
+/// The flags that these machines have in common. For a single machine, those that do not look machine-specific.
 fn shared<'a>(machines: impl Iterator<Item = &'a Machine>) -> Option<K3sFlags> {
     let all: Vec<&K3sFlags> = machines.filter_map(|one| one.flags.as_ref()).collect();
     let is_personal = |name: &str, value: &str| {
-        // Pods on a new machine reach the others only through the same VPN.
-        let is_own_mac = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
-        name.starts_with("node-") || is_own_mac || value.contains("provider-id")
+        // `flannel-iface` is machine-specific unless it is a VPN, which new machines must use, too.
+        let is_local_interface = name == "flannel-iface" && kind_of(value) != LinkKind::Vpn;
+        name.starts_with("node-") || is_local_interface || value.contains("provider-id")
     };
     Some((*all.first()?).clone().only(|name, value| match all.len() {
         1 => !is_personal(name, value),

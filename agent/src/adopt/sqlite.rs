@@ -1,5 +1,5 @@
-//! Prepares k3s's own move from sqlite to etcd, and takes back one that broke off (`migrateFromSQLite` in k3s's
-//! `pkg/etcd`). k3s renames `state.db` only after etcd has every key.
+//! Prepares k3s's own migration from sqlite to etcd, and rolls back one that was interrupted (`migrateFromSQLite`
+//! in k3s's `pkg/etcd`). k3s renames `state.db` only after etcd has every key.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,20 +17,20 @@ use tokio::task::JoinSet;
 
 /// sqlite's database, and its log of changes that are not in it yet.
 const FILES: [&str; 2] = ["state.db", "state.db-wal"];
-/// The directory of the copy, next to them.
+/// The directory of the safety copy, next to sqlite's files.
 pub const COPY: &str = "sqlite-copy";
-/// Above any revision that sqlite has reached. A client that resumes a watch must list again: from a revision
-/// that etcd has yet to reach, it would see no changes and no error.
+/// etcd's initial revision, above any that sqlite has reached. This forces a client that resumes a watch to list
+/// again. If its revision were in etcd's future, it would see no changes and no error.
 const FIRST_REVISION: u64 = 100_000_000_000;
-/// etcd syncs the entries of these requests together.
+/// The number of concurrent writers in `force_snapshot`. etcd syncs their entries in one batch.
 const WRITERS: usize = 16;
-/// The releases of May 2025 fail to move (k3s#12478).
+/// The releases of May 2025, in which the migration fails (k3s#12478).
 const UNABLE: [&str; 4] = ["v1.30.13+", "v1.31.9+", "v1.32.5+", "v1.33.1+"];
 /// etcd allocates two logs of 64 MB, and k3s needs room to work.
 const SPARE_BYTES: u64 = 256 << 20;
 /// etcd's default quota. A larger sqlite file is mostly history, which k3s does not move.
 const ETCD_BYTES: u64 = 2 << 30;
-/// A guess for an SSD and for an SD card. Muster copies and compares the file, and k3s rewrites it at its start.
+/// Estimated migration speeds on an SSD and an SD card, including Muster's copy and k3s's rewrite of the file.
 const MIB_PER_SECOND: [u64; 2] = [25, 2];
 
 pub fn directory(paths: &Paths) -> PathBuf {
@@ -48,7 +48,7 @@ pub fn mib(paths: &Paths) -> anyhow::Result<u64> {
     Ok(size(paths)?.div_ceil(1 << 20))
 }
 
-/// What the move costs, for the operator who must accept it.
+/// Describes the migration's downtime, for the operator who must accept it.
 pub fn outage(paths: &Paths) -> anyhow::Result<String> {
     let mib = mib(paths)?;
     let [fast, slow] = MIB_PER_SECOND
@@ -122,8 +122,9 @@ pub async fn prepare(paths: &Paths) -> anyhow::Result<()> {
     Ok(snapshot::empty_at(FIRST_REVISION, fs::create_new(&database)?)?)
 }
 
-/// Whether a new member would replay etcd's log from its beginning. The first revision is not in that log, so
-/// the member would count other revisions, and silently keep other data. After a snapshot it gets the database.
+/// Whether a migrated etcd has no snapshot yet. A new member would then replay the log, which lacks
+/// `FIRST_REVISION`, and silently end up with other revisions and data. After a snapshot it gets the database
+/// instead.
 pub fn lacks_snapshot(paths: &Paths) -> bool {
     let db = directory(paths);
     let names = || fs::known_names(&db.join("etcd/member/snap")).assume_absent("the take-over then waits");
@@ -133,7 +134,7 @@ pub fn lacks_snapshot(paths: &Paths) -> bool {
 
 /// Adds empty entries to etcd's log until etcd writes a snapshot. With k3s's settings that takes 10,000.
 pub async fn force_snapshot(http: Arc<Http>, paths: Paths) -> anyhow::Result<()> {
-    // k3s may still be starting, and a failure is not repeated at once.
+    // Wait first, because k3s may still be starting and a failure is not retried at once.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let write = |_| {
         let (http, paths) = (Arc::clone(&http), paths.clone());

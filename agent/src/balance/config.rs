@@ -1,4 +1,4 @@
-//! The configuration files of HAProxy and Keepalived. Pure text.
+//! Renders the configuration files of HAProxy and Keepalived for the API's load balancer. It does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -49,8 +49,8 @@ pub struct Keepalived<'a> {
 }
 
 impl Keepalived<'_> {
-    /// The whole file. The address goes to a machine whose HAProxy reaches the API, and moves only if that
-    /// fails.
+    /// The whole `keepalived.conf`. The floating address goes to a machine whose HAProxy reaches the API, and
+    /// moves only if that check fails. The machine with the highest IP address has the highest priority.
     pub fn text(&self) -> String {
         let Self { floating, own, interface, others, muster } = self;
         let higher = others.iter().filter(|other| *other > own).count().min(100);
@@ -61,8 +61,8 @@ impl Keepalived<'_> {
             false => format!("    unicast_src_ip {own}\n    unicast_peer {{\n{peers}    }}\n"),
         };
         let prefix = if floating.is_ipv4() { 32 } else { 128 };
-        // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address
-        // (`vrrp.c`). No other machine uses this one.
+        // With multicast, Keepalived 2.0 accepts only a link-local address as the first IPv6 address (`vrrp.c`),
+        // so add one that no other machine uses.
         let first = match others.is_empty() && floating.is_ipv6() {
             true => format!("        fe80::4d75:7374:6572:{:x}/128 dev {interface}\n", router(*floating)),
             false => String::new(),
@@ -99,6 +99,7 @@ pub fn may_replace(text: &str) -> bool {
     let words = |line: &'_ str| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
     let servers =
         || text.lines().map(words).filter(|words| words.first().is_some_and(|word| word == "server"));
+    // Recognise the packaged examples of HAProxy and of Keepalived.
     let example = text.contains("Example configuration for a possible web application")
         && servers().all(|words| words.get(2).is_some_and(|at| EXAMPLES.contains(&at.as_str())))
         || text.contains("acassen@firewall.loc")

@@ -1,4 +1,5 @@
-//! Chooses the API server for the next connection, and the servers whose connections must move.
+//! The proxy's backend pool. It chooses the API server for the next connection, and decides when a connection
+//! should be closed so that its client reconnects to another server.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -7,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use muster_core::types::lock;
 use tokio::sync::watch;
 
-/// After this many failed checks a server gets no more connections.
+/// After this many failed checks in a row, a server gets no new connections.
 const MAX_FAILED_CHECKS: u32 = 2;
 
 /// The result of a health check.
@@ -50,9 +51,9 @@ impl Servers {
         self.0.retain(|_, server| server.member || server.open > 0);
     }
 
-    fn record_check(&mut self, at: SocketAddr, look: CheckResult) {
+    fn record_check(&mut self, at: SocketAddr, result: CheckResult) {
         let Some(server) = self.0.get_mut(&at) else { return };
-        match look {
+        match result {
             CheckResult::Ready => (server.good, server.misses) = (true, 0),
             CheckResult::Leaves => server.good = false,
             CheckResult::Silent => {
@@ -62,8 +63,8 @@ impl Servers {
         }
     }
 
-    /// Servers that take requests, the one with the fewest connections first. Then the others: if none is
-    /// good, a server that was misjudged is better than none.
+    /// The servers in the order to try: healthy ones first, by fewest connections. Unhealthy ones follow as a last
+    /// resort, because their check may be wrong.
     fn order(&self) -> Vec<SocketAddr> {
         let members = self.0.iter().filter(|(_, server)| server.member);
         let mut order: Vec<_> = members.map(|(at, server)| ((!server.takes(), server.open), *at)).collect();
@@ -71,7 +72,7 @@ impl Servers {
         order.into_iter().map(|(_, at)| at).collect()
     }
 
-    /// Whether another server should have the connections of this one.
+    /// Whether this server's connections should be closed: it takes no requests, and another server does.
     fn is_left(&self, at: SocketAddr) -> bool {
         !self.0.get(&at).is_some_and(|server| server.takes()) && self.0.values().any(|server| server.takes())
     }
@@ -99,11 +100,11 @@ impl Pool {
         self.servers().order()
     }
 
-    pub fn record_check(&self, at: SocketAddr, look: CheckResult) {
+    pub fn record_check(&self, at: SocketAddr, result: CheckResult) {
         let mut servers = self.servers();
         let takes = |servers: &Servers| servers.0.get(&at).is_some_and(|server| server.takes());
         let before = takes(&servers);
-        servers.record_check(at, look);
+        servers.record_check(at, result);
         let now = takes(&servers);
         drop(servers);
         if before != now {
@@ -129,7 +130,7 @@ pub(super) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Completes when this connection should move to another server.
+    /// Completes when this connection should be closed, so that its client reconnects to another server.
     pub(super) async fn left(&self) {
         let mut changed = self.pool.changed.subscribe();
         while !self.pool.servers().is_left(self.at) {

@@ -23,7 +23,7 @@ use super::quiet;
 
 /// How long a server may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this time a connection moves even if it is busy.
+/// How long a connection to an unhealthy server may stay busy before it is closed anyway.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Seconds without a sign of life after which the other side counts as dead.
 const KEEPALIVE_SECONDS: u32 = 30;
@@ -34,8 +34,8 @@ const RESERVED_FILES: u64 = 512;
 const BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
-    /// Idle connections need no buffer of their own.
-    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
+    /// One buffer for all connections of a thread, so that idle connections need none.
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,8 +73,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Listens at an address, which need not exist yet. On a server, k3s listens on this port at every
-    /// address, and lets other processes of its user do so too. The kernel prefers the exact address.
+    /// Listens at an address, which need not exist yet. On a server, k3s listens on this port at every address
+    /// with `SO_REUSEPORT`, so a second listener is allowed, and Linux prefers the one with the exact address.
     ///
     /// # Errors
     /// The kernel's error. A k3s from before 2024 allows no second listener.
@@ -98,7 +98,7 @@ impl Proxy {
     /// Closes every connection, if possible while all are idle. A disconnected client reconnects at once;
     /// otherwise it may wait for half a minute.
     pub async fn end(mut self, drain_timeout: Duration) {
-        // The kernel also knows the clients that k3s accepted at this address while no proxy listened.
+        // Ask Linux, because it also knows the clients that k3s accepted at this address while no proxy listened.
         let is_quiet = || sockets::list_activity(self.at).is_ok_and(|all| quiet::are_quiet(&all));
         quiet::wait_until(is_quiet, drain_timeout).await;
         drop(self.end);
@@ -107,7 +107,7 @@ impl Proxy {
 }
 
 /// How many connections are possible: each needs two file descriptors.
-fn room() -> usize {
+fn max_connections() -> usize {
     let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1_024, |(soft, _)| soft);
     usize::try_from(files.saturating_sub(RESERVED_FILES) / 2)
         .unwrap_or(MAX_CONNECTIONS)
@@ -116,22 +116,22 @@ fn room() -> usize {
 
 async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Receiver<()>) {
     let mut open = JoinSet::new();
-    let room = Arc::new(Semaphore::new(room()));
+    let room = Arc::new(Semaphore::new(max_connections()));
     loop {
         let next = async {
-            let place = Arc::clone(&room).acquire_owned().await;
-            (listener.accept().await, place)
+            let slot = Arc::clone(&room).acquire_owned().await;
+            (listener.accept().await, slot)
         };
         tokio::select! {
             biased;
             _ = &mut ended => break,
             Some(_) = open.join_next() => {}
-            (accepted, place) = next => match accepted {
+            (accepted, slot) = next => match accepted {
                 Ok((client, _)) => {
                     let pool = Arc::clone(&pool);
                     open.spawn(async move {
                         carry(&client, &pool).await;
-                        drop(place);
+                        drop(slot);
                     });
                 }
                 // Closed before it was accepted.
@@ -148,31 +148,31 @@ async fn accept(listener: TcpListener, pool: Arc<Pool>, mut ended: oneshot::Rece
     open.shutdown().await;
 }
 
-/// Forwards one connection until it ends, or until another server should have it.
+/// Forwards one connection until it ends, or until its client should reconnect to another server.
 async fn carry(client: &TcpStream, pool: &Arc<Pool>) {
-    let Some((server, place)) = dial(pool).await else { return };
+    let Some((server, slot)) = dial(pool).await else { return };
     for stream in [client, &server] {
         if let Err(error) = prepare(stream) {
             tracing::debug!(%error, "a connection is carried without a look whether its ends live");
         }
     }
-    let talk = Activity::default();
-    // A client connects to send something.
-    talk.note(Side::Client);
-    let (asks, answers) = (|| talk.note(Side::Client), || talk.note(Side::Server));
+    let activity = Activity::default();
+    // Count a new connection as awaiting a response, because its client is about to send a request.
+    activity.note(Side::Client);
+    let (asks, answers) = (|| activity.note(Side::Client), || activity.note(Side::Server));
     tokio::select! {
         // If one side fails, the other one is closed, too.
         _ = async { tokio::try_join!(pump(client, &server, &asks), pump(&server, client, &answers)) } => {}
-        () = left(&place, &talk) => {}
+        () = left(&slot, &activity) => {}
     }
 }
 
 /// A connection to the best server that takes one.
 async fn dial(pool: &Arc<Pool>) -> Option<(TcpStream, ConnectionSlot)> {
     for at in pool.members() {
-        let place = pool.open(at);
+        let slot = pool.open(at);
         match tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(at)).await {
-            Ok(Ok(server)) => return Some((server, place)),
+            Ok(Ok(server)) => return Some((server, slot)),
             Ok(Err(_)) | Err(_) => pool.record_check(at, CheckResult::Silent),
         }
     }
@@ -191,16 +191,16 @@ fn prepare(stream: &TcpStream) -> io::Result<()> {
 }
 
 /// Completes when the connection should move to another server and no response is pending on it.
-async fn left(place: &ConnectionSlot, talk: &Activity) {
-    place.left().await;
-    quiet::wait_until(|| talk.is_quiet(), MOVE_TIMEOUT).await;
+async fn left(slot: &ConnectionSlot, activity: &Activity) {
+    slot.left().await;
+    quiet::wait_until(|| activity.is_quiet(), MOVE_TIMEOUT).await;
 }
 
 /// Copies the bytes of one side to the other.
 async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<()> {
     loop {
         from.readable().await?;
-        match ROOM.with_borrow_mut(|room| portion(from, to, room)) {
+        match BUFFER.with_borrow_mut(|buffer| portion(from, to, buffer)) {
             Ok(Some(rest)) => {
                 note();
                 write(to, &rest).await?;
@@ -212,24 +212,23 @@ async fn pump(from: &TcpStream, to: &TcpStream, note: &impl Fn()) -> io::Result<
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
             Err(error) => return Err(error),
         }
-        // A busy connection leaves room for the others.
+        // Yield, so that a busy connection does not starve the others.
         tokio::task::coop::consume_budget().await;
     }
 }
 
-/// Copies the available bytes. Returns those that the other side did not accept at once, or `None` at the
-/// end.
-fn portion(from: &TcpStream, to: &TcpStream, room: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
-    let read = from.try_read(room)?;
+/// Copies the available bytes. Returns those that `to` did not accept at once, or `None` at the end of the stream.
+fn portion(from: &TcpStream, to: &TcpStream, buffer: &mut [u8]) -> io::Result<Option<Vec<u8>>> {
+    let read = from.try_read(buffer)?;
     if read == 0 {
         return Ok(None);
     }
-    let written = match to.try_write(&room[..read]) {
+    let written = match to.try_write(&buffer[..read]) {
         Ok(written) => written,
         Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
         Err(error) => return Err(error),
     };
-    Ok(Some(room[written..read].to_vec()))
+    Ok(Some(buffer[written..read].to_vec()))
 }
 
 async fn write(to: &TcpStream, mut rest: &[u8]) -> io::Result<()> {

@@ -14,10 +14,11 @@ use muster_sys::edge::http::serve::{Body, PendingResponse, response};
 use super::web_ports::{WEB_PORTS, accepts_connections};
 
 const PATH: &str = "/ready";
-/// HAProxy's default is OPTIONS.
+/// The methods of a health check. HAProxy's default is OPTIONS.
 const CHECK_METHODS: [Method; 3] = [Method::GET, Method::HEAD, Method::OPTIONS];
 /// The query that identifies the balancer of another Muster.
 pub const BY_MUSTER: &str = "by=muster";
+/// The query of a status probe, which does not count as a balancer's check.
 pub const LOOKS_ONLY: &str = muster_client::cli::status::cluster::LOOKS_ONLY;
 /// A balancer whose last check is this old no longer uses this server.
 const BALANCER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,15 +29,16 @@ const STOP_REQUEST_LIFETIME: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 struct ReadyState {
-    /// None until this agent has checked: after a restart it must not send connections away.
+    /// Whether the API is ready. `None` until Muster has checked, so that its own restart drains no connections.
     serves: Option<bool>,
     /// Since when this machine has been leaving the cluster: it takes no new connections.
     goes: Option<Instant>,
-    /// Until when the server waits before it stops; none while it does not want to.
+    /// After a stop was announced: the time at which the balancers will have drained this server.
     leaves: Option<Instant>,
+    /// When Muster's own balancer last checked. The next field is for all other balancers.
     asked_by_muster: Option<Instant>,
     asked_by_others: Option<Instant>,
-    /// None until this agent has judged. The ports alone decide until then.
+    /// Whether the web ports should get traffic. `None` until Muster has decided; until then only the ports count.
     web: Option<WebTraffic>,
     /// Since when `web` has had its value.
     web_since: Instant,
@@ -46,7 +48,7 @@ struct ReadyState {
 /// The time that balancers need to send their clients elsewhere.
 struct Drain {
     takes: Duration,
-    /// Since when they have been told to; `None` if they have not.
+    /// Since when the balancers have been getting "not ready"; `None` if they have not.
     began: Option<Instant>,
 }
 
@@ -77,7 +79,7 @@ impl ReadyState {
         self.leaves.filter(|until| now < *until + STOP_REQUEST_LIFETIME)
     }
 
-    /// Whether it may stop now. The first call announces that it wants to.
+    /// Whether k3s may stop now. The first call announces the stop, which starts the drain.
     fn may_stop(&mut self, now: Instant) -> bool {
         if let Some(until) = self.announced_stop(now) {
             return now >= until;
@@ -173,7 +175,7 @@ impl Ready {
     }
 
     /// The response to the balancer of a web port at the address `own`. `None` if the request is for something
-    /// else. Other ports are not tried, so that nobody can look behind a firewall.
+    /// else. Only ports 80 and 443 are tried, so that nobody can use this to scan ports behind a firewall.
     pub fn answer_for_web<T>(&self, request: &Request<T>, own: IpAddr) -> Option<PendingResponse> {
         let port = request.uri().path().strip_prefix(PATH)?.strip_prefix('/')?.parse().ok()?;
         let is_check = WEB_PORTS.contains(&port) && CHECK_METHODS.contains(request.method());

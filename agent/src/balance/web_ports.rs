@@ -1,7 +1,7 @@
 //! Finds out whether this machine's web ports reach an ingress.
 //!
-//! No process listens on them. Packet rules forward each connection to a pod of the ingress, so a connection
-//! succeeds only if the whole way works.
+//! No process listens on these ports. Packet rules forward each connection to an ingress pod, so a connection
+//! succeeds only if the whole path works.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 pub const WEB_PORTS: [u16; 2] = [80, 443];
 
-/// Each connection goes to a random pod, and that pod's machine may have failed.
+/// Several attempts are made, because each connection goes to a random pod, whose machine may have failed.
 const ATTEMPTS: usize = 5;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(450);
 
@@ -34,8 +34,8 @@ pub async fn accepts_connections(at: SocketAddr) -> bool {
     false
 }
 
-/// Smooths the results of the checks, so that the floating address does not follow the server that happens to
-/// notice a change of the ingress first.
+/// Debounces the checks of a port, so that the floating address (the virtual IP) does not move to whichever server
+/// first notices a change of the ingress.
 #[derive(Debug, Default)]
 pub struct PortHistory {
     open_since: Option<Instant>,

@@ -59,17 +59,18 @@ pub(super) fn address(ctx: &Invocation, command: &AddressCommand) -> anyhow::Res
     Ok(DONE)
 }
 
+/// `muster keep-address`: keeps the floating address (the virtual IP) on this machine after Muster has exited.
 pub(super) fn keep(ctx: &Invocation) -> anyhow::Result<u8> {
     leftover::keep(&ctx.run_dir()).map(|()| DONE)
 }
 
+/// `muster answer-checks`: answers the balancers' checks of the web ports after Muster has exited.
 pub(super) async fn answer_checks(own: SocketAddr) -> anyhow::Result<u8> {
     let _server = fallback::answer_checks(own);
     std::future::pending().await
 }
 
-/// The servers by name. A server that is silent for a while stays in the list, because the balancer detects
-/// when it is back.
+/// The servers by name. Unreachable ones stay in the list, because the balancer detects when they are back.
 fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
     let own = (status.node.role == Role::Server).then_some(&status.node);
     let own = own.and_then(|node| Some((node.name.as_str(), node.address?)));
@@ -78,7 +79,7 @@ fn servers(status: &Status) -> BTreeMap<&str, IpAddr> {
     voters.chain(peers.map(|peer| (peer.name.as_str(), peer.address))).chain(own).collect()
 }
 
-/// Without a certificate, the only answer to expect from an API is a refusal.
+/// `muster address check`. The request has no client certificate, so 401 and 403 also prove that an API answers.
 fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     let run_dir = ctx.run_dir();
     ensure!(!is_elsewhere(&run_dir), "another machine has the floating address");

@@ -1,4 +1,6 @@
-//! `muster backup`: makes, lists, shows and unpacks backups.
+//! `muster backup`: makes, lists, shows, tests and unpacks backups. The store is the bucket that holds them. A
+//! drill restores a backup in a local sandbox, and a rehearsal tries a change of settings or release on that
+//! restored copy.
 
 mod check;
 mod copies;
@@ -166,7 +168,7 @@ pub(super) fn backup(ctx: &Invocation, command: BackupCommand) -> anyhow::Result
     }
 }
 
-/// Why Muster neither backs up nor restores a cluster in an external database.
+/// The refusal message if the cluster is in an external database, which Muster neither backs up nor restores.
 pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
     settings.k3s.datastore.is_some().then_some(
         "the cluster is in an external database, which is backed up and restored with its own tools: see docs/databases.md. \
@@ -177,6 +179,7 @@ pub(super) fn outside(settings: &Settings) -> Option<&'static str> {
 /// The message for backup commands on a machine with a worker token.
 pub(super) const WORKS_ONLY: &str = "this machine has a worker token, which cannot decrypt backups. Run this on a machine with the cluster token";
 
+/// `muster backup note`: records in the external database that the operator has just backed it up.
 fn note(settings: &Settings) -> anyhow::Result<u8> {
     let Some(datastore) = &settings.k3s.datastore else {
         bail!("the cluster is in k3s's own etcd, which Muster backs up by itself: see muster backup list");
@@ -215,7 +218,7 @@ fn replaced_data(reasons: &[Why]) -> Option<&'static str> {
     )
 }
 
-/// Makes a backup.
+/// Makes a backup at an operator's request.
 pub(super) fn taken(ctx: &Invocation, settings: &Settings) -> anyhow::Result<About> {
     make_backup(ctx, settings, Reason::Hand)
 }
@@ -387,6 +390,7 @@ fn print_omitted(manifest: &Manifest) {
     volumes::print_local_claims(manifest);
 }
 
+/// `muster backup drill`.
 fn tried(ctx: &Invocation, settings: &Settings, id: &str) -> anyhow::Result<u8> {
     let drilled = bring_back(ctx, settings, id, |id| {
         paragraph!(
@@ -407,7 +411,7 @@ pub(super) fn drilled_text(drilled: &DrillResult) -> String {
     }
 }
 
-/// Names a backup, then restores it in a local sandbox.
+/// Restores a backup in a local sandbox. `say` first gets the backup's resolved name.
 pub(super) fn bring_back(
     ctx: &Invocation,
     settings: &Settings,
@@ -425,7 +429,8 @@ pub(super) fn bring_back(
     drilled.map_err(|cause| anyhow!("backup {id} cannot be tested on this machine: {cause:#}"))
 }
 
-/// Makes a backup, and tries a change on it. It fails only if the change is the cause of a failure.
+/// Makes a backup, and tries a change on it in a sandbox. It fails only if the change causes a failure. If the
+/// rehearsal cannot run, it only prints a note.
 pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehearsal) -> anyhow::Result<()> {
     if !rehearsal.skipped.is_empty() {
         paragraph!(
@@ -459,7 +464,8 @@ pub(super) fn rehearse(ctx: &Invocation, settings: &Settings, rehearsal: &Rehear
     Ok(())
 }
 
-/// Rehearses a release, which this downloads into a directory of its own.
+/// Downloads a k3s release into a scratch directory and rehearses it. After a pass, the binary is kept for the
+/// upgrade.
 pub(super) fn rehearse_release(
     ctx: &Invocation,
     settings: &Settings,

@@ -29,14 +29,14 @@ pub fn extra_config_files(paths: &Paths) -> Known<Vec<(ForeignKind, PathBuf)>> {
     for (kind, directory) in directories {
         let names = try_known!(fs::known_names(&directory)).unwrap_or_default();
         // k3s ignores the case of file extensions; systemd does not.
-        let ends = |name: &String| match kind {
+        let has_extension = |name: &String| match kind {
             ForeignKind::ConfigDropIn => {
                 let name = name.to_ascii_lowercase();
                 name.ends_with(".yaml") || name.ends_with(".yml")
             }
             ForeignKind::Environment | ForeignKind::UnitDropIn => name.ends_with(".conf"),
         };
-        for path in names.into_iter().filter(ends).map(|name| directory.join(name)) {
+        for path in names.into_iter().filter(has_extension).map(|name| directory.join(name)) {
             if !try_known!(fs::known_entry(&path)).is_some_and(|entry| entry.is_dir()) {
                 files.push((kind, path));
             }
@@ -53,16 +53,16 @@ pub fn text_for_k3s(path: &Path) -> Known<String> {
     fs::known_bytes(path).map(|bytes| as_k3s_reads(&bytes))
 }
 
-/// Decodes a text as k3s's YAML library does: also UTF-16 with a BOM, and with any line endings. Invalid bytes hide
-/// no key.
+/// Decodes bytes as k3s's YAML library does: UTF-8, or UTF-16 with a BOM, with any line endings. Invalid bytes are
+/// replaced rather than rejected, so that every key is still found.
 fn as_k3s_reads(bytes: &[u8]) -> String {
     let (text, _, _) = encoding_rs::UTF_8.decode(bytes);
     text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
-/// The variables of an environment file, as k3s's keys.
+/// The `K3S_*` variables of an environment file, under their names in `config.yaml`. `K3S_URL` keeps its name.
 pub fn variables(text: &str) -> BTreeMap<String, Value> {
-    let of = |line: &str| {
+    let parse_line = |line: &str| {
         let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
         let key = match name.trim() {
             "K3S_URL" => "K3S_URL".to_owned(),
@@ -73,5 +73,5 @@ pub fn variables(text: &str) -> BTreeMap<String, Value> {
         let quoted = value.strip_prefix(['"', '\'']).and_then(|rest| rest.split(&value[..1]).next());
         Some((key, Value::from(quoted.unwrap_or(value))))
     };
-    text.lines().filter_map(of).collect()
+    text.lines().filter_map(parse_line).collect()
 }

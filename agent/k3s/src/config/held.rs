@@ -1,5 +1,5 @@
-//! Holds back changes of k3s's flags that need more than a restart. k3s keeps the values that it runs with
-//! until the operator names the flag in `k3s.allow-change`.
+//! Holds back changes to k3s flags that need a manual procedure, and not just a restart. Each such flag has a
+//! `Procedure`. k3s keeps its running value until the operator lists the flag in `k3s.allow-change`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -20,55 +20,58 @@ use crate::Paths;
 pub type FlagValues = BTreeMap<String, Vec<String>>;
 type Keys = BTreeMap<String, Value>;
 
-/// The one flag with a procedure that has a setting of its own.
+/// The only flag with a procedure that is a field of `K3sSettings`, and not a key of `server_config`.
 const BACKEND: &str = "flannel-backend";
 
-fn of_role(role: K3sRole) -> impl Iterator<Item = Procedure> {
-    procedures().filter(move |one| role == K3sRole::Server || is_for_agents(one.flag))
+fn procedures_of(role: K3sRole) -> impl Iterator<Item = Procedure> {
+    procedures().filter(move |procedure| role == K3sRole::Server || is_for_agents(procedure.flag))
 }
 
 fn text(value: &Value) -> String {
     value.as_str().map_or_else(|| value.to_string(), str::to_owned)
 }
 
-/// The value that these keys give. Different spellings of k3s's default are the same value.
-fn value_in(keys: &Keys, one: &Procedure) -> Vec<String> {
-    let Some((_, value)) = keys.iter().find(|(key, _)| plain_key(key) == one.flag) else { return Vec::new() };
-    if one.default == "false" {
+/// The value of the procedure's flag in `keys`. Every spelling of k3s's default gives an empty list.
+fn value_in(keys: &Keys, procedure: &Procedure) -> Vec<String> {
+    let Some((_, value)) = keys.iter().find(|(key, _)| plain_key(key) == procedure.flag) else {
+        return Vec::new();
+    };
+    if procedure.default == "false" {
         return (!is_false(value)).then(|| "true".to_owned()).into_iter().collect();
     }
     let values = items(value).filter(|item| !item.is_null()).map(text);
-    let values: Vec<String> = match one.argument {
+    let values: Vec<String> = match procedure.argument {
         None => values.collect(),
         Some(name) => {
             let named = values.filter(|item| argument_name(item) == name);
             named.map(|item| item.split_once('=').unwrap_or_default().1.to_owned()).collect()
         }
     };
-    if values == [one.default] || values == [""] { Vec::new() } else { values }
+    if values == [procedure.default] || values == [""] { Vec::new() } else { values }
 }
 
 /// Whether going from one set of keys to the other needs more than a restart.
 pub(super) fn differ(before: &Keys, after: &Keys) -> bool {
-    procedures().any(|one| value_in(before, &one) != value_in(after, &one))
+    procedures().any(|procedure| value_in(before, &procedure) != value_in(after, &procedure))
 }
 
 /// The value that k3s takes from `keys` and the drop-ins after them.
-fn effective(keys: &Keys, drop_ins: &[OperatorsFile], one: &Procedure) -> Vec<String> {
-    let mut value = value_in(keys, one);
-    for file in drop_ins.iter().filter(|file| file.keys.contains_key(one.flag)) {
-        if !file.appends(one.flag) {
+fn effective(keys: &Keys, drop_ins: &[OperatorsFile], procedure: &Procedure) -> Vec<String> {
+    let mut value = value_in(keys, procedure);
+    for file in drop_ins.iter().filter(|file| file.keys.contains_key(procedure.flag)) {
+        if !file.appends(procedure.flag) {
             value.clear();
         }
-        value.extend(value_in(&file.keys, one));
+        value.extend(value_in(&file.keys, procedure));
     }
     value
 }
 
-fn set(keys: &mut Keys, one: &Procedure, values: &[String]) {
-    let key = keys.keys().find(|key| plain_key(key) == one.flag).cloned();
+/// Sets the procedure's flag or argument to `values`. An empty list removes it, which selects k3s's default.
+fn set(keys: &mut Keys, procedure: &Procedure, values: &[String]) {
+    let key = keys.keys().find(|key| plain_key(key) == procedure.flag).cloned();
     let before = key.and_then(|key| keys.remove(&key));
-    let all: Vec<Value> = match one.argument {
+    let all: Vec<Value> = match procedure.argument {
         None => values.iter().map(|value| value.as_str().into()).collect(),
         Some(name) => {
             let others = before.iter().flat_map(items).filter(|item| argument_name(&text(item)) != name);
@@ -78,17 +81,21 @@ fn set(keys: &mut Keys, one: &Procedure, values: &[String]) {
     // `true` and `"true"` mean the same to k3s, but a changed spelling would count as a changed setting.
     let value = match all.as_slice() {
         [] => return,
-        [_] if one.default == "false" => Value::Bool(true),
-        [single] if one.argument.is_none() => single.clone(),
+        [_] if procedure.default == "false" => Value::Bool(true),
+        [single] if procedure.argument.is_none() => single.clone(),
         _ => Value::Array(all),
     };
-    keys.insert(one.flag.to_owned(), value);
+    keys.insert(procedure.flag.to_owned(), value);
 }
 
 /// The values in k3s's files. `None` unless Muster has written `config.yaml`.
 pub fn written(paths: &Paths, role: K3sRole) -> Option<FlagValues> {
     let (keys, drop_ins) = (musters_keys(paths)?, drop_ins(paths));
-    Some(of_role(role).map(|one| (one.name().to_owned(), effective(&keys, &drop_ins, &one))).collect())
+    Some(
+        procedures_of(role)
+            .map(|procedure| (procedure.name().to_owned(), effective(&keys, &drop_ins, &procedure)))
+            .collect(),
+    )
 }
 
 /// The values in a server's response to `/v1-k3s/config`. k3s refuses a joining server with other values.
@@ -105,8 +112,8 @@ pub fn of_server(config: &Value) -> FlagValues {
         .iter()
         .filter_map(|(field, flag)| Some(((*flag).to_owned(), config.get(field)?.clone())))
         .collect();
-    let shown = procedures().filter(|one| keys.contains_key(one.flag));
-    shown.map(|one| (one.name().to_owned(), value_in(&keys, &one))).collect()
+    let shown = procedures().filter(|procedure| keys.contains_key(procedure.flag));
+    shown.map(|procedure| (procedure.name().to_owned(), value_in(&keys, &procedure))).collect()
 }
 
 /// Puts the `running` values into the settings, and reports the values that were requested instead.
@@ -114,7 +121,8 @@ pub fn hold(running: &FlagValues, settings: &mut K3sSettings, role: K3sRole, pat
     hold_changes(running, settings, role, paths).into_iter().map(|held| held.why).collect()
 }
 
-/// Muster cannot hold a change back if it comes from a drop-in.
+/// The warning about a changed flag. `drop_in` is set if a drop-in makes the change, which Muster cannot hold
+/// back.
 fn describe_held(
     procedure: &Procedure,
     running: &[String],
@@ -160,14 +168,18 @@ pub fn hold_changes(
     let (drop_ins, mut notes) = (drop_ins(paths), Vec::new());
     let keys = if role == K3sRole::Server { &mut settings.server_config } else { &mut settings.agent_config };
     keys.insert(BACKEND.to_owned(), settings.flannel_backend.as_str().into());
-    for one in of_role(role).filter(|one| !settings.allow_change.iter().any(|name| name == one.name())) {
-        let wanted = effective(keys, &drop_ins, &one);
-        let Some(has) = running.get(one.name()).filter(|has| **has != wanted) else { continue };
-        set(keys, &one, has);
-        let overrides = effective(keys, &drop_ins, &one) != *has;
-        let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(one.flag));
-        let why = describe_held(&one, has, &wanted, drop_in.map(|file| &*file.path));
-        notes.push(HeldChange { name: one.name(), wanted, why });
+    for procedure in procedures_of(role)
+        .filter(|procedure| !settings.allow_change.iter().any(|name| name == procedure.name()))
+    {
+        let wanted = effective(keys, &drop_ins, &procedure);
+        let Some(current) = running.get(procedure.name()).filter(|current| **current != wanted) else {
+            continue;
+        };
+        set(keys, &procedure, current);
+        let overrides = effective(keys, &drop_ins, &procedure) != *current;
+        let drop_in = drop_ins.iter().rfind(|file| overrides && file.keys.contains_key(procedure.flag));
+        let why = describe_held(&procedure, current, &wanted, drop_in.map(|file| &*file.path));
+        notes.push(HeldChange { name: procedure.name(), wanted, why });
     }
     let backend = keys.remove(BACKEND).as_ref().map(text);
     settings.flannel_backend = backend.unwrap_or_else(|| "vxlan".to_owned());

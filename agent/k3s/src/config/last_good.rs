@@ -1,4 +1,5 @@
-//! Keeps the operator's flags with which k3s last worked here, and puts them in place of flags that failed.
+//! Rolls back k3s flags that failed. It saves the operator's flags with which k3s last worked on this machine, and
+//! writes them instead of the configured flags once k3s has failed with those.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +21,11 @@ use crate::secrets::key_file;
 
 pub const GOOD: StateFile<Flags> =
     StateFile::json("k3s-good-settings.json", "the configured flags then apply, with no way back");
-/// It is read every time, because an operator deletes it to try the same flags again.
+/// The flags that failed. Never cached, because an operator deletes the file to try the same flags again.
 pub const FAILED: StateFile<Failed> =
     StateFile::json("k3s-failed-settings.json", "the configured flags are then tried again");
 
-/// The keys of `config.yaml` that can go back. No `Debug`: the values may be secret.
+/// The keys of `config.yaml` that can be rolled back. No `Debug`, because the values may be secret.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Flags {
     role: String,
@@ -37,7 +38,8 @@ pub struct Failed {
     cause: String,
 }
 
-/// Encryption follows the cluster, and flannel's interface follows the machine's address.
+/// Whether a key can be rolled back. Encryption must match the cluster, and flannel's interface must match the
+/// machine's address, so those two cannot.
 fn can_go_back(key: &str) -> bool {
     is_for_operators(key) && key != key_file::FLAG && key != "flannel-iface"
 }
@@ -51,14 +53,14 @@ impl Flags {
 }
 
 impl last_good::Flags for Flags {
-    /// A change that needed a procedure cannot be taken back by a restart either.
+    /// Whether a rollback is possible: the role is the same, and no flag differs that needs more than a restart.
     fn can_replace(&self, other: &Self) -> bool {
         self.role == other.role && !held::differ(&self.keys, &other.keys)
     }
 }
 
-/// The wanted way into the cluster, with the settings that are in `config.yaml`. `None` unless Muster has
-/// written that file for the same role.
+/// `wanted`, with its settings replaced by those now in `config.yaml`. Its keys for joining and for the datastore
+/// stay. `None` unless Muster has written that file for the same role.
 fn with_written_settings(wanted: &K3sSpec, paths: &Paths) -> Option<K3sSpec> {
     let written =
         musters_keys(paths).filter(|keys| keys.get("token-file") == wanted.keys.get("token-file"))?;
@@ -80,7 +82,7 @@ impl LastGood {
         Self { paths: paths.clone(), written: WrittenFlags::default() }
     }
 
-    /// The first damaged one of the files by which a change of the settings is judged.
+    /// The error of the first unreadable state file, among those needed to judge a change of settings.
     fn damaged(&self) -> Option<Unread> {
         let state = &self.paths.state_dir;
         let files =
@@ -102,7 +104,7 @@ impl LastGood {
         }
     }
 
-    /// The wanted configuration, unless exactly its flags have failed here.
+    /// Returns `wanted`, but with the last good flags if exactly the wanted flags have failed on this machine.
     fn instead_of(&mut self, wanted: &K3sSpec) -> K3sSpec {
         let (flags, mut spec) = (Flags::of(wanted), wanted.clone());
         let failed = FAILED.read(&self.paths.state_dir).assume_absent("`choose` has looked for damage");
@@ -143,7 +145,8 @@ impl LastGood {
         self.written.untried(self.good().as_ref(), || self.runs_written())
     }
 
-    /// The state of the settings, without their trial, which the core times.
+    /// The state of the settings. It omits their trial (the health check after a restart), which `muster_core`
+    /// times.
     pub fn read(&mut self) -> SettingsSeen {
         let mut written = std::mem::take(&mut self.written);
         let seen = written.read(|| self.good(), || self.runs_written());
@@ -154,7 +157,7 @@ impl LastGood {
         SettingsSeen { unreadable, unrecorded: Started::read(&self.paths).is_none(), ..seen }
     }
 
-    /// Saves a verdict. After a failed write, the next observation gives it again.
+    /// Saves the verdict on the written flags. If saving fails, the next observation repeats the verdict.
     pub fn save(&mut self, verdict: Option<SettingsVerdict>) {
         let Some((verdict, flags)) =
             verdict.and_then(|verdict| Some((verdict, self.written.flags()?.clone())))

@@ -1,9 +1,9 @@
-//! Makes the kubelet keep memory for k3s and the system. The kernel ends a pod when all pods together exceed
-//! the rest. There is no threshold for eviction, because the kubelet counts the page cache that a pod reads as used.
+//! Makes the kubelet reserve memory for k3s and the system. Linux OOM-kills a pod when all pods together exceed
+//! the rest. There is no eviction threshold, because the kubelet counts a pod's page cache as used memory.
 //!
-//! The file is also this machine's record of its cluster's choice. A new cluster has it, a machine that joins follows
-//! the servers, and a backup carries the choice to a restored cluster. So a cluster of an older Muster keeps its
-//! capacity, also on new machines.
+//! The reserve is a kubelet drop-in, which also records whether this cluster uses a reserve. A new cluster does, a
+//! joining machine follows the servers, and a backup carries the choice to a restored cluster. So a cluster that
+//! was created without a reserve keeps its capacity, also on new machines.
 
 use std::path::PathBuf;
 
@@ -15,6 +15,7 @@ use muster_sys::edge::fs;
 use super::kubelet::{self, KubeletConfig, Layers, MEMORY_FILE};
 use crate::Paths;
 
+/// Comment lines in the drop-in, which record that the `host.memory-reserve` setting made the choice.
 const SET_ON: &str = "# host.memory-reserve = \"on\"\n";
 const SET_OFF: &str = "# host.memory-reserve = \"off\"\n";
 /// The choice that comes back when the setting is removed.
@@ -24,7 +25,7 @@ const WAS_OFF: &str = "# Before that setting: off\n";
 const RESERVES: [(&str, &str); 2] =
     [("kubeReserved", "kube-reserved"), ("systemReserved", "system-reserved")];
 
-/// From this much memory on, so much is reserved, both in MiB. The steps lie between the usual sizes of machines.
+/// (minimum machine memory, memory to reserve), in MiB. The thresholds lie between the usual machine sizes.
 const SERVER_STEPS: [(u64, u64); 5] =
     [(850, 450), (1_400, 800), (3_000, 1_000), (6_000, 1_400), (12_000, 2_000)];
 const AGENT_STEPS: [(u64, u64); 5] = [(700, 250), (1_400, 350), (3_000, 500), (6_000, 750), (12_000, 1_000)];
@@ -33,7 +34,7 @@ const AGENT_STEPS: [(u64, u64); 5] = [(700, 250), (1_400, 350), (3_000, 500), (6
 pub enum Choice {
     /// `host.memory-reserve` says so.
     Set(bool),
-    /// The cluster has had it this way since it was created.
+    /// Without that setting, the choice made at the cluster's creation applies.
     Inherited(bool),
 }
 
@@ -58,8 +59,8 @@ fn is_set(text: &str) -> bool {
     text.contains(SET_ON) || text.contains(SET_OFF)
 }
 
-/// The file's text if the setting has chosen it. k3s restarts only for that, so that a Muster that does not know
-/// the file finds no changed setting after a rollback.
+/// The drop-in's text, if the setting made the choice. Only then does the file count as a setting that needs a k3s
+/// restart, so that after a rollback a Muster that does not know the file sees no change.
 pub(super) fn read_if_set(paths: &Paths) -> Result<Option<String>, fs::FsError> {
     Ok(fs::read_text(&path(paths))?.filter(|text| is_set(text)))
 }
@@ -81,7 +82,8 @@ pub fn put(paths: &Paths, role: K3sRole, choice: Choice) -> anyhow::Result<()> {
     Ok(kubelet::put(paths, MEMORY_FILE, &format!("{note}{}", fields?))?)
 }
 
-/// Empty on a machine that has never run without the setting.
+/// The comment line that records the choice before the setting. Empty if the machine never ran without the
+/// setting.
 fn note_earlier_choice(paths: &Paths) -> anyhow::Result<&'static str> {
     let has_run = fs::known_there(&paths.data_dir.join("agent/client-kubelet.crt")).into_result()?.is_some();
 
@@ -116,7 +118,8 @@ fn reserves_memory(config: &KubeletConfig) -> bool {
         || config.flags.last_value("reserved-memory").is_some()
 }
 
-/// A flag replaces its whole field. An enforced reserve would become a limit for k3s or the system.
+/// The reserve field that Muster can use. A field is taken if the owner passes its flag, which replaces the whole
+/// field, or enforces it, which would turn the reserve into a limit for k3s or the system.
 fn find_free_field(owners: &KubeletConfig) -> Option<&'static str> {
     for (field, flag) in RESERVES {
         let is_enforced = owners.list("enforceNodeAllocatable").contains(&flag.into());
@@ -132,7 +135,7 @@ fn find_free_field(owners: &KubeletConfig) -> Option<&'static str> {
 pub enum MissingReserve {
     /// The cluster has never had one.
     Off,
-    /// The owner's settings take both fields, and name no memory.
+    /// The owner's settings occupy both `kubeReserved` and `systemReserved`, but reserve no memory.
     NoFreeField,
 }
 
@@ -150,8 +153,8 @@ pub fn find_missing(paths: &Paths, setting: Option<bool>) -> Option<MissingReser
     }
 }
 
-/// Reads what the kubelet will see. In a container, Muster's sandbox shows the memory of the machine outside, and a
-/// kubelet refuses to start with a reserve that exceeds its memory.
+/// The total memory as PID 1, and so the kubelet, sees it. In a container, Muster's own sandbox shows the outer
+/// machine's memory, and the kubelet refuses to start with a reserve that exceeds its memory.
 fn read_memory_mib(paths: &Paths) -> anyhow::Result<u64> {
     let text = fs::read_text(&paths.root.join("proc/1/root/proc/meminfo"))?.unwrap_or_default();
     let kib = text

@@ -1,5 +1,5 @@
-//! Handles an operator's own `config.yaml`. Muster writes that file, so it keeps the original as
-//! `config.user.yaml`. The loader takes its flags, and this module reports those that have no effect.
+//! Handles an operator's own k3s `config.yaml`. Muster overwrites that file, so it keeps the original as
+//! `config.user.yaml`. Muster's settings loader imports its flags, and this module reports those without effect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const EDITED: &str = "config.edited.yaml";
 const TAKE_OUT: &str =
     "k3s runs without it; take the key out of that file, or use the one that is named, in muster.toml";
 
-/// The lines of k3s's files that have no effect, or that take the effect from one of Muster's settings.
+/// Warnings about lines in k3s's files that have no effect, or that override one of Muster's settings.
 pub fn list_ignored(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let mut notes = list_managed(settings, paths);
     notes.extend(overridden(settings, paths));
@@ -49,9 +49,9 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let written = musters_keys(paths);
     let written = |key: &str| written.as_ref().and_then(|keys| keys.get(key)).map(texts).unwrap_or_default();
     // k3s puts the node's own name and addresses on the certificate anyway.
-    let own = [written("node-ip"), written("node-name")].concat();
+    let node_identity = [written("node-ip"), written("node-name")].concat();
     let names = [written("tls-san"), settings.tls_san.clone(), settings.own_tls_san.clone()].concat();
-    let names: BTreeSet<String> = names.into_iter().filter(|name| !own.contains(name)).collect();
+    let names: BTreeSet<String> = names.into_iter().filter(|name| !node_identity.contains(name)).collect();
     let (files, mut notes) = (drop_ins(paths), Vec::new());
     for (key, ours) in [("tls-san", names), ("disable", settings.disable.iter().cloned().collect())] {
         let Some(last) = files.iter().rposition(|file| file.keys.contains_key(key) && !file.appends(key))
@@ -72,8 +72,10 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     }
     for (flag, ours) in settings.shared_flags() {
         let Some(file) = files.iter().rfind(|file| file.keys.contains_key(flag)) else { continue };
-        // Once k3s is set up, its flags are compared with the values that it runs with.
-        if own.is_empty() && list_conflicting_keys(&file.keys, settings).iter().any(|one| one.key == flag) {
+        // Report only before Muster has written `config.yaml`. Later, flags are compared with the running values.
+        if node_identity.is_empty()
+            && list_conflicting_keys(&file.keys, settings).iter().any(|one| one.key == flag)
+        {
             let theirs = brief(&texts(&file.keys[flag]).join(","));
             let file = file.path.display();
             notes.push(Why::new(
@@ -86,7 +88,8 @@ fn overridden(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     notes
 }
 
-/// `values` are the file's and Muster's, if Muster has such a setting.
+/// The warning about a cluster-wide key in the operator's file. `values` is (the file's value, Muster's value), if
+/// Muster has such a setting.
 fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, is_set_up: bool) -> Why {
     let effect = match values {
         Some((theirs, ours)) => {
@@ -109,17 +112,18 @@ fn describe_group_key(file: &Path, key: &str, values: Option<(String, String)>, 
     Why::new(Rule::K3sConfigIgnored, detail, next)
 }
 
-/// The keys of the operator's `config.yaml` that Muster sets itself.
+/// Warnings about the keys of the operator's `config.yaml` that Muster sets itself.
 fn list_managed(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
     let Some(OperatorsFile { path, mut keys, text, .. }) = read_users_file(paths) else { return Vec::new() };
     keys.remove("tls-san");
     let mut notes = Vec::new();
     // Both keys apply when a node first gets its name and address. An existing node keeps its own.
-    let has = text_for_k3s(&paths.config()).yes().and_then(|text| crate::parse_config(text).ok());
-    let (wanted, has) = (crate::parse_config(&text).unwrap_or_default(), has.filter(|has| has.by_muster));
+    let written = text_for_k3s(&paths.config()).yes().and_then(|text| crate::parse_config(text).ok());
+    let (wanted, written) =
+        (crate::parse_config(&text).unwrap_or_default(), written.filter(|written| written.by_muster));
     for (key, differs) in [
-        ("node-name", has.as_ref().is_some_and(|has| has.node_name != wanted.node_name)),
-        ("node-ip", has.as_ref().is_some_and(|has| has.node_ip != wanted.node_ip)),
+        ("node-name", written.as_ref().is_some_and(|written| written.node_name != wanted.node_name)),
+        ("node-ip", written.as_ref().is_some_and(|written| written.node_ip != wanted.node_ip)),
     ] {
         if keys.remove(key).is_some() && differs {
             let detail = format!("{} sets {key}, and this node has another one: use {key}", path.display());
@@ -136,9 +140,9 @@ fn list_managed(settings: &K3sSettings, paths: &Paths) -> Vec<Why> {
             "data-dir" | "d" => Some(settings.data_dir.display().to_string()),
             _ => shared.map(|(_, value)| value.to_owned()),
         };
-        // The address of a database may hold a password. Before k3s is set up, it blocks the founding
-        // instead.
-        let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), has.is_some());
+        // A key without a Muster value may be a database address with a password, so its value is not shown.
+        // Before k3s is set up it needs no warning, because it blocks the creation of the cluster instead.
+        let (values, is_set_up) = (ours.map(|ours| (theirs, ours)), written.is_some());
         if values.is_some() || is_set_up {
             notes.push(describe_group_key(&path, &key, values, is_set_up));
         }
@@ -158,14 +162,14 @@ pub fn kept_file(paths: &Paths) -> PathBuf {
     paths.config_dir().join(KEPT)
 }
 
-/// Writes the operator's flags of an adopted machine.
+/// Writes `config.user.yaml` for an adopted machine, whose k3s another installer set up.
 pub fn write_kept(paths: &Paths, keys: &BTreeMap<String, Value>) -> Result<(), FsError> {
     let text = format!("# This machine's own flags of k3s. Muster adds them to config.yaml.\n{}", yaml(keys));
     fs::create_directory(&paths.config_dir(), 0o755)?;
     fs::write_atomic(&kept_file(paths), text.as_bytes(), 0o600)
 }
 
-/// `None` if it is missing or unreadable. `unreadable.rs` reports that, and k3s then keeps the flags that it has.
+/// Parses the operator's file. `None` if it is missing or unreadable; `unreadable.rs` reports an unreadable file.
 pub fn read_users_file(paths: &Paths) -> Option<OperatorsFile> {
     let (path, text) = users_file(paths).assume_absent("unreadable.rs reports it")?;
     Some(OperatorsFile { path, keys: read_mapping(&text).ok()?, is_drop_in: false, text })
@@ -191,7 +195,7 @@ pub fn users_file(paths: &Paths) -> Known<(PathBuf, String)> {
     text_for_k3s(&path).map(|text| (path, text))
 }
 
-/// A crash can leave a file empty or full of zeros. It must not replace the operator's kept file.
+/// Whether a file is empty or all zeros, as after a crash. Such a file must not replace the operator's kept file.
 fn is_wiped(content: &[u8]) -> bool {
     content.iter().all(|byte| *byte == 0)
 }
@@ -221,8 +225,7 @@ pub fn drop_ins(paths: &Paths) -> Vec<OperatorsFile> {
     files.filter_map(|(_, path)| read(path)).collect()
 }
 
-/// Whether the configuration that Muster wrote here names an interface for pods' packets. `None` if Muster
-/// wrote none.
+/// Whether Muster's `config.yaml` sets `flannel-iface`. `None` if Muster has not written that file.
 pub fn names_interface(paths: &Paths) -> Option<bool> {
     let text = text_for_k3s(&paths.config()).assume_absent("unreadable.rs reports it")?;
     is_musters(&text).then(|| read_mapping(&text).is_ok_and(|keys| keys.contains_key("flannel-iface")))

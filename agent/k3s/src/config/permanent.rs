@@ -1,8 +1,10 @@
-//! Records a cluster's permanent values, which later settings cannot change: its networks, domain and datastore, and
-//! the CAs that succeeded the certificate's.
+//! Records a cluster's permanent values, which later settings cannot change: its networks, domain and datastore,
+//! and its rotated CAs. "Certificate" here is the birth certificate: the record of the cluster's creation and
+//! first CA.
 //!
-//! They have their own file, because older programs refuse a ledger with an extra field. The file describes
-//! one cluster, identified by its CA. If it is lost, the values are learned again.
+//! The values have their own file, because older Muster versions refuse a ledger (the main state file) with an
+//! extra field. The file describes one cluster, identified by its first CA. If it is lost, the values are learned
+//! again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -28,12 +30,12 @@ pub const FILE: StateFile<Permanent> = StateFile::json("k3s-cluster.json", LEARN
 /// The permanent values of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permanent {
-    /// The CA on its certificate.
+    /// The cluster's first CA, as its birth certificate names it.
     certificate: CaHash,
-    /// k3s's keys, with the values with which it first served here. `None` before that.
+    /// The permanent keys, with the values they had when k3s was first healthy here. `None` before that.
     #[serde(default)]
     keys: Option<PermanentFlags>,
-    /// CAs that this one, or one of these, has signed; the newest last.
+    /// The CAs from later rotations, each signed by the first CA or by another in this list. The newest is last.
     #[serde(default)]
     cas: Vec<CaHash>,
     /// The flags that need more than a restart, as k3s last served with them here.
@@ -53,7 +55,7 @@ impl Permanent {
         })
     }
 
-    /// False if it must be tried again.
+    /// Writes the file. Returns false if the write failed and must be retried.
     pub fn save(&self, state_dir: &Path) -> bool {
         FILE.try_write(state_dir, self)
     }
@@ -88,9 +90,9 @@ impl Permanent {
         new
     }
 
-    /// Records the values from a working server's files, once. `pods` are its Node's pod networks: if the
-    /// files match none, they were edited under the running cluster and are ignored. Returns whether anything
-    /// is new.
+    /// Records the permanent keys from a working server's files, once, and returns whether it did. `pods` are its
+    /// Node's pod CIDRs. If one lies outside `cluster-cidr`, the files were edited under the running cluster and
+    /// are ignored.
     pub fn keep(&mut self, paths: &Paths, pods: &[String]) -> bool {
         if self.keys.is_some() {
             return false;
@@ -102,11 +104,11 @@ impl Permanent {
             let first = pods.split('/').next().and_then(|text| text.parse().ok());
             first.is_some_and(|first| networks.iter().any(|network| network.contains(first)))
         };
-        let holds = pods.iter().all(within);
-        if holds {
+        let matches_node = pods.iter().all(within);
+        if matches_node {
             self.keys = Some(keys);
         }
-        holds
+        matches_node
     }
 
     pub fn flags(&self) -> &FlagValues {
@@ -120,11 +122,11 @@ impl Permanent {
             return false;
         };
         // Without a record of the start, the files are all that is known.
-        let runs = Started::is_current(paths).unwrap_or(self.flags.is_empty());
-        if runs {
+        let runs_with_written = Started::is_current(paths).unwrap_or(self.flags.is_empty());
+        if runs_with_written {
             self.flags = written;
         }
-        runs
+        runs_with_written
     }
 
     /// Takes the flags of the server that this one joins.
@@ -132,7 +134,7 @@ impl Permanent {
         self.flags.extend(flags);
     }
 
-    /// The loader puts these in place of the configured values.
+    /// The permanent keys, which the settings loader uses instead of the configured values.
     pub fn into_keys(self) -> Option<PermanentFlags> {
         self.keys
     }
@@ -152,16 +154,17 @@ impl Permanent {
 /// Muster's.
 fn written(paths: &Paths) -> Option<BTreeMap<String, String>> {
     let all = musters_keys(paths)?;
-    let outside = all.contains_key(DATABASE_FLAG).then(|| (DATABASE_FLAG.to_owned(), String::new()));
+    let external_database =
+        all.contains_key(DATABASE_FLAG).then(|| (DATABASE_FLAG.to_owned(), String::new()));
     let mut keys = permanent_keys(all);
-    keys.extend(outside);
+    keys.extend(external_database);
     for (_, in_file) in extra_settings(paths) {
         keys.extend(in_file);
     }
     Some(keys)
 }
 
-/// Like `written`, for each extra file that k3s reads.
+/// The permanent values in each of k3s's drop-ins.
 fn extra_settings(paths: &Paths) -> Vec<(PathBuf, BTreeMap<String, String>)> {
     drop_ins(paths).into_iter().map(|file| (file.path, permanent_keys(file.keys))).collect()
 }

@@ -1,4 +1,4 @@
-//! Puts rendered files in place, each whole or not at all, and only those that differ.
+//! Writes rendered files to disk, each atomically, and skips those that are already up to date.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -20,8 +20,7 @@ fn is_in_place(file: &WantedFile) -> bool {
 /// another name.
 ///
 /// # Errors
-/// At the first file that cannot be written; those before it are in place, it and those after it are as they
-/// were.
+/// At the first file that cannot be written. Earlier files are in place; that file and later ones are unchanged.
 pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     let mut written = Vec::new();
     for file in files {
@@ -36,7 +35,7 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
             }
             fs::write_atomic(&file.path, file.content.expose().as_bytes(), file.mode)?;
         }
-        changed |= ask_again(&file.path)?;
+        changed |= remove_gate_bypass(&file.path)?;
         if changed {
             written.push(file.path.clone());
         }
@@ -44,18 +43,18 @@ pub fn put(files: &[WantedFile]) -> Result<Vec<PathBuf>, FsError> {
     Ok(written)
 }
 
-/// Deletes the drop-in with which a removed package let k3s start without the gate. Muster manages the unit
-/// again.
-fn ask_again(unit: &Path) -> Result<bool, FsError> {
+/// Deletes the drop-in that the removal of Muster's package left so that k3s could start without the gate
+/// (Muster's check before every start). Returns whether the unit had that drop-in.
+fn remove_gate_bypass(unit: &Path) -> Result<bool, FsError> {
     if unit.extension().is_none_or(|end| end != "service") {
         return Ok(false);
     }
     let drop_ins = PathBuf::from(format!("{}.d", unit.display()));
-    let asks_not = drop_ins.join("90-without-muster.conf");
-    if fs::known_there(&asks_not).is_absent() {
+    let bypass = drop_ins.join("90-without-muster.conf");
+    if fs::known_there(&bypass).is_absent() {
         return Ok(false);
     }
-    fs::remove_synced(&asks_not)?;
+    fs::remove_synced(&bypass)?;
     // The directory stays if it has other drop-ins.
     let _ = fs::remove_directory(&drop_ins);
     Ok(true)

@@ -1,4 +1,5 @@
-//! Renders files from values: config.yaml, token files, the systemd unit and the OpenRC script.
+//! Renders k3s's files: config.yaml, token files, the systemd unit and the OpenRC script. Both services run the
+//! gate (`muster gate`) before every start, a check that keeps k3s from creating a second cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -65,8 +66,8 @@ fn fixed_flags(spec: &K3sSpec) -> String {
     }
 }
 
-/// etcd refuses a peer whose certificate lacks the address from which it connects, and a machine with several addresses
-/// may use any of them. They are no setting, and so not in `config.yaml`, where a change would call for a restart.
+/// A `--tls-san` flag for each further address of the machine, because etcd refuses a peer whose certificate lacks
+/// the address it connects from. They are not in `config.yaml`, where a change would trigger a restart.
 fn other_addresses_flag(spec: &K3sSpec, addresses: &[Address]) -> String {
     let Some(Value::Array(named)) = spec.keys.get("tls-san") else { return String::new() };
     let mut flags = BTreeSet::new();
@@ -78,7 +79,7 @@ fn other_addresses_flag(spec: &K3sSpec, addresses: &[Address]) -> String {
     flags.into_iter().collect()
 }
 
-/// The total time that pods have to end when the machine is shut down.
+/// The total time that pods have to terminate when the machine shuts down.
 pub const GRACE: Duration = Duration::from_secs(90);
 
 /// The time that the kubelet may delay a shutdown on a machine in these clouds.
@@ -94,7 +95,7 @@ pub fn config_text(spec: &K3sSpec) -> String {
     head + &yaml(&spec.keys)
 }
 
-/// Keys in alphabetical order, every text in double quotes, so that no value can be read as another type.
+/// Renders YAML with sorted keys and every string in double quotes, so that no value is read as another type.
 pub(super) fn yaml(keys: &BTreeMap<String, Value>) -> String {
     let mut text = String::new();
     for (key, value) in keys {
@@ -161,9 +162,8 @@ fn environment_files(role: K3sRole) -> impl Iterator<Item = String> {
     })
 }
 
-/// The systemd unit. `ExecCondition` calls the gate before every start, including automatic restarts. A
-/// refusal leaves the unit inactive without a failure, and systemd does not retry by itself. Before release
-/// 251 it does retry, every five seconds.
+/// The systemd unit. `ExecCondition` calls the gate before every start, including automatic restarts. A refusal
+/// leaves the unit inactive but not failed. systemd 251 and later do not retry; older ones retry every 5 seconds.
 pub fn unit_text(role: K3sRole, flags: &str, paths: &Paths) -> String {
     let (muster, k3s) = (unit_path(&paths.muster), unit_path(&paths.binary));
     let (state, data) = (unit_path(&paths.state_dir), unit_path(&paths.data_dir));

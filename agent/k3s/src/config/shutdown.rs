@@ -1,6 +1,6 @@
-//! The time that pods get when the machine shuts down.
+//! Configures the kubelet's graceful node shutdown: the time that pods get when the machine shuts down.
 //!
-//! The kubelet exits if its settings for this contradict each other. So Muster's follow those of the owner.
+//! The kubelet exits if these settings contradict each other, so Muster derives its values from the owner's.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use crate::Paths;
 const TOTAL: &str = "shutdownGracePeriod";
 const CRITICAL: &str = "shutdownGracePeriodCriticalPods";
 const BY_PRIORITY: &str = "shutdownGracePeriodByPodPriority";
-/// The part of the time that is reserved for Kubernetes's own pods, which end last.
+/// The most time that is reserved for critical pods, which are terminated last.
 const LONGEST_CRITICAL: Duration = Duration::from_secs(20);
 
 pub fn path(paths: &Paths) -> PathBuf {
     kubelet::directory(paths).join(SHUTDOWN_FILE)
 }
 
-/// Writes or removes Muster's file. Returns the [`total_period`].
+/// Writes or removes Muster's kubelet drop-in. Returns the [`total_period`].
 pub fn put(paths: &Paths, default: Duration) -> anyhow::Result<Duration> {
     let owners = KubeletConfig::read(paths, Layers::Owners)?;
     let logind_file = fs::known_there(&paths.root.join(LOGIND_FILE.trim_start_matches('/'))).into_result()?;
 
     let fields = render(&owners, default);
-    // Without that file, logind's limit is the owner's, and the kubelet would override it.
+    // Without Muster's logind drop-in, the owner controls logind's delay limit, and the kubelet would override it.
     if fields.is_empty() || logind_file.is_none() {
         fs::remove(&path(paths))?;
     } else {
@@ -52,7 +52,7 @@ pub fn total_period(owners: &KubeletConfig, default: Duration) -> Duration {
     }
 }
 
-/// The fields that the owner has left open.
+/// The YAML for the shutdown fields that the owner has not set.
 fn render(owners: &KubeletConfig, default: Duration) -> String {
     let mut fields = String::new();
     if !owners.list(BY_PRIORITY).is_empty() || owners.feature_gate("GracefulNodeShutdown") == Some(false) {

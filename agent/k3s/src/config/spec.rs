@@ -1,8 +1,8 @@
 //! The whole wanted configuration of k3s on a node as one value.
 //!
-//! Settings and the certificate go in, [`K3sSpec`] comes out, `render` turns it into files. Every key that
-//! must be equal on all servers comes from the settings that are part of the parameters each node shares; an
-//! operator's own keys may add to them and never replace one.
+//! Muster's settings and the cluster's CA go in, a [`K3sSpec`] comes out, and `render` turns that into files.
+//! Every key that must be equal on all servers comes from the cluster-wide settings. An operator's own keys may
+//! add to those keys, but never replace one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,9 +25,9 @@ use crate::secrets::key_file;
 pub struct NodeNames {
     /// Node name, as Kubernetes will know it.
     pub name: String,
-    /// The address under which the node serves, pinned.
+    /// The node's IP address, which is pinned as `node-ip`.
     pub address: IpAddr,
-    /// Its address of the other family, where pods have both.
+    /// The node's address of the other IP family, in a dual-stack cluster.
     pub second: Option<IpAddr>,
     /// The interface that has the address. Pods' traffic between nodes goes through it. By default k3s's
     /// flannel uses the interface of the default route, whatever the node's address is.
@@ -66,8 +66,7 @@ pub enum SpecError {
     NodeName { name: String, reason: String },
 }
 
-/// The whole configuration of k3s on a node. `Debug` shows the keys without their values: an operator's may
-/// be secret.
+/// The whole configuration of k3s on a node. `Debug` omits the values, because an operator's may be secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct K3sSpec {
     pub role: K3sRole,
@@ -85,7 +84,7 @@ impl std::fmt::Debug for K3sSpec {
 }
 
 impl K3sSpec {
-    /// The node that makes the cluster. Its token is the bare password: the CA does not exist yet.
+    /// The server that creates the cluster. Its token is the bare password, because the CA does not exist yet.
     pub fn founder(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -97,9 +96,9 @@ impl K3sSpec {
         Ok(spec)
     }
 
-    /// A server that is a member: never `cluster-init`, and another server's address when one is known, so
-    /// that a wiped disk can only join. Without one the data on disk decide, and without data the gate
-    /// does not let it start.
+    /// A server that cannot create a cluster: it has no `cluster-init`, and it has `peer` as its `server`, so that
+    /// it can only join after its disk is wiped. Without a peer it starts from the data on disk. If that is
+    /// missing too, the gate (Muster's check before every start) refuses.
     pub fn disarmed_server(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -113,7 +112,8 @@ impl K3sSpec {
         Ok(spec)
     }
 
-    /// An agent. k3s agent exits on unknown keys, so it gets only its own few.
+    /// An agent that joins through the server at `through`. It gets no server keys, because `k3s agent` exits on
+    /// those.
     pub fn agent(
         node: &NodeNames,
         settings: &K3sSettings,
@@ -171,6 +171,7 @@ impl NodeNames {
     }
 }
 
+/// The keys that both servers and agents get.
 fn common(node: &NodeNames, settings: &K3sSettings, paths: &Paths) -> BTreeMap<String, Value> {
     let mut keys = BTreeMap::from([
         ("data-dir".to_owned(), json!(paths.data_dir.display().to_string())),
@@ -199,14 +200,14 @@ fn server(
     let mut put = |key: &str, value: Value| keys.insert(key.to_owned(), value);
     put("advertise-address", json!(node.address.to_string()));
     put("tls-san", json!(tls_names(node, settings)));
-    // A group is pointless unless it may read the file.
+    // `write-kubeconfig-group` is pointless unless the group may read the file.
     let grouped = settings.server_config.keys().any(|key| plain_key(key) == "write-kubeconfig-group");
     put("write-kubeconfig-mode", json!(if grouped { "0640" } else { "0600" }));
     for (flag, value) in settings.shared_flags().into_iter().filter(|(_, value)| !value.is_empty()) {
         put(flag, json!(value));
     }
     if !settings.disable.is_empty() {
-        // Sorted, as in the parameters: the order has no meaning and must not make two files differ.
+        // Sorted, because the order has no meaning and must not make two servers' files differ.
         let mut disable = settings.disable.clone();
         disable.sort();
         disable.dedup();
@@ -238,13 +239,14 @@ fn tls_names(node: &NodeNames, settings: &K3sSettings) -> Vec<String> {
     names
 }
 
-/// k3s silently lower-cases a name, and Muster would then look for the wrong one.
+/// Rejects an invalid node name. k3s silently lower-cases names, and Muster would then look for the wrong Node.
 fn check_node_name(name: &str) -> Result<(), SpecError> {
     let refused =
         |reason: anyhow::Error| SpecError::NodeName { name: name.to_owned(), reason: reason.to_string() };
     node_name(name).map(drop).map_err(refused)
 }
 
+/// Adds the operator's own keys from the settings table `table`. Fails on a key that Muster refuses.
 fn add_extras(
     keys: &mut BTreeMap<String, Value>,
     table: &'static str,

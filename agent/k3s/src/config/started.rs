@@ -1,6 +1,6 @@
-//! Records the settings that k3s was started with. The gate writes the record before every start, and the
-//! agent compares it with the current files. This shows every changed setting until k3s restarts, no matter
-//! who changed it or who restarts k3s.
+//! Records the settings that k3s was started with. The gate (Muster's check before every k3s start) writes the
+//! record, and the Muster daemon compares it with the current files. So every changed setting shows until k3s
+//! restarts, no matter who changed it or who restarts k3s.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -26,18 +26,18 @@ use crate::secrets::key_file;
 /// Keys of `config.yaml` that only serve joining or identify the machine. Other rules handle a new address.
 pub(super) const NOT_SETTINGS: [&str; 7] =
     ["advertise-address", "agent-token-file", "cluster-init", "node-ip", "node-name", "server", "token-file"];
-/// The key of the binary's entry.
+/// The record's entry that identifies the k3s binary, by inode, size and modification time.
 const BINARY: &str = "k3s";
-/// The name of the state of the keys for Secrets.
+/// The record's entry for the state of the keys that encrypt Secrets.
 const KEYS: &str = "encryption-state.json";
 
 const RESTART: &str = "changed settings are not applied or tried until k3s starts again. To record them: systemctl restart k3s, or k3s-agent";
-/// Padded, so that a later record fits into its place on a full disk.
+/// The record. It is padded to 4 KiB, so that a later record can overwrite it in place on a full disk.
 pub const FILE: StateFile<Started> = StateFile {
     encode: |started| Some(format!("{:4096}", serde_json::to_string(started).ok()?).into_bytes().into()),
     ..StateFile::json("k3s-started.json", RESTART)
 };
-/// The releases of the running binary and of the installed one, by their files.
+/// The k3s versions of the running and the installed binary, keyed by the binary's identity (see `BINARY`).
 pub const RELEASES: StateFile<BTreeMap<String, String>> = StateFile::json("k3s-releases.json", LEARNED_AGAIN);
 
 /// A digest of each setting by its name, and which file the binary is. No values: they may be secrets.
@@ -54,7 +54,7 @@ impl Started {
         let own: Vec<&str> = identity.into_iter().flatten().flat_map(|text| text.split(',')).collect();
         for (key, value) in &config {
             if !NOT_SETTINGS.contains(&key.as_str()) {
-                // The API's certificate has this machine's names, too.
+                // Ignore this machine's own name and addresses, which also appear in `tls-san`.
                 let foreign =
                     items(value).filter(|item| item.as_str().is_none_or(|text| !own.contains(&text)));
                 let foreign: Vec<&Value> = foreign.collect();
@@ -76,7 +76,8 @@ impl Started {
                 settings.push_str(&text);
             }
         }
-        // Of other files, only the cluster's count. Older records lack a machine's own, which is no change.
+        // Add the files that the cluster distributes. Machine-local files are left out, because older records lack
+        // them and they would look like a change.
         let placed = REPLACED.read(&paths.state_dir).assume_absent("the damage is reported");
         for name in placed.unwrap_or_default().into_keys() {
             let is_listed = matches!(FileKind::of(&name), Some(FileKind::Registries | FileKind::DropIn));
@@ -89,12 +90,13 @@ impl Started {
         let reserve = super::memory_reserve::read_if_set(paths).ok()?;
         parts.extend(reserve.map(|text| ("host.memory-reserve".to_owned(), short_hash(text.as_bytes()))));
         let binary = fs::known_metadata(&paths.binary).assume_absent("the whole answer is then unknown")?;
-        let which = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
-        parts.insert(BINARY.to_owned(), which);
+        let binary_identity = format!("{}-{}-{}", binary.ino(), binary.size(), binary.mtime());
+        parts.insert(BINARY.to_owned(), binary_identity);
         parts.extend(key_file::state(paths).yes().map(|state| (KEYS.to_owned(), state.0.clone())));
         Some(Self(parts))
     }
 
+    /// The state of the keys that encrypt Secrets, as recorded.
     pub fn keys(&self) -> Option<KeyState> {
         self.0.get(KEYS).cloned().map(KeyState)
     }
@@ -142,8 +144,8 @@ impl Started {
         fs::overwrite_volatile(&FILE.path(&paths.state_dir), &content).unwrap_or(false)
     }
 
-    /// Remembers the installed binary's release. Once the binary is replaced, only a responding k3s could
-    /// report it.
+    /// Saves the installed binary's version, because after the binary is replaced only a responding k3s could
+    /// report which version still runs.
     pub fn remember(&self, paths: &Paths, release: &str) {
         let Some(binary) = self.0.get(BINARY) else { return };
         let mut releases = releases(paths);
@@ -163,7 +165,7 @@ impl Started {
         releases(paths).remove(self.0.get(BINARY)?)
     }
 
-    /// The names of the settings that are not the same in both.
+    /// The names of the settings that differ between this record and `now`.
     pub fn changed(&self, now: &Self) -> Vec<String> {
         let all = self.0.keys().chain(now.0.keys().filter(|key| !self.0.contains_key(*key)));
         let changed = all.filter(|key| *key != BINARY && *key != KEYS && self.0.get(*key) != now.0.get(*key));
@@ -178,7 +180,8 @@ impl Started {
     }
 }
 
-/// Whether k3s must restart to use a file of a revision. `settings` is the text of its flags and registries.
+/// Whether k3s must restart to use a file that the cluster distributes. `settings` is the text of k3s's flags and
+/// registries, which shows whether they refer to the file.
 pub fn is_read_at_start(paths: &Paths, name: &str, settings: &str) -> bool {
     match FileKind::of(name) {
         Some(FileKind::AuditPolicy) => settings.contains(AUDIT),

@@ -1,4 +1,4 @@
-//! Finds the operator's files that cannot be read. k3s ends at its start if it is given one.
+//! Finds the operator's k3s configuration files that cannot be read or parsed, because k3s exits on such a file.
 
 use std::path::{Path, PathBuf};
 
@@ -37,7 +37,7 @@ pub fn of_users_file(paths: &Paths) -> Option<Unread> {
     users_file(paths).and_then(parse).into_result().err()
 }
 
-/// One reason for each unreadable file.
+/// One warning for each unreadable file.
 pub fn reasons(paths: &Paths) -> Vec<Why> {
     let faults = for_k3s(paths);
     let kept = of_users_file(paths).filter(|fault| !faults.contains(fault));
@@ -50,6 +50,8 @@ fn unknown(path: &Path, cause: impl ToString) -> Known<()> {
     Known::unknown(path.display().to_string(), cause.to_string())
 }
 
+/// Checks that k3s can parse a YAML file. `Yes` if it can, `Unknown` with the cause if not, `Absent` without a
+/// file.
 pub fn check(path: &Path) -> Known<()> {
     let text = try_yes!(text_for_k3s(path));
     let bytes = try_known!(fs::known_bytes(path)).unwrap_or_default();

@@ -14,8 +14,9 @@
 //! | etcd's database, log and `.snap` files | every page, every record, and that they fit together | the other servers |
 //!
 //! k3s rewrites the other kubeconfigs, `server/token`, `etc` and its own manifests at every start, and Muster
-//! its configuration. Volumes, snapshots and a user's manifests and images are never read. A file that cannot be
-//! read is neither whole nor damaged. A program that a person has replaced is not damaged.
+//! rewrites its configuration, so those need no check. Volumes, snapshots and a user's manifests and images are
+//! never read. An unreadable file counts as neither intact nor damaged, and a binary that an operator replaced is
+//! not damaged.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -42,7 +43,7 @@ const ETCD_DATA: &str = "server/db/etcd/member";
 const ETCD_LOG: &str = "server/db/etcd/member/wal";
 const ETCD_NAME: &str = "server/db/etcd/name";
 const ETCD_DATABASE: &str = "server/db/etcd/member/snap/db";
-/// How the names of k3s's own keys begin. A user's root and intermediate authorities lie next to them.
+/// The name prefixes of k3s's own keys. They exclude a user's root and intermediate CAs in the same directory.
 const KEY_NAMES: [&str; 7] = ["client", "serv", "request-header", "peer", "kube-", "token-ca", "apiserver-"];
 /// k3s writes a kubeconfig in `server/cred` only together with its certificate in `server/tls`.
 const KUBECONFIGS: [(&str, &str); 6] = [
@@ -65,11 +66,11 @@ const KUBELET_CHECKPOINTS: [&str; 6] = [
 /// What a check reads.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scope {
-    /// The files of a server that has been a member. One that joins has only a part of them.
+    /// Check a server's files, too. Only for a server that has been a member, because a joining one lacks some.
     pub server: bool,
     /// The large files, too: etcd's data and the programs.
     pub large: bool,
-    /// k3s is Ready, so it has read all its files but the programs that it runs later, such as `runc`.
+    /// k3s is Ready, so it has read its files. Only the programs that it runs later, such as `runc`, are checked.
     pub ready: bool,
     /// k3s has crashed since it was last Ready.
     pub crashed: bool,
@@ -89,7 +90,7 @@ struct EtcdCheck {
     is_wal_verified: bool,
 }
 
-/// Fills in what the files show. The record of repairs has the rest.
+/// Checks the files in `scope`. The fields of `DamageSeen` about earlier repairs are left at their defaults.
 pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
     let data = &paths.data_dir;
     let (mut seen, mut checks) = (DamageSeen::default(), Vec::new());
@@ -100,9 +101,12 @@ pub fn find(paths: &Paths, scope: Scope) -> DamageSeen {
         let is_cut = is_cut_program(&paths.binary);
         checks.push(is_cut.map(|is_cut| is_cut.then(|| (paths.binary.clone(), "is not a whole program"))));
     }
-    checks.extend(each(&data.join("data"), |path| (name(&path).len() == 64).then(|| release(path, scope))));
+    // Each unpacked release is in a directory named after its SHA-256, which has 64 hex digits.
+    checks.extend(each(&data.join("data"), |path| {
+        (name(&path).len() == 64).then(|| check_release(path, scope))
+    }));
     if scope.server && !scope.ready {
-        // The repair of other files relies on etcd.
+        // Other files are repaired from etcd, so check etcd fully if any of them is damaged.
         let large = scope.large || checks.iter().any(|one| matches!(one, Ok(Some(_))));
         let checked = etcd(data, Scope { large, ..scope });
         seen.is_log_in_doubt = !checked.as_ref().is_ok_and(|check| check.is_wal_verified);
@@ -149,6 +153,7 @@ fn small_file(path: PathBuf, is_whole: IsWhole) -> Checked {
         .map(|content| (path, if content.is_empty() { "is empty" } else { "is cut short or overwritten" })))
 }
 
+/// Checks a file if it is one of k3s's keys or certificates. `None` for any other file.
 fn key(path: PathBuf) -> Option<Checked> {
     let is_key = path.extension().is_some_and(|end| end == "crt" || end == "key")
         && KEY_NAMES.iter().any(|begin| name(&path).starts_with(begin));
@@ -214,7 +219,7 @@ fn password_copy(paths: &Paths) -> PathBuf {
     paths.node_password().with_file_name("password-copy")
 }
 
-/// Exists while the copy belongs to a Node that has only been an agent's.
+/// A marker file. It exists while the password copy belongs to a Node that has only ever been an agent.
 fn agent_mark(paths: &Paths) -> PathBuf {
     paths.node_password().with_file_name("password-of-agent")
 }
@@ -243,8 +248,9 @@ pub fn copy_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     }
 }
 
-/// Gives a machine that joins again the password with which its Node is known. A former server that joins as an
-/// agent gets a new one, so that its Node must lose a server's labels first.
+/// Restores the node password of a rejoining machine, so that its Node accepts it. A former server that joins as
+/// an agent gets a new password instead, so that its old Node, which has a server's labels, cannot be reused as it
+/// is.
 pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     if role == K3sRole::Server {
         fs::remove(&agent_mark(paths))?;
@@ -261,6 +267,7 @@ pub fn restore_password(paths: &Paths, role: K3sRole) -> Result<(), FsError> {
     Ok(())
 }
 
+/// Checks the node password. It is damaged if it is not text, or is a truncated form of Muster's copy.
 fn password(paths: &Paths) -> Checked {
     let path = paths.node_password();
     let Some(content) = read(&path)? else { return Ok(None) };
@@ -277,12 +284,12 @@ fn copied_password(paths: &Paths) -> Result<Option<Zeroizing<Vec<u8>>>, Unread> 
 fn open(path: &Path) -> Result<Bolt, BoltError> {
     let file = File::open(path)?;
     let length = file.metadata()?.len();
-    // `Bolt` takes metadata that cannot be read for damaged.
+    // Read the start first, to surface I/O errors. `Bolt` would report unreadable metadata as damage.
     std::io::copy(&mut (&file).take(128 << 10), &mut std::io::sink())?;
     Bolt::open(file, length)
 }
 
-/// Asks a database. One that is missing or damaged has no answer.
+/// Runs a query on a Bolt database. `None` if the database is missing or damaged.
 fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Result<Option<T>, Unread> {
     match open(path).and_then(|database| ask(&database)) {
         Err(BoltError::Io(error)) if error.kind() != ErrorKind::NotFound => Err(unread(path)(error)),
@@ -290,7 +297,7 @@ fn query<T>(path: &Path, ask: impl FnOnce(&Bolt) -> Result<T, BoltError>) -> Res
     }
 }
 
-/// Empty if there is no such key.
+/// The value of a key in a bucket. Empty if there is no such key.
 fn value(database: &Bolt, bucket: &str, key: &str) -> Result<Vec<u8>, BoltError> {
     let mut found = Vec::new();
     for bucket in database.buckets()?.iter().filter(|one| one.name == bucket.as_bytes()) {
@@ -322,7 +329,8 @@ fn containerd(part: &Path) -> Checked {
     Ok(has_forgotten_layers(part, &database)?.then_some((database, "lists none of the images' layers")))
 }
 
-/// containerd makes a new database of an empty file, and then starts no pod from the images that it has.
+/// Whether layers are on disk but the database is empty. containerd turns an empty file into a new database, and
+/// then cannot start pods from the images that it already has.
 fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
     // The first layer has its directory before the database has a bucket.
     if entries(&part.join("snapshots"))?.len() < 2 {
@@ -331,8 +339,9 @@ fn has_forgotten_layers(part: &Path, database: &Path) -> Result<bool, Unread> {
     Ok(query(database, Bolt::buckets)?.is_some_and(|buckets| buckets.is_empty()))
 }
 
-/// The damaged part of etcd's data, and whether the database confirms the end of the log. Without `large`, the
-/// files are read to their ends only if their beginnings are wrong: with an empty one, k3s hangs and never crashes.
+/// Checks etcd's database, write-ahead log and snapshots. Without `scope.large`, the files are read in full only
+/// if their headers look wrong. The headers are always checked, because an empty file makes k3s hang rather than
+/// crash.
 fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     let (database, log) = (data.join(ETCD_DATABASE), data.join(ETCD_LOG));
     // Other rules handle a server without data.
@@ -343,6 +352,7 @@ fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     let files = entries(fs::directory_of(&database))?;
     let (snapshot, broken_snapshot) = snapshots(&files)?;
     let is_received = files.iter().any(|path| name(path) == format!("{snapshot:016x}.snap.db"));
+    // The raft index that the database must have reached, unless a database from the leader waits to replace it.
     let needed = if is_received { 0 } else { snapshot };
     let applied = query(&database, |opened| {
         Ok(value(opened, "meta", "consistent_index")?.try_into().map_or(0, u64::from_be_bytes))
@@ -353,11 +363,11 @@ fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     if begins_well && !scope.large {
         return Ok(EtcdCheck { damage: None, is_wal_verified: true });
     }
-    let least = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
-    let end = wal::last_entry(&log).map_err(unread(&log))?.map(|end| end.index);
+    let required_log_end = if let Ok(Some(applied)) = applied { applied.max(needed) } else { needed };
+    let log_end = wal::last_entry(&log).map_err(unread(&log))?.map(|log_end| log_end.index);
     // Since 3.6, a follower applies entries before it has saved them. After a power cut the leader sends them again.
-    let is_behind = end < Some(least);
-    if end < Some(needed) || is_behind && scope.crashed {
+    let is_behind = log_end < Some(required_log_end);
+    if log_end < Some(needed) || is_behind && scope.crashed {
         let damage = Some((log, "lacks entries that etcd has applied"));
         return Ok(EtcdCheck { damage, is_wal_verified: false });
     }
@@ -377,7 +387,7 @@ fn etcd(data: &Path, scope: Scope) -> Result<EtcdCheck, Unread> {
     Ok(EtcdCheck { damage, is_wal_verified })
 }
 
-/// The index of the newest whole `.snap` file, and a broken one that is newer. etcd renames those that it meets.
+/// The index of the newest intact `.snap` file, and a newer broken one, which etcd may have renamed to `*.broken`.
 fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
     let (mut newest, mut broken) = (0, None);
     for path in files {
@@ -394,7 +404,7 @@ fn snapshots(files: &[PathBuf]) -> Result<(u64, Option<PathBuf>), Unread> {
 }
 
 /// Compares an unpacked release with its checksums. Without `large`, only empty files are compared.
-fn release(path: PathBuf, scope: Scope) -> Checked {
+fn check_release(path: PathBuf, scope: Scope) -> Checked {
     let list = path.join("bin/.sha256sums");
     let metadata = |path: &Path| fs::known_metadata(path).into_result();
     let (Some(sums), Some(listed)) = (read(&list)?, metadata(&list)?) else { return Ok(None) };
@@ -404,7 +414,8 @@ fn release(path: PathBuf, scope: Scope) -> Checked {
         if !is_damaged
             && let Some(found) = metadata(&program)?.filter(|found| scope.large || found.len() == 0)
         {
-            // k3s gives its files the time of its build, and a failing disk changes no time.
+            // A newer mtime means that an operator replaced the file: k3s sets its build time, and disk damage
+            // changes none.
             let is_replaced = found.mtime() > listed.mtime() && !is_cut_program(&program)?;
             is_damaged = !is_replaced && checksum(&program).map_err(unread(&program))? != wanted;
         }
@@ -422,7 +433,7 @@ fn checksum(path: &Path) -> std::io::Result<String> {
     }
 }
 
-/// Whether a file is neither a script nor an ELF file, or one of 64 bits that ends before its segments do.
+/// Whether a program is damaged: neither a script nor ELF, or a 64-bit ELF file that ends before its segments do.
 fn is_cut_program(path: &Path) -> Result<bool, Unread> {
     let check = || -> std::io::Result<bool> {
         let file = File::open(path)?;
@@ -436,6 +447,8 @@ fn is_cut_program(path: &Path) -> Result<bool, Unread> {
             [0x7f, b'E', b'L', b'F', ..] | [b'#', b'!', ..] => return Ok(false),
             _ => return Ok(true),
         }
+        // ELF64: `e_phoff` is at 32 and `e_phnum` at 56. A 56-byte program header has `p_offset` at 8, `p_filesz`
+        // at 32.
         let (table, count) = (number(32)?.min(length), number(56)? & 0xffff);
         for header in (0..count).map(|nth| table + 56 * nth) {
             if number(header + 8)?.saturating_add(number(header + 32)?) > length {
@@ -451,7 +464,7 @@ fn is_cut_program(path: &Path) -> Result<bool, Unread> {
     })
 }
 
-/// Whether the pods of this machine must end before these files move.
+/// Whether this machine's pods must be stopped before these files are moved aside.
 pub fn ends_pods(paths: &Paths, files: &[DamagedFile]) -> bool {
     resets_containerd(paths, files)
         || files.iter().any(|file| file.path.starts_with(paths.root.join(KUBELET)))
@@ -465,7 +478,8 @@ pub fn etcd_bytes(paths: &Paths) -> u64 {
     measure_database(&paths.data_dir.join(ETCD_DATABASE))
 }
 
-/// Adds up k3s's own copy of etcd's database, a defragmentation (`db.tmp.*`), and the leader's snapshot (`tmp*`).
+/// The total size of the temporary copies of etcd's database: k3s's own, a defragmentation's (`db.tmp.*`), and a
+/// snapshot from the leader (`tmp*`).
 pub fn measure_copies(paths: &Paths) -> u64 {
     let database = paths.data_dir.join(ETCD_DATABASE);
     let names =
@@ -513,7 +527,7 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
     };
     for file in files.iter().filter(|file| !file.is_etcd) {
         if resets_containerd(paths, std::slice::from_ref(file)) {
-            // k3s would skip the images that this optional list names.
+            // Empty k3s's list of imported images, or k3s would not import them again.
             let imported = paths.data_dir.join("agent/images/.cache.json");
             if fs::known_there(&imported).into_result()?.is_some() {
                 fs::write_atomic(&imported, b"", 0o600)?;
@@ -531,7 +545,8 @@ pub fn move_aside(paths: &Paths, files: &[DamagedFile]) -> anyhow::Result<()> {
         } else if file.path == paths.node_password()
             && let Some(password) = copied_password(paths)?
         {
-            // k3s would invent another password for a missing file, so it is never missing.
+            // Overwrite the file rather than move it, because k3s would generate a new password if it were
+            // missing.
             let kept = aside.join(name(&file.path));
             fs::create_directory(&aside, 0o700)?;
             fs::copy_atomic(&file.path, &kept, 0o600)?;

@@ -1,5 +1,5 @@
-//! The file systems that hold k3s's data. Muster records them while k3s runs, so that it can distinguish a
-//! late disk from a lost one however the disk is mounted: by fstab, a unit, ZFS or a script.
+//! Tracks the file systems that hold k3s's data. Muster records them while k3s runs, so that it can tell a disk
+//! that is not mounted yet from lost data, however the disk is mounted: by fstab, a unit, ZFS or a script.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -67,10 +67,12 @@ pub fn record(paths: &Paths) {
     }
 }
 
+/// Whether the mount `point`, other than `/`, contains one of the `places`.
 fn holds(point: &Path, places: &[PathBuf]) -> bool {
     point != Path::new("/") && places.iter().any(|place| place.starts_with(point))
 }
 
+/// The real paths of `PARTS`.
 fn places(paths: &Paths) -> Vec<PathBuf> {
     PARTS.iter().map(|part| without_links(&paths.data_dir.join(part))).collect()
 }

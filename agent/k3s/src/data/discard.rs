@@ -1,5 +1,5 @@
-//! Data that must not be used again is moved aside, never deleted: a provisional cluster that was not chosen,
-//! a removed member's database, the leftovers of another cluster.
+//! Moves aside k3s data that must not be used again: that of a new cluster that lost the bootstrap election, a
+//! removed etcd member's database, or the leftovers of another cluster.
 //!
 //! ```text
 //! directories, links and mounts --> plan --> moves, one rename each --> perform
@@ -58,8 +58,8 @@ const STAYS: [&str; 7] = [
     "agent/etc/containerd",
     "agent/etc/kubelet.conf.d",
 ];
-/// The prefixes of k3s's own entries in `server`. People put more there, such as the audit policy that k3s's
-/// hardening guide names: without it the API does not start.
+/// The name prefixes of k3s's own entries in `server`. Other entries stay, because they are the operator's, such
+/// as the audit policy from k3s's hardening guide, without which the API server does not start.
 const K3S_MAKES: [&str; 8] = ["db", "tls", "cred", "etc", "token", "agent-token", "node-token", "kine"];
 /// The directories that people put on another disk. A dangling link with one of these names means that a disk
 /// is missing.
@@ -94,8 +94,8 @@ fn plan_parts(paths: &Paths, mounts: &Mounts, parts: &[&str]) -> Result<Vec<Rena
     Ok(moves)
 }
 
-/// Makes room in `server` for a backup. If `is_retry`, an earlier attempt has made what is there. That is deleted
-/// instead of moved, because a copy for each attempt would fill the disk.
+/// Empties `server` before a backup is restored. If `is_retry`, the content comes from an earlier attempt and is
+/// deleted instead of moved, because a copy for each attempt would fill the disk.
 pub fn clear_for_restore(paths: &Paths, is_retry: bool) -> Result<(), DiscardError> {
     let mounts = Mounts::now().into_result()?.unwrap_or_default();
     let moves = plan_parts(paths, &mounts, &["server"])?;
@@ -112,6 +112,7 @@ pub fn clear_for_restore(paths: &Paths, is_retry: bool) -> Result<(), DiscardErr
     Ok(())
 }
 
+/// Walks the data directory `data` and collects the renames.
 struct View<'a> {
     data: &'a Path,
     mounts: &'a Mounts,
@@ -125,14 +126,14 @@ enum PathKind {
     Whole,
     /// A directory that stays: it contains entries that stay, or that are on another disk.
     Split,
-    /// The directory, named without links, where another disk begins.
+    /// A mount, or a link to another disk. Holds the directory's real path.
     Elsewhere(PathBuf),
 }
 
 impl View<'_> {
     /// Plans to move `from` to `to`. `part` is its name within k3s's data directory.
     fn give_up(&mut self, part: &Path, from: &Path, to: &Path) -> Result<(), DiscardError> {
-        if STAYS.iter().any(|stays| part == Path::new(stays)) || is_a_persons(part) {
+        if STAYS.iter().any(|stays| part == Path::new(stays)) || is_operators_entry(part) {
             return Ok(());
         }
         let (directory, aside) = match self.place(part, from)? {
@@ -175,8 +176,8 @@ impl View<'_> {
         if self.mounts.begins(path) {
             return Ok(PathKind::Elsewhere(path.to_owned()));
         }
-        let holds = STAYS.iter().any(|stays| Path::new(stays).starts_with(part));
-        let split = holds || self.mounts.beneath(path) || self.leads_out(part, path, DEPTH)?;
+        let has_staying_entries = STAYS.iter().any(|stays| Path::new(stays).starts_with(part));
+        let split = has_staying_entries || self.mounts.beneath(path) || self.leads_out(part, path, DEPTH)?;
         Ok(if split { PathKind::Split } else { PathKind::Whole })
     }
 
@@ -245,16 +246,19 @@ pub fn resolved(path: &Path) -> Result<Option<PathBuf>, DiscardError> {
     }
 }
 
-/// The dangling link that makes a path seem absent, if any. Its disk is missing, so the data may still exist.
+/// The dangling link that makes a path seem absent, if any. The link's disk is missing, so the data may still
+/// exist.
 pub fn leads_nowhere(path: &Path) -> Option<PathBuf> {
     let there = path.ancestors().find(|at| !fs::known_there(at).is_absent())?;
     let link = fs::known_link(there).assume_absent("the path is then unknown, not absent").is_some();
     (link && std::fs::canonicalize(there).is_err_and(|error| is_absence(&error))).then(|| there.to_owned())
 }
 
-fn is_a_persons(part: &Path) -> bool {
+/// Whether `part` is an entry directly in `server` that an operator put there.
+fn is_operators_entry(part: &Path) -> bool {
     let name = part.strip_prefix("server").ok().and_then(Path::to_str).unwrap_or_default();
-    // k3s writes no such file there, whatever its name begins with.
+    // k3s writes no YAML or JSON file there, so such a file is the operator's even if it has one of k3s's
+    // prefixes.
     let is_policy = [".yaml", ".yml", ".json"].iter().any(|ending| name.ends_with(ending));
     let is_of_k3s = !is_policy && K3S_MAKES.iter().any(|begin| name.starts_with(begin));
 
@@ -309,8 +313,8 @@ pub fn perform(moves: &[Rename]) -> Result<usize, FsError> {
     Ok(moved)
 }
 
-/// First pause after a failure, and the longest.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+/// The first and the longest backoff after a failure.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
 
 /// Moves data aside with a back-off. A failure is logged once.
 #[derive(Debug, Default)]
@@ -326,7 +330,7 @@ struct Failed {
 }
 
 impl Discarder {
-    /// The reason for not trying now, if there is one.
+    /// The cause of the last failure, while its backoff lasts. `None` if an attempt may be made now.
     pub fn waits(&self, now: Instant) -> Option<String> {
         self.failed.as_ref().filter(|failed| now < failed.again).map(|failed| failed.cause.clone())
     }
@@ -343,13 +347,14 @@ impl Discarder {
         self.note(result.map_err(|error| anyhow::anyhow!(cause(&error))), now)
     }
 
+    /// Updates the backoff from an attempt's result, and passes the result on.
     fn note(&mut self, result: anyhow::Result<usize>, now: Instant) -> anyhow::Result<usize> {
         let last = self.failed.take();
         if let Some(cause) = result.as_ref().err().map(ToString::to_string) {
             if last.as_ref().is_none_or(|last| last.cause != cause) {
                 tracing::error!(%cause, "data could not be moved aside");
             }
-            let pause = last.map_or(AGAIN.0, |last| last.pause.saturating_mul(2).min(AGAIN.1));
+            let pause = last.map_or(BACKOFF.0, |last| last.pause.saturating_mul(2).min(BACKOFF.1));
             self.failed = Some(Failed { cause, pause, again: now + pause });
         }
         result
@@ -359,7 +364,7 @@ impl Discarder {
 fn cause(error: &DiscardError) -> String {
     let DiscardError::Move(moved) = error else { return error.to_string() };
     let hint = match moved.io().kind() {
-        // The agent's own sandbox: see its unit.
+        // Muster's own systemd sandbox causes this error, too.
         ErrorKind::ReadOnlyFilesystem => {
             "; the disk is read-only, or the data is in /home, /root or /usr, where Muster's unit may not write: allow it with \
              ReadWritePaths= (systemctl edit muster)"

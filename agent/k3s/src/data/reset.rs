@@ -1,5 +1,5 @@
-//! `k3s server --cluster-reset` makes this server etcd's only member. This module writes its files, keeps the
-//! snapshots, and judges the result.
+//! Supports `k3s server --cluster-reset`, which makes this server etcd's only member. This module renders the
+//! files for that run, preserves etcd's snapshots, and judges the result.
 
 pub mod unfinished;
 pub mod wal;
@@ -20,7 +20,7 @@ use crate::config::spec::K3sSpec;
 pub const SERVICE: &str = "muster-reset";
 /// k3s's message when the reset is done.
 pub const DONE: &str = "Managed etcd cluster membership has been reset";
-/// Longest run, in seconds, after which the init system ends it.
+/// How long the reset may run before it is killed.
 const TIMEOUT_SECONDS: u32 = 900;
 
 /// Files of one reset.
@@ -33,15 +33,15 @@ pub struct ResetFiles {
 }
 
 impl ResetFiles {
-    /// The paths in the state directory.
+    /// The paths, in the state directory, for one attempt of the recovery with this `number`.
     pub fn new(paths: &Paths, number: u64, attempt: u32) -> Self {
         let name = |end: &str| paths.state_dir.join(format!("recovery-{number}-{attempt}.{end}"));
         Self { config: name("yaml"), log: name("log") }
     }
 }
 
-/// The files for the reset, in the order of writing: token files, configuration, service. `spec` names no
-/// server.
+/// The files for the reset, in the order of writing: token files, configuration, service. `spec` must have no
+/// `server` key. `restores` is the snapshot to restore, if any.
 pub fn files(
     spec: &K3sSpec,
     paths: &Paths,
@@ -70,8 +70,8 @@ pub fn restored(paths: &Paths, backup: &str) -> PathBuf {
     paths.state_dir.join("restore").join(format!("{backup}.db"))
 }
 
-/// The option that names the snapshot. k3s would look for it in S3 if its configuration puts its own
-/// snapshots there.
+/// The flags that restore the snapshot at `path`. S3 is turned off, because k3s would look for the file there if
+/// it is configured to store its own snapshots in S3.
 fn restore_option(path: Option<String>) -> String {
     path.map(|path| format!(" --etcd-s3=false --cluster-reset-restore-path {path}")).unwrap_or_default()
 }
@@ -128,8 +128,8 @@ pub enum ResetOutcome {
     Failed(String),
 }
 
-/// Judges a finished reset by its log and its files. The exit code proves nothing, and neither does the flag
-/// that k3s writes before it begins.
+/// Judges a finished reset by k3s's output, `log`, and by whether etcd's write-ahead log exists. The exit code
+/// proves nothing, and neither does the flag file that k3s writes before it begins.
 pub fn judge(log: Option<&str>, wal: &Known<()>) -> ResetOutcome {
     let Some(log) = log else { return ResetOutcome::NotRun };
     if !log.contains(DONE) {

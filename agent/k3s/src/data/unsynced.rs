@@ -1,5 +1,5 @@
-//! The files that k3s writes once, without a sync, and needs at every later start: its keys, its passwords,
-//! the name of its etcd member and its unpacked programs. A power cut would leave them empty.
+//! Runs fsync on the files that k3s writes once without a sync, but needs at every later start: its keys,
+//! passwords, etcd member name and unpacked programs. A power cut could otherwise leave them empty.
 
 use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt;

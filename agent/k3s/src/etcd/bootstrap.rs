@@ -26,7 +26,7 @@ const ROUNDS: NonZeroU32 = NonZeroU32::new(4_096).unwrap();
 /// Entries by the id of their password.
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
-/// The value of an entry for `wanted`, made from the newest entry that this token opens.
+/// Builds the entry for the passwords `wanted`, by re-encrypting the entry of the newest password in `history`.
 pub fn entry_for(
     wanted: &Passwords,
     entries: &Entries,
@@ -46,7 +46,8 @@ pub fn entry_for(
     let (server, agent) = (wanted.server.expose(), wanted.agent.expose());
     let content = format!("{},node,node,k3s:agent\n{},server,server,k3s:server\n", csv(agent), csv(server));
     passwd["Content"] = json!(STANDARD.encode(content));
-    // k3s refuses to start if its file on disk is newer than the entry. A day covers clocks that differ.
+    // k3s refuses to start if its file on disk is newer than the entry, so date it a day ahead to cover clock
+    // skew.
     passwd["Timestamp"] = json!(format!("{}Z", clock::utc(clock::wall_seconds() + 86_400)));
     seal(&wanted.server, files.to_string().into_bytes())
 }
@@ -71,6 +72,7 @@ fn open(password: &Secret, value: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     ))
 }
 
+/// Encrypts `text` into an entry's value.
 pub fn seal(password: &Secret, mut text: Vec<u8>) -> anyhow::Result<Vec<u8>> {
     let salt = hex::encode(clock::random::<8>()?);
     let nonce = clock::random::<NONCE_LEN>()?;

@@ -1,4 +1,4 @@
-//! Finds and promotes this server's own learner, which k3s does only every 15 seconds.
+//! Finds this server's own etcd learner and promotes it to a voter, because k3s tries that only every 15 seconds.
 //!
 //! Both requests go to the local etcd's peer port, by which members forward promotions to their leader. A
 //! learner refuses them on its client port, and often opens that port only after 15 seconds. If they fail, k3s
@@ -36,7 +36,7 @@ pub async fn own_id(http: &Http, paths: &Paths) -> Option<u64> {
     None
 }
 
-/// A new member has no name, so it is found by its address.
+/// The id of the listed learner, if its address is this machine's. A new member has no name to match.
 fn learner_at(members: &[u8], is_own: impl Fn(IpAddr) -> bool) -> Option<u64> {
     let members: Vec<Value> = serde_json::from_slice(members).ok()?;
     let learner = members.iter().find(|member| member["isLearner"] == true)?;

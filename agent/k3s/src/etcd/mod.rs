@@ -25,9 +25,9 @@ use super::{Paths, loopbacks};
 /// k3s serves etcd's HTTP gateway on a separate port (`listen-client-http-urls`). The second port is for an
 /// etcd that serves both on one.
 const PORTS: [u16; 2] = [2382, 2379];
-/// A removal goes through the quorum.
+/// The timeout of a request. It allows for a member's removal, which needs a quorum.
 const DEADLINE: Duration = Duration::from_secs(8);
-/// The time for the database's size is added to it.
+/// The base timeout of a snapshot. The caller adds time for the database's size.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A client that can only read the etcd on this machine.
@@ -69,7 +69,7 @@ impl<'a> EtcdReader<'a> {
         self.status(revision).await
     }
 
-    /// Its leader and its alarms, as this member knows them.
+    /// etcd's leader and alarms, as this member knows them.
     pub async fn state(&self) -> anyhow::Result<EtcdState> {
         self.status(EtcdState::parse).await
     }
@@ -123,6 +123,7 @@ impl<'a> EtcdReader<'a> {
                 if matches(&field("value")?) {
                     found.push(String::from_utf8_lossy(&from).into_owned());
                 }
+                // The next page starts just after this key.
                 from.push(0);
             }
             if page["more"] != true {
@@ -151,6 +152,7 @@ impl<'a> EtcdReader<'a> {
 
     /// k3s's bootstrap entries as this member has applied them. It needs no quorum.
     pub async fn bootstrap_entries(&self) -> anyhow::Result<Entries> {
+        // `0` is the character after `/`, so the range covers exactly the prefix.
         let end = format!("{}0", bootstrap::PREFIX.trim_end_matches('/'));
         let range = json!({ "key": STANDARD.encode(bootstrap::PREFIX), "range_end": STANDARD.encode(end), "serializable": true });
         let answer = self.post("kv/range", &range).await?;

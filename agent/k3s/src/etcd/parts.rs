@@ -2,13 +2,14 @@
 
 use std::io::Write;
 
-/// The stream is JSON lines, in chunks that may end anywhere.
+/// Writes the decoded snapshot to `to`. The input is JSON lines with base64 blobs, in chunks that may end
+/// anywhere.
 pub struct Parts<W> {
     to: W,
     line: Vec<u8>,
 }
 
-/// Longest line: etcd sends 32 KiB at a time.
+/// The longest line accepted. It is generous, because etcd sends 32 KiB at a time.
 const MAX_LINE_BYTES: usize = 8 << 20;
 
 impl<W: Write> Parts<W> {
@@ -44,7 +45,7 @@ impl<W: Write> Parts<W> {
         self.to.write_all(&bytes.map_err(std::io::Error::other)?)
     }
 
-    /// The last line may lack a newline.
+    /// Decodes the last line, which may lack a newline, and flushes the output.
     pub fn finish(mut self) -> std::io::Result<()> {
         self.part()?;
         self.to.flush()

@@ -1,4 +1,4 @@
-//! Reads and frees the space of the local etcd. All of these calls work under the alarm `NOSPACE`.
+//! Measures and frees the space of the local etcd. All of these calls work while the `NOSPACE` alarm is raised.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const MAINTENANCE_TIMEOUT: Duration = Duration::from_secs(900);
 
 pub struct SpaceStatus {
     pub usage: Usage,
-    /// The members that have raised the alarm.
+    /// The ids of the members that have raised the `NOSPACE` alarm.
     pub full_members: Vec<u64>,
 }
 
@@ -36,12 +36,14 @@ fn parse_status(status: &Value, quota: u64) -> Option<SpaceStatus> {
 }
 
 impl EtcdReader<'_> {
-    /// Before version 3.6, only etcd's metrics have the quota.
+    /// Reads the database's size and alarms. The caller supplies `quota`, because before 3.6 only etcd's metrics
+    /// have it.
     pub async fn read_space(&self, quota: u64) -> anyhow::Result<SpaceStatus> {
         let status = self.post("maintenance/status", &json!({})).await?;
         parse_status(&status, quota).context("etcd does not report its size")
     }
 
+    /// Adds the Node name to each member id in `full_members`.
     pub async fn name_alarms(&self, full_members: &[u64]) -> anyhow::Result<Vec<Alarm>> {
         if full_members.is_empty() {
             return Ok(Vec::new());

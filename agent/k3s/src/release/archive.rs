@@ -1,4 +1,4 @@
-//! The archives from which k3s imports its own images on a machine without a registry.
+//! Fetches the airgap archives, from which k3s imports its own images on a machine without a registry.
 //!
 //! Each release has its own archive. k3s imports the files in `agent/images` when it starts, and those that
 //! appear there while it runs.
@@ -18,7 +18,7 @@ use super::{Arch, Location, Origin, candidate, list_origins, sum_of, verified};
 use crate::Paths;
 
 const STEM: &str = "k3s-airgap-images";
-/// The forms in which a release has its archive, the smallest first.
+/// The formats in which a release publishes its archive, the smallest first.
 const EXTENSIONS: [&str; 3] = ["tar.zst", "tar.gz", "tar"];
 /// The prefix of the archives that Muster has staged. It deletes no others.
 const OURS: &str = "muster-";
@@ -33,7 +33,7 @@ pub fn names(data_dir: &Path) -> Known<Vec<String>> {
     fs::known_names(&directory(data_dir)).map(|names| names.into_iter().filter(is_archive).collect())
 }
 
-/// Whether the name of an archive has this release, with or without its build.
+/// Whether an archive's name contains this release, with or without its build suffix such as `+k3s1`.
 pub fn is_of(name: &str, release: &str) -> bool {
     let ends_there =
         |(_, rest): (&str, &str)| !rest.starts_with(|next: char| next.is_ascii_digit() || next == '+');
@@ -49,15 +49,15 @@ fn list_forms(arch: Arch) -> [String; 3] {
     EXTENSIONS.map(|extension| format!("{STEM}-{arch}.{extension}"))
 }
 
-/// A verified archive. It is outside the directory, so that k3s never sees half of it.
+/// A verified archive. It was downloaded outside `agent/images`, so that k3s never sees a partial file.
 struct Fetched {
     part: PathBuf,
     name: String,
     sha256: Sha256,
 }
 
-/// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Muster's
-/// older archives are deleted, except that of the release that `runs`.
+/// Fetches the archive of `settings.version` from a source or a server whose binary has `binary_sum`. Then deletes
+/// Muster's other archives, except the one of the running release, `runs`.
 pub async fn stage(
     settings: &K3sSettings,
     peers: Option<&Peers>,
@@ -112,7 +112,8 @@ async fn attempt(
     let binary =
         candidate(source, super::is_directory(source), settings, arch).map_err(AttemptError::Source)?;
     let refuse = |cause: &str| AttemptError::Read { place: binary.sums.to_string(), cause: cause.to_owned() };
-    // Images run as root. An operator who pins the binary does not trust the mirror.
+    // Images run as root, and a pinned binary means that the mirror is not trusted. So its checksum file is
+    // refused.
     if matches!(&binary.sums, Location::Url(url) if binary.known_sum.is_some() && !is_trusted(url, settings))
     {
         return Err(refuse("a mirror's checksum file does not verify an archive; set k3s.checksums"));

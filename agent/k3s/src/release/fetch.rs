@@ -30,9 +30,9 @@ use crate::upgrade::kept;
 
 /// How long a binary may take to print its version.
 const VERSION: Duration = Duration::from_secs(20);
-/// How long a verified binary waits for a source's checksum file.
+/// How long to wait for a source's checksum file when a verified binary is already in place.
 const CHECKSUM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Most bytes of a checksum file.
+/// The size limit of a checksum file.
 const SUMS_BYTES: usize = 1024 * 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,7 +82,7 @@ fn list(attempts: &[(String, AttemptError)]) -> String {
     attempts.iter().map(|(source, error)| format!("[{source}] {error}")).collect::<Vec<_>>().join("; ")
 }
 
-/// Reads a binary's version.
+/// Runs commands on a k3s binary: reads its version, and sets its SELinux label.
 #[async_trait]
 pub trait AskVersion: Send + Sync {
     /// The first line of `<path> --version`.
@@ -123,11 +123,10 @@ impl AskVersion for RunBinary {
 pub struct WantedBinary<'a> {
     /// Version, sources and checksums.
     pub settings: &'a K3sSettings,
-    /// Whether a file on this machine may be of another release, because none is configured and no cluster
-    /// has one yet.
+    /// Whether a local source may supply any release, because none is configured and no cluster has one yet.
     pub any_here: bool,
     pub target: &'a Path,
-    /// Locked during an installation. Nobody but root may open it: anyone who can read a file can lock it.
+    /// The lock file for an installation. Only root may open it, because anyone who can read a file can lock it.
     pub lock: &'a Path,
     pub arch: Arch,
 }
@@ -155,7 +154,8 @@ pub async fn install_with_peers(
     let in_place = find_verified(wanted, ask).await;
 
     let peers = if in_place.is_none() { peers } else { None };
-    // The sources judge a binary that may be the right one: the servers may run another build.
+    // If the installed binary reports the wanted release, ask the servers last, because they may run another
+    // build.
     let has_release = peers.is_some() && version_of(wanted.target, "", wanted, false, ask).await.is_ok();
     let mut origins = list_origins(&wanted.settings.sources, if has_release { None } else { peers });
     if has_release {
@@ -201,7 +201,7 @@ pub async fn install_with_peers(
 
 /// The binary at the target, if it is the wanted release and was verified earlier.
 async fn find_verified(wanted: &WantedBinary<'_>, ask: &dyn AskVersion) -> Option<Installed> {
-    // A pinned checksum needs no source, and no other one may count.
+    // With `k3s.sha256` set, only that checksum counts, and not the ones verified earlier.
     if wanted.settings.sha256.is_some() {
         return None;
     }
@@ -243,15 +243,15 @@ async fn attempt(
         return Ok(installed.clone());
     }
     let place = candidate.artefact.to_string();
-    let any = wanted.any_here && matches!(candidate.artefact, Location::File(_));
+    let accepts_any_release = wanted.any_here && matches!(candidate.artefact, Location::File(_));
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
-        // Skip a source that still holds an older release.
-        let version = version_of(wanted.target, &place, wanted, any, ask).await?;
+        // The version check rejects a source that still holds an older release.
+        let version = version_of(wanted.target, &place, wanted, accepts_any_release, ask).await?;
         return Ok(Installed::AlreadySo { sha256, version });
     }
     let path = part_path(wanted.target, &sha256);
     bring(&candidate.artefact, &path, progress).await?;
-    put_in_place(&path, place, sha256, wanted, any, ask).await
+    put_in_place(&path, place, sha256, wanted, accepts_any_release, ask).await
 }
 
 async fn take_from_servers(
@@ -270,7 +270,7 @@ async fn take_from_servers(
         return Ok(None);
     };
 
-    // A new file with the same content would still cause a restart of k3s.
+    // Keep an identical binary, because a new file would cause a restart of k3s even with the same content.
     if sum_of_file(wanted.target).await.is_ok_and(|found| found.as_deref() == Some(sha256.as_str())) {
         sweep(wanted.target);
         let version = version_of(wanted.target, peers::NAME, wanted, false, ask).await?;
@@ -298,10 +298,10 @@ async fn put_in_place(
     place: String,
     sha256: Sha256,
     wanted: &WantedBinary<'_>,
-    any: bool,
+    accepts_any_release: bool,
     ask: &dyn AskVersion,
 ) -> Result<Installed, AttemptError> {
-    let verified = verify(path, &place, &sha256, wanted, any, ask).await;
+    let verified = verify(path, &place, &sha256, wanted, accepts_any_release, ask).await;
     // Do not resume from bytes that failed verification.
     let version = verified.inspect_err(|_| _ = fs::remove(path))?;
     let placed = fs::sync_file(path).and_then(|()| fs::rename(path, wanted.target));
@@ -366,7 +366,7 @@ pub async fn checksum_file(candidate: &Download) -> Result<String, AttemptError>
     })
 }
 
-/// Why there is no checksum file: it was forgotten, or there is nothing at all.
+/// The error for a missing checksum file: `NoSums` if the binary lies next to it, else `Missing`.
 fn no_sums(path: &Path, candidate: &Download) -> AttemptError {
     let place = path.display().to_string();
     let name =
@@ -393,7 +393,7 @@ async fn verify(
     place: &str,
     sha256: &Sha256,
     wanted: &WantedBinary<'_>,
-    any: bool,
+    accepts_any_release: bool,
     ask: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
     let found = sum_of_file(path).await.map_err(|error| write_error(path, error.io()))?.unwrap_or_default();
@@ -407,22 +407,22 @@ async fn verify(
     check_elf(&head, wanted.arch).map_err(|cause| AttemptError::Machine { place: place.clone(), cause })?;
     std::fs::set_permissions(path, Permissions::from_mode(0o755))
         .map_err(|error| write_error(path, error))?;
-    version_of(path, &place, wanted, any, ask).await
+    version_of(path, &place, wanted, accepts_any_release, ask).await
 }
 
-/// The release of a binary, if it is the wanted one or `any` is set. `place` is where it came from.
+/// The release of a binary, if it is the wanted one or any is accepted. `place` is where the binary came from.
 async fn version_of(
     path: &Path,
     place: &str,
     wanted: &WantedBinary<'_>,
-    any: bool,
+    accepts_any_release: bool,
     ask: &dyn AskVersion,
 ) -> Result<String, AttemptError> {
     let version = &wanted.settings.version;
     let found = match ask.version_line(path).await {
         Ok(line) => match parse_version(&line) {
-            Some(found) if any || found == version => return Ok(found.to_owned()),
-            // The line begins with the name of the temporary file.
+            Some(found) if accepts_any_release || found == version => return Ok(found.to_owned()),
+            // Report only the version, because the line begins with the name of the temporary file.
             Some(found) => found.to_owned(),
             None => line,
         },

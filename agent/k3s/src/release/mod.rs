@@ -1,9 +1,9 @@
 //! Selects the k3s binary for this machine, its sources and its checksum. The submodules download and install
 //! it, with its archive of images.
 //!
-//! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the
-//! release site. Each must come with a checksum file, its own or the one from the settings. Nothing is
-//! installed without a SHA-256 that was known beforehand. The cluster's servers come before the first URL.
+//! Sources are tried in the order of the settings: a file or directory baked into the image, a mirror, the release
+//! site. The cluster's servers are tried before the first URL. Nothing is installed without a SHA-256 that was
+//! known beforehand, from the source's checksum file, the settings or Muster itself.
 
 pub mod archive;
 pub mod fetch;
@@ -116,8 +116,8 @@ pub fn check_elf(head: &[u8], wanted: Arch) -> Result<(), ElfError> {
 }
 
 /// The sum of the first of these names that a checksum file lists: lines of `<64 hex>  <name>`, as
-/// `sha256sum` writes them, or `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file with one sum and
-/// nothing else means that one.
+/// `sha256sum` writes them, or `SHA256 (<name>) = <64 hex>`, as BSD's tools do. A file that contains only a bare
+/// sum matches any name.
 pub fn sum_of(text: &str, names: &[&str]) -> Option<Sha256> {
     let lines = || text.trim_start_matches('\u{feff}').lines().map(str::trim).filter(|line| !line.is_empty());
     let line_for = |wanted: &str| {
@@ -146,12 +146,16 @@ const KNOWN: [(&str, Arch, &str); 4] = [
     ("v1.36.3+k3s1", Arch::Arm64, "c9a209103f480f163b7c6a56f00862b4481927b284dc29a3716bb70d886691a8"),
 ];
 
-/// The checksum that is known independently of the source. It comes from the configuration or, for a download
-/// without an operator's checksum file, from this program.
+/// The checksum that is known independently of the source: `k3s.sha256`, or else Muster's built-in one if the
+/// source is a URL and `k3s.checksums` is not set.
 fn known_sum(settings: &K3sSettings, source: &BinarySource, arch: Arch) -> Option<Sha256> {
-    let own = settings.sha256.as_deref().and_then(Sha256::parse);
-    let apart = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
-    if apart { own.or_else(|| find_built_in_sum(&settings.version, arch)) } else { own }
+    let configured = settings.sha256.as_deref().and_then(Sha256::parse);
+    let may_use_built_in = matches!(source, BinarySource::Url(_)) && settings.checksums.is_none();
+    if may_use_built_in {
+        configured.or_else(|| find_built_in_sum(&settings.version, arch))
+    } else {
+        configured
+    }
 }
 
 fn find_built_in_sum(release: &str, arch: Arch) -> Option<Sha256> {
@@ -175,7 +179,7 @@ fn list_origins<'a>(sources: &'a [BinarySource], peers: Option<&'a peers::Peers>
     origins
 }
 
-/// Network sources that supply their own checksum. Anyone who controls one has root on every machine.
+/// The mirrors that supply their own checksum. Whoever controls such a mirror has root on every machine.
 pub fn self_verified(settings: &K3sSettings) -> Vec<String> {
     let vouched = |source: &BinarySource| {
         settings.checksums.is_some()

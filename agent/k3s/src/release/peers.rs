@@ -1,4 +1,5 @@
-//! Fetches a file of k3s from the cluster's servers, and verifies it with the checksum in their claims.
+//! Fetches a k3s release file from the cluster's servers, and verifies it with the checksum in their claims (the
+//! signed state that each node gossips).
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -21,10 +22,10 @@ pub(super) const PATH: &str = "/k3s/";
 /// The name of this source in messages.
 pub(super) const NAME: &str = "the cluster's servers";
 const SHORTEST_PAUSE: Duration = Duration::from_millis(200);
-/// The pause grows to this while all servers are busy, because thousands of agents may be asking.
+/// The longest backoff while all servers are busy. It is long, because thousands of agents may be asking.
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
-/// The engine's latest view of the servers.
+/// The latest view of which servers offer which files.
 pub type Peers = watch::Receiver<Suppliers>;
 
 enum Transfer {
@@ -32,7 +33,8 @@ enum Transfer {
     Busy,
 }
 
-/// Writes the verified file to `part`. Returns `None` if the servers do not supply it. Each server may fail once.
+/// Writes the verified file to `part`. Returns `None` if the servers do not supply it. A server that fails is not
+/// asked again.
 pub(super) async fn fetch_file(
     peers: &Peers,
     need: &Need<'_>,
@@ -59,6 +61,7 @@ pub(super) async fn fetch_file(
             }
         };
 
+        // Start at a random server, to spread the load.
         let first = usize::from(clock::random::<1>().unwrap_or_default()[0]) % offer.from.len();
         offer.from.rotate_left(first);
         offer.from.retain(|server| !failed.contains(server));

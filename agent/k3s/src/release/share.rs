@@ -1,5 +1,6 @@
-//! Serves this server's verified files of k3s at `GET /k3s/SHA256`. Plain HTTP is enough, because a signed claim
-//! has the checksum. The limits protect etcd, which uses the same disk and network.
+//! Serves this server's verified k3s files to other nodes at `GET /k3s/SHA256`. Plain HTTP is enough, because the
+//! checksum is in the server's claim (the signed state that it gossips). The limits on concurrency and rate
+//! protect etcd, which uses the same disk and network.
 
 use std::io;
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ use super::{Arch, archive, find_built_in_sum, verified};
 use crate::Paths;
 use crate::upgrade::kept;
 
-/// Further machines get 503, and ask another server.
+/// The limit on concurrent transfers. Further clients get 503, and ask another server.
 const MAX_TRANSFERS: usize = 2;
 const CHUNK_BYTES: usize = 256 << 10;
 /// 25 MiB/s for each transfer.
@@ -50,7 +51,7 @@ impl Share {
     /// Serves the verified files that are still on the disk, and returns them for the claim.
     pub fn offer_files(&self, paths: &Paths, installed: &str, arch: Arch) -> Vec<ReleaseFile> {
         let mut files = verified::read_files(&paths.state_dir);
-        // Versions before 0.4.0 remembered no checksum.
+        // Muster before 0.4.0 recorded no checksum, so fall back to the built-in one.
         if let Some(sum) = find_built_in_sum(installed, arch)
             && !files.iter().any(|file| file.release == installed && file.name == arch.asset())
         {
@@ -93,7 +94,8 @@ impl Share {
     }
 }
 
-/// Ends early if the file cannot be read or the client stalls. The client's checksum then fails.
+/// Sends a file at a limited rate. It stops if a read fails or the client stalls, and the client's checksum then
+/// fails.
 async fn send_file(mut file: tokio::fs::File, to: mpsc::Sender<Bytes>, _permit: OwnedSemaphorePermit) {
     let mut pace = tokio::time::interval(CHUNK_INTERVAL);
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -16,7 +16,7 @@ use super::{ElfError, SourceError};
 
 /// A transfer is aborted after stalling this long. Its total time is unlimited.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Most bytes of a binary: several times the largest release.
+/// The size limit of a download: several times the largest release.
 pub(super) const BINARY_BYTES: u64 = 1024 * 1024 * 1024;
 /// How often one attempt resumes a transfer that makes progress.
 const MAX_RESUMES: usize = 5;
@@ -184,7 +184,7 @@ fn begins_at(response: &reqwest::Response, have: u64) -> bool {
     range.and_then(|range| range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()) == Some(have)
 }
 
-/// Asks for a URL from a byte on.
+/// Requests a URL, starting at the byte offset `from`.
 pub async fn get(url: &str, from: u64) -> Result<reqwest::Response, AttemptError> {
     let response = web::download(url, from, STALL_TIMEOUT).await.map_err(|error| read_error(url, &error))?;
     match response.status() {

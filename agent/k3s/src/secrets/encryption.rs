@@ -1,9 +1,9 @@
 //! Encryption of Secrets: whether a cluster has it, and the requests that `k3s secrets-encrypt` sends to the
 //! server on this machine (`pkg/server/handlers/secrets-encrypt.go`).
 //!
-//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server
-//! gets. One that starts without it cannot read encrypted Secrets. So a server with keys keeps the flag, and
-//! a server of an existing cluster gets the flag only with a [file without keys](super::key_file).
+//! A server that starts with `secrets-encryption` and finds no keys makes its own, which no other server gets. A
+//! server that starts without the flag cannot read encrypted Secrets. So a server with keys keeps the flag, and a
+//! server of an existing cluster gets it only with a [file without keys](super::key_file).
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::{CaBundle, Paths};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The value of a flag for servers.
+/// The value of a server flag. A k3s drop-in wins over Muster's settings.
 fn flag(name: &str, settings: &K3sSettings, paths: &Paths) -> Option<Value> {
     let later = drop_ins(paths).into_iter().rev().find_map(|mut file| file.keys.remove(name));
     let own = settings.server_config.iter().find(|(key, _)| plain_key(key) == name);
@@ -41,13 +41,13 @@ pub fn is_wanted(settings: &K3sSettings, paths: &Paths) -> bool {
     flag(FLAG, settings, paths).is_some_and(|value| !is_false(&value))
 }
 
-/// Whether a new cluster gets encryption. With etcd it would protect little by default, because the key lies on
-/// the same disk. An external database and its dumps are in other hands.
+/// Whether a new cluster gets encryption. By default only with an external database, because others can read it
+/// and its dumps. With etcd it would protect little, because the key is on the same disk.
 pub fn is_wanted_when_new(settings: &K3sSettings, paths: &Paths) -> bool {
     flag(FLAG, settings, paths).map_or(settings.datastore.is_some(), |value| !is_false(&value))
 }
 
-/// Why k3s cannot change keys step by step, so that Secrets stay readable.
+/// Why this k3s cannot rotate keys while Secrets stay readable. `None` if it can.
 pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<&'static str> {
     if flag("secrets-encryption-provider", settings, paths).is_some_and(|provider| provider != "aescbc") {
         return Some(
@@ -60,8 +60,8 @@ pub fn obstacle(settings: &K3sSettings, paths: &Paths, release: &str) -> Option<
 
 /// Whether the server on this disk has keys. `None` until a server has started here.
 pub fn has_keys(paths: &Paths) -> Option<bool> {
-    // k3s writes the passwords before it makes keys, and the token afterwards. A restore begins with the
-    // token.
+    // k3s writes `passwd` before the keys and `token` after them, but a restore writes `token` first. So only both
+    // files together prove that the server has no keys.
     let has = |name: &&str| {
         fs::known_there(&paths.data_dir.join(name)).assume_absent("there is then no answer").is_some()
     };
@@ -123,7 +123,7 @@ pub fn kept(settings: &K3sSettings, paths: &Paths) -> Option<Why> {
 pub struct EncryptionStatus {
     pub enable: bool,
     pub stage: String,
-    /// Its kind and its name, such as `AES-CBC aescbckey`.
+    /// The active key's kind and name, such as `AES-CBC aescbckey`.
     #[serde(rename = "activekey")]
     pub active_key: String,
 }
@@ -140,11 +140,11 @@ impl EncryptionApi<'_> {
         Ok(serde_json::from_slice(&self.call("encrypt/status", None).await?)?)
     }
 
-    /// k3s refuses a step while the servers' keys differ, or if it was taken already.
+    /// Runs one stage of a key rotation. k3s refuses it while the servers' keys differ, or if it was already done.
     ///
-    /// k3s writes with a cluster's first key as soon as it has it, and the other servers could not read that. So
-    /// encryption is disabled again until the next step. That changes the file behind the hash that k3s checks,
-    /// so the next step is forced. With a single key, repeating it does no harm.
+    /// k3s encrypts with a cluster's first key as soon as it exists, before the other servers have it. So after
+    /// `Prepare`, encryption is disabled again. That changes the file whose hash k3s checks, so `Rotate` must be
+    /// forced. With a single key, repeating `Rotate` does no harm.
     pub async fn run_step(&self, step: KeyStep) -> anyhow::Result<()> {
         let keys = key_file::count(self.paths).into_result()?;
         let force = step == KeyStep::Rotate && keys == Some(1);

@@ -1,9 +1,8 @@
-//! The file in which a server has its keys for Secrets.
+//! Manages `encryption-config.json`, which holds a server's keys for encrypting Secrets.
 //!
-//! k3s makes a key of its own only where this file is missing, and replaces the file at every start with the
-//! datastore's, if that is newer. So a file without keys, older than any other, makes `secrets-encryption`
-//! safe on every server. `k3s secrets-encrypt enable` writes the same content, but also overwrites the keys
-//! in the datastore.
+//! k3s generates a key only if this file is missing, and at every start replaces the file with the datastore's if
+//! that is newer. So a file without keys, dated 1970, makes `secrets-encryption` safe to set on every server. `k3s
+//! secrets-encrypt enable` writes the same content, but also overwrites the keys in the datastore.
 
 use std::fs::File;
 use std::io::Read;
@@ -21,7 +20,7 @@ use crate::Paths;
 pub const ANNOTATION: &str = muster_kube::ENCRYPTION_HASH;
 /// k3s's flag.
 pub const FLAG: &str = "secrets-encryption";
-/// Secrets are read and written unencrypted. k3s compares the hash of these bytes between servers.
+/// A key file under which Secrets stay unencrypted. The bytes must be exact, because k3s compares their hash.
 const WITHOUT_KEYS: &str = r#"{"kind":"EncryptionConfiguration","apiVersion":"apiserver.config.k8s.io/v1","resources":[{"resources":["secrets"],"providers":[{"identity":{}}]}]}"#;
 /// The start of every encrypted value in the datastore.
 pub const ENCRYPTED: &[u8] = b"k8s:enc:";
@@ -34,7 +33,7 @@ fn state_path(paths: &Paths) -> PathBuf {
     paths.data_dir.join("server/cred/encryption-state.json")
 }
 
-/// Absent where k3s does not encrypt Secrets.
+/// This server's rotation stage and key hash. Absent if k3s does not encrypt Secrets.
 pub fn state(paths: &Paths) -> Known<KeyState> {
     let text = fs::known_text(&state_path(paths));
     text.map(|text| KeyState(text.trim().to_owned()))
@@ -62,7 +61,8 @@ impl KeyFile {
         kinds.filter_map(|kind| kind["keys"].as_array()).flatten()
     }
 
-    /// The same keys, for reading only: Secrets are written unencrypted.
+    /// The file's text with the `identity` provider first, so that the keys only decrypt and writes are
+    /// unencrypted.
     pub fn for_reading(mut self) -> String {
         if let Some(providers) = self.0["resources"][0]["providers"].as_array_mut() {
             providers.sort_by_key(|provider| provider.get("identity").is_none());
@@ -102,8 +102,8 @@ pub fn set_keys_aside(paths: &Paths) -> Result<PathBuf, FsError> {
     Ok(copy)
 }
 
-/// Prepares the restore of a snapshot by a k3s with `secrets-encryption`. A snapshot from before the
-/// encryption has no keys, so a key on this disk would reach no other server.
+/// Prepares a k3s with `secrets-encryption` for restoring a snapshot. A snapshot from before the encryption has no
+/// keys, so a key on this disk would reach no other server, and is set aside.
 pub fn before_restore(paths: &Paths, snapshot: &Path) -> Result<(), FsError> {
     let unread = FsError::reading(snapshot);
     let may_have_keys = !matches!(count(paths), Known::Absent | Known::Yes(0));
@@ -130,7 +130,7 @@ fn write_backdated(path: &Path, text: &str) -> Result<(), FsError> {
     backdate(path)
 }
 
-/// k3s refuses to start with a file that differs from the datastore's and is newer.
+/// Dates a file to 1970, because k3s refuses to start with a file that differs from the datastore's and is newer.
 pub(crate) fn backdate(path: &Path) -> Result<(), FsError> {
     let set = |file: File| match file.metadata()?.modified()? {
         time if time == UNIX_EPOCH => Ok(()),

@@ -88,7 +88,8 @@ impl KeyRepair<'_> {
         Ok(own)
     }
 
-    /// Writes a Secret until etcd has it unencrypted.
+    /// Waits until the API server has reloaded its key file, by writing a test Secret until etcd has it
+    /// unencrypted.
     async fn await_reload(&self) -> anyhow::Result<()> {
         let name = format!("{REPAIR_SECRET_PREFIX}{}", self.node);
         let all = "/api/v1/namespaces/kube-system/secrets";
@@ -101,7 +102,7 @@ impl KeyRepair<'_> {
                 self.api.write(WriteMode::Create, all, secret.clone().into_bytes(), SECRET_BYTES).await?;
             // 409: an interrupted repair left it behind.
             ensure!(matches!(answer.status, 201 | 409), refused("a test Secret", &answer));
-            // The healer may have removed it as a leftover, so its absence proves nothing.
+            // Look for a plain value. Muster's cleanup may have deleted the Secret, so its absence proves nothing.
             let plain = self
                 .etcd
                 .keys_where(&key, &format!("{key}\0"), |value| !value.starts_with(ENCRYPTED))
@@ -115,13 +116,14 @@ impl KeyRepair<'_> {
         }
     }
 
-    /// The encrypted Secrets in etcd. The API cannot list Secrets while one is unreadable.
+    /// Lists the encrypted Secrets from etcd, because the API cannot list Secrets while one is unreadable.
     async fn encrypted(&self) -> anyhow::Result<Vec<String>> {
         let keys = self.etcd.keys_where(SECRETS.0, SECRETS.1, |value| value.starts_with(ENCRYPTED)).await?;
         Ok(keys.iter().filter_map(|key| key.strip_prefix(SECRETS.0)).map(str::to_owned).collect())
     }
 
-    /// A Secret that this server cannot read or write stays as it is, and the next listing finds it.
+    /// Writes a Secret back unchanged, which stores it unencrypted. If that is refused, the next listing still
+    /// finds it.
     async fn rewrite(&self, secret: &str) -> anyhow::Result<()> {
         let (namespace, name) = secret.split_once('/').context("a Secret has no namespace")?;
         let path = format!("/api/v1/namespaces/{namespace}/secrets/{name}");

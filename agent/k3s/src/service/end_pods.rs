@@ -1,7 +1,7 @@
-//! Ends the pods of a machine whose k3s is stopped, and confirms that none of their processes is left.
+//! Terminates the pods of a machine whose k3s is stopped, and confirms that none of their processes is left.
 //!
-//! Muster's unit may not signal another user's process, and its unmounts do not reach the host. So a transient
-//! unit does the work, which needs no change to the units of earlier releases.
+//! Muster's sandboxed unit may not signal another user's process, and its unmounts do not reach the host. So a
+//! transient systemd unit does the work.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,8 +19,8 @@ use super::{pod_mounts, pod_network};
 use crate::config::render::GRACE;
 
 const SERVICE: &str = "muster-end-pods";
-/// The grace periods in seconds, by the pods' UIDs. Only the API and containerd's database have them, and
-/// neither answers during a repair.
+/// A cache of the grace periods in seconds, by pod UID. It is needed because neither the API nor containerd
+/// answers during a repair.
 const GRACE_FILE: &str = "pod-grace.json";
 const LONGEST_GRACE: Duration = Duration::from_secs(3_600);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -66,7 +66,7 @@ impl GracePeriods {
     }
 }
 
-/// Asks each container to stop, and kills what outlasts its grace period.
+/// Sends SIGTERM to each container, and SIGKILL after its grace period. Shims and pause processes are killed last.
 pub async fn end_processes(pods: Pods, grace: &GracePeriods) -> Result<(), EndPodsError> {
     let mut tracker = Tracker::new(Path::new("/"), pods);
     let began = clock::now();
@@ -154,7 +154,7 @@ impl EndPods {
         let _ = init.stop(SERVICE, KILL_TIMEOUT).await;
 
         let unit = format!("--unit={SERVICE}");
-        // An upgrade may have replaced the program's file with another version.
+        // Run this very binary, because an upgrade may have replaced the file with another version.
         let program = format!("/proc/{}/exe", std::process::id());
         let data_dir = format!("--k3s-data-dir={}", self.k3s_data_dir.display());
         let grace_dir = format!("--grace-dir={}", self.grace_dir.display());
@@ -165,7 +165,7 @@ impl EndPods {
             "--description=Muster ends the pods before a repair",
             // Unlike `--wait`, this waits without D-Bus.
             "--property=Type=oneshot",
-            // It must not outlive a start of k3s, or it would end the new pods.
+            // The unit must not outlive a start of k3s, or it would kill the new pods.
             "--property=Conflicts=k3s.service k3s-agent.service",
             "--",
             &program,

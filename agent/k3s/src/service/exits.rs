@@ -1,13 +1,13 @@
-//! Notices a k3s that keeps exiting, whatever it logs. The init system counts the restarts.
+//! Detects a crash loop of k3s from the init system's restart count, whatever k3s logs.
 
 use std::time::Duration;
 
 use muster_core::types::Instant;
 
-/// A run that lasts this long ends the series.
+/// A run that lasts this long ends the crash loop.
 const STEADY_AFTER: Duration = Duration::from_secs(90);
 const FEWEST_EXITS: u32 = 2;
-/// An error that is further from the end of the log did not end k3s.
+/// How many lines before an exit are searched for its cause.
 const LAST_LINES: usize = 20;
 /// systemd's first line after the process has ended.
 const ENDED: [&str; 4] =
@@ -36,7 +36,7 @@ impl Exits {
     }
 }
 
-/// The line that best explains the end of this run.
+/// The log line that best explains why this run exited.
 pub(super) fn find_last_error<'a>(run: &[&'a str]) -> Option<&'a str> {
     let end = run.iter().position(|line| ENDED.iter().any(|mark| line.contains(mark)));
     let (own, of_systemd) = run.split_at(end.unwrap_or(run.len()));
@@ -47,7 +47,7 @@ pub(super) fn find_last_error<'a>(run: &[&'a str]) -> Option<&'a str> {
     from_outside.or(error).or(own.last()).copied()
 }
 
-/// Kubernetes begins a line with its level and the date, such as `E0131`.
+/// Whether a line reports an error. Kubernetes begins such a line with its level and the date, such as `E0131`.
 fn is_error(line: &str) -> bool {
     matches!(line.as_bytes(), [b'E' | b'F', b'0' | b'1', ..])
         || line.contains("level=error")

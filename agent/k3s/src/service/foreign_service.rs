@@ -1,5 +1,5 @@
-//! Services of k3s that another tool, usually k3s's installer, has put on a member. They are reported, and
-//! never undone silently.
+//! Handles k3s services that another tool, usually k3s's installer, has put on a member of the cluster. Muster
+//! reports them, and never replaces one silently.
 
 use std::path::PathBuf;
 
@@ -39,7 +39,7 @@ pub fn keep_copy(paths: &Paths, ours: &WantedFile) -> Result<(), FsError> {
     fs::write_atomic(&copy_path(paths), &bytes, 0o600)
 }
 
-/// Names the flags of a replaced service for as long as its copy exists.
+/// A warning that lists the flags of a replaced service. It is shown for as long as the service's copy exists.
 pub fn why_replaced(paths: &Paths) -> Option<Why> {
     let copy = copy_path(paths);
     let bytes = fs::known_bytes(&copy).assume_absent("it only gives a warning")?;

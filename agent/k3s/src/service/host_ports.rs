@@ -41,7 +41,8 @@ impl Mapping {
         plugins.call(command, &self.attachment, &self.request).await
     }
 
-    /// Only the plug-in's own verdict counts. CNI has had `CHECK` since 0.4.0.
+    /// Whether `portmap` itself reports missing rules. Other failures do not count, and CNI before 0.4.0 has no
+    /// `CHECK`.
     async fn is_flushed(&self, plugins: &mut Plugins) -> bool {
         if self.request["cniVersion"].as_str() < Some("0.4") {
             return false;
@@ -52,7 +53,8 @@ impl Mapping {
 
     async fn restore(&self, root: &Path, plugins: &mut Plugins) -> anyhow::Result<()> {
         let added = self.call("ADD", plugins).await;
-        // containerd ends a sandbox before it deletes the rules. Ours would stay, and hide those of the next pod.
+        // If the sandbox stopped meanwhile, containerd may already have deleted its rules. Delete the new ones,
+        // too, or they would shadow those of the next pod.
         if find_search_path(root, &self.attachment).is_none() {
             return self.call("DEL", plugins).await;
         }
@@ -112,14 +114,15 @@ pub fn list_host_ports(root: &Path) -> Vec<HostPort> {
     ports
 }
 
-/// Checks only the pod whose turn it is, because a check runs iptables many times and a flush hits all pods.
+/// Whether the host port rules were flushed. Each call checks one pod, chosen by the counter `turn`, because a
+/// check runs iptables many times and a flush hits all pods.
 pub async fn is_flushed(root: &Path, data_dir: &Path, turn: usize) -> bool {
     let mappings = list_mappings(root);
     let Some(index) = turn.checked_rem(mappings.len()) else { return false };
     mappings[index].is_flushed(&mut Plugins::new(root, data_dir)).await
 }
 
-/// One pod's failure does not stop the rest, and the first one is returned.
+/// Restores the flushed rules of every pod. It continues after a failure, and returns the first error.
 pub async fn restore_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let mut outcome = Ok(());
     let mut plugins = Plugins::new(root, data_dir);

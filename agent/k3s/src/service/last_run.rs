@@ -1,9 +1,8 @@
-//! Distinguishes a k3s that a person stopped from one that Muster stopped, or that has not run since the
-//! boot.
+//! Tells a k3s that an operator stopped from one that Muster stopped, or that has not run since the boot.
 //!
-//! The init system restarts a k3s that exits by itself. So a service that ran, and is down although Muster
-//! did not stop it and the gate did not refuse, was stopped by hand. The note is in the run directory, so it
-//! survives a restart of Muster but not a reboot.
+//! The init system restarts a k3s that exits by itself. So a service was stopped by hand if it ran, is down, and
+//! neither Muster stopped it nor the gate (Muster's check before a start) refused it. The note about the last run
+//! is in the run directory, so it survives a restart of Muster but not a reboot.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use muster_sys::edge::fs;
 use muster_sys::edge::systemd::UnitState;
 use serde::{Deserialize, Serialize};
 
-/// A stop that lasted this long was not part of `systemctl stop muster k3s`.
+/// k3s must be down this long to be noted as stopped, so that `systemctl stop muster k3s` does not count.
 const CONFIRM_DELAY: Duration = Duration::from_secs(2);
 
 /// The device and inode of etcd's log directory. etcd holds it open, so no other directory gets the same
@@ -40,7 +39,7 @@ enum State {
 struct Note {
     service: String,
     pid: u32,
-    /// The log with which this process voted.
+    /// The etcd log directory that this process had when it was first seen as a voter.
     log: Option<LogIdentity>,
     state: State,
 }
@@ -75,11 +74,12 @@ impl LastRun {
         self.down_since.is_some()
     }
 
+    /// Whether etcd's log directory was replaced or removed while this k3s process ran.
     pub fn is_data_replaced(&self) -> bool {
         self.data_replaced
     }
 
-    /// `reading` is `None` on a machine that has no role.
+    /// Updates the note from the service's current state. `reading` is `None` on a machine that has no role.
     pub fn update(&mut self, now: Instant, reading: Option<Reading<'_>>) {
         let Some(Reading { role, unit, votes, log }) = reading else { return self.clear() };
         let unit = match unit {

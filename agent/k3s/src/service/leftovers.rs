@@ -16,10 +16,10 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// The prefixes of the paths at which containerd, the kubelet and the network plug-ins mount things.
 const MOUNTS: [&str; 4] =
     ["/run/k3s/", "/var/lib/kubelet/pods/", "/var/lib/kubelet/plugins/", "/run/netns/cni-"];
-/// The devices that kube-proxy, flannel, Cilium and Calico make. Those of the pods go with their namespaces.
+/// The devices that kube-proxy, flannel, Cilium and Calico create. A pod's own devices vanish with its namespace.
 const DEVICES: &str = "cni0 kube-ipvs0 flannel.1 flannel-v6.1 flannel-wg flannel-wg-v6 cilium_host cilium_net \
                        cilium_vxlan cilium_geneve cilium_wg0 vxlan.calico vxlan-v6.calico wireguard.cali wg-v6.cali";
-/// The marks of the packet rules of Kubernetes and the network plug-ins.
+/// Substrings that identify the iptables rules of Kubernetes and the network plug-ins.
 const RULE_MARKS: [&str; 9] =
     ["KUBE-", "CNI-", "FLANNEL", "flanneld", "CILIUM_", ":cali-", "-A cali-", "-j cali-", "\"cali:"];
 
@@ -32,7 +32,7 @@ pub async fn end(data_dir: &Path) -> Vec<String> {
     left.extend(
         unmount(&MOUNTS).unwrap_or_else(|cause| vec![format!("pods may still have mounts: {cause}")]),
     );
-    // `/sys` may show the devices of another network namespace.
+    // Use `if_nametoindex`, because `/sys` may show the devices of another network namespace.
     for device in DEVICES.split_whitespace().filter(|name| if_nametoindex(*name).is_ok()) {
         left.extend(run(&programs, "ip", &["link", "delete", device]).await.err().map(shown));
     }
@@ -49,7 +49,7 @@ pub fn programs(data_dir: &Path) -> PathBuf {
 
 /// Runs the host's program, or else the one that k3s ships. `None` if there is neither.
 async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Option<String>> {
-    // k3s's iptables begins as a script, which looks for its neighbours on the path.
+    // k3s's iptables is initially a script that needs its sibling programs in `PATH`.
     let bundled = ["bin", "bin/aux"].map(|place| programs.join("current").join(place));
     match exec::run_with_path(name, args, COMMAND_TIMEOUT, &bundled).await {
         Ok(output) => Ok(Some(output.stdout)),
@@ -58,7 +58,7 @@ async fn run(programs: &Path, name: &str, args: &[&str]) -> anyhow::Result<Optio
     }
 }
 
-/// The rules of all other programs. `None` if there is nothing to remove.
+/// The output of `iptables-save` without Kubernetes's rules. `None` if there is nothing to remove.
 fn other_rules(saved: &str) -> Option<String> {
     let is_ours = |line: &&str| RULE_MARKS.iter().any(|mark| line.contains(mark));
     saved.lines().find(is_ours)?;

@@ -1,9 +1,8 @@
 //! Recognises messages in k3s's journal by fragments that all releases share. Prefixes and exit codes change
 //! too often.
 //!
-//! Each row is a pattern with its own number. The table of rules has its meaning and its advice. Specific rows
-//! come before general ones, because k3s wraps one message in another and the first row that matches a line
-//! wins.
+//! Each row of `PATTERNS` has a number and a `Rule`, which supplies the explanation and advice for the operator.
+//! Specific rows come before general ones, because k3s wraps one message in another and the first match wins.
 
 use muster_core::k3s::fault::logged;
 use muster_core::types::{Rule, Why, shorten};
@@ -16,7 +15,7 @@ pub struct LogPattern {
     pub number: u8,
     /// The rule that reports it.
     pub rule: Rule,
-    /// The fragments: any one of these, each with all of its parts, in one line.
+    /// The alternatives. A line matches if it contains all parts of any one alternative.
     pub fragments: &'static [&'static [&'static str]],
 }
 
@@ -24,7 +23,7 @@ pub struct LogPattern {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JournalFinding {
     pub pattern: &'static LogPattern,
-    /// The line, cut and without tokens.
+    /// The line, shortened and with tokens masked.
     pub line: String,
     /// How often it is in the tail.
     pub times: usize,
@@ -112,7 +111,7 @@ pub const PATTERNS: &[LogPattern] = patterns![
     90 K3sFatal ["level=fatal msg="], ["Shutdown request received: "];
 ];
 
-/// How the Go runtime begins the report of a crash. k3s also logs panics from which it recovers, within a line.
+/// How the Go runtime begins a crash report. Only a line's start counts, because k3s also logs recovered panics.
 const GO_CRASHES: [&str; 2] = ["panic: ", "fatal error: "];
 /// Patterns that k3s logs once per start and that hold until the next. The whole run's log is searched for
 /// them.
@@ -121,12 +120,12 @@ const PERSISTENT: [u8; 4] = [18, 26, 42, 52];
 const RECENT_LINES: usize = 50;
 /// The start of k3s's first log line, in both roles.
 const BEGIN: &str = "Starting k3s ";
-/// The line that the gate logs when it allows a start. k3s's own first line may follow many seconds later.
+/// The line that the gate (Muster's check before a start) logs when it allows one. k3s may log much later.
 pub const GATE_OPENED: &str = "muster gate: k3s may start";
 /// The start of the gate's line about a proxy.
 pub(super) const PROXIED: &str = "muster gate: HTTPS_PROXY is set, and NO_PROXY lacks";
 
-/// The first line of the last run: the gate's, or k3s's own where no gate preceded it.
+/// The index of the last run's first line: the gate's, or k3s's own if no gate line precedes it.
 fn last_start(lines: &[&str]) -> usize {
     let is_mark = |line: &&str| line.contains(BEGIN) || line.contains(GATE_OPENED);
     let Some(last) = lines.iter().rposition(is_mark) else { return 0 };
@@ -140,15 +139,15 @@ fn last_start(lines: &[&str]) -> usize {
 pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     let lines: Vec<&str> = tail.lines().collect();
     let (before, run) = lines.split_at(last_start(&lines));
-    let last = &before[last_start(before)..];
-    let ended = restarted && run.len() <= last.len();
-    let end = last.iter().filter(|line| ended && ends(line));
+    let previous_run = &before[last_start(before)..];
+    let previous_exit_counts = restarted && run.len() <= previous_run.len();
+    let exit_lines = previous_run.iter().filter(|line| previous_exit_counts && ends(line));
     let recent = run.len().saturating_sub(RECENT_LINES);
     let persistent = run[..recent].iter().filter(|line| {
         classify(line).is_some_and(|pattern| PERSISTENT.contains(&pattern.number)) || ends(line)
     });
-    let mut found = findings(end.chain(persistent).chain(&run[recent..]).copied());
-    // A proxy may well carry etcd's calls. It is blamed only when they time out.
+    let mut found = findings(exit_lines.chain(persistent).chain(&run[recent..]).copied());
+    // etcd's calls may work through a proxy, so the proxy is blamed only when they time out.
     if found.iter().any(|finding| finding.pattern.rule == Rule::K3sMemberAddTimeout)
         && let Some(line) = run.iter().find(|line| line.contains(PROXIED))
         && let Some(pattern) = PATTERNS.iter().find(|row| row.rule == Rule::K3sProxy)
@@ -159,7 +158,7 @@ pub fn read_runs(tail: &str, restarted: bool) -> Vec<JournalFinding> {
     found
 }
 
-/// Adds the finding for a k3s that keeps exiting, unless its last exit has one of its own.
+/// Adds the finding for a crash loop, unless the previous run logged a fatal line, which is a finding already.
 pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
     const EXITS: &LogPattern = &LogPattern { number: 91, rule: Rule::K3sExits, fragments: &[] };
     let lines: Vec<&str> = tail.lines().collect();
@@ -170,12 +169,13 @@ pub fn add_exits(tail: &str, found: &mut Vec<JournalFinding>) {
     }
 
     let error = super::exits::find_last_error(last).unwrap_or("nothing");
-    // People see the newest finding first, and a known cause has the better advice.
+    // Operators see the last finding first. If the error has a pattern, let that pattern's better advice come
+    // first.
     let place = if classify(error).is_some() { 0 } else { found.len() };
     found.insert(place, JournalFinding { pattern: EXITS, line: clean(error), times: 1 });
 }
 
-/// Whether k3s ended with this line.
+/// Whether this line reports that k3s exits.
 fn ends(line: &str) -> bool {
     ["level=fatal msg=", "Shutdown request received: ", "Failed to start ContainerManager"]
         .iter()
@@ -219,6 +219,7 @@ pub fn clean(line: &str) -> String {
     let message = unquote(message.trim());
     let mut out = String::new();
     let mut rest = message.trim();
+    // Mask k3s tokens, which look like `K10<CA hash>::<user>:<password>`.
     while let Some(at) = rest.find("K10") {
         let word = rest[at..]
             .find(|c: char| c.is_whitespace() || c == '"' || c == '\\')

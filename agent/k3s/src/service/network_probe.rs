@@ -1,7 +1,7 @@
-//! Sends the probes of the pods' network, from the network namespace of a pod.
+//! Tests the pod network with TCP and DNS probes, sent from a pod's network namespace.
 //!
-//! The only image that every machine has is the pause image, which can send nothing. So Muster's own program
-//! enters the namespace. Muster's unit forbids that, and a transient unit does the work.
+//! The only image on every machine is the pause image, which can send nothing, so the Muster binary enters the
+//! namespace itself. Muster's sandboxed unit may not do that, so a transient systemd unit runs it.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
@@ -19,10 +19,10 @@ use crate::config::kubelet::{KubeletConfig, Layers};
 
 /// Long enough for TCP's first retransmission.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Each attempt may reach another endpoint of a Service.
+/// A failed probe is repeated, because each attempt may reach another endpoint of a Service.
 const ATTEMPTS: usize = 2;
 const PROCESS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The ID, the flag that asks for recursion, and the number of questions.
+/// A DNS header: an arbitrary ID, the flag that asks for recursion, and a count of one question.
 const QUERY_HEADER: [u8; 12] = [0x4d, 0x75, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
 const TYPE_A: u8 = 1;
 const TYPE_NS: u8 = 2;
@@ -35,21 +35,17 @@ const NO_SUCH_NAME: u8 = 3;
 pub enum NetworkProbe {
     /// The address must accept a TCP connection.
     Connect(SocketAddr),
-    /// The address must accept or refuse one.
+    /// The address must be reachable: a refused TCP connection passes, too.
     Reach(SocketAddr),
-    Resolve {
-        server: SocketAddr,
-        name: String,
-    },
-    /// The server must answer for the root zone. CoreDNS forwards that query, a resolver has the answer in its
-    /// cache, and it names nobody.
+    /// The DNS server must answer an A query for `name` without an error.
+    Resolve { server: SocketAddr, name: String },
+    /// The DNS server must answer a query for the root zone, which tests CoreDNS's forwarding. The root is used
+    /// because upstream resolvers have it cached, and the query reveals no host name.
     ResolveRoot(SocketAddr),
-    /// A pod tries an outside name below each search domain first. Unless the server answers that no such name
-    /// exists, the pod takes a wildcard's address, or gives up. The machine tries the name itself first.
-    Search {
-        server: SocketAddr,
-        domain: String,
-    },
+    /// The DNS server must answer NXDOMAIN for `example.com.<domain>`. A pod tries each search domain before the
+    /// name itself, so any other answer gives it a wildcard's address or fails its lookup. The host does not
+    /// notice this, because it tries the name itself first.
+    Search { server: SocketAddr, domain: String },
 }
 
 impl NetworkProbe {
@@ -75,6 +71,7 @@ impl NetworkProbe {
         }
     }
 
+    /// Sends the probe. Returns `None` if any attempt succeeds, else the last error.
     pub fn find_error(&self) -> Option<String> {
         let mut last_error = None;
         for _ in 0..ATTEMPTS {
@@ -102,7 +99,7 @@ pub fn list_search_domains(paths: &Paths) -> Option<Vec<String>> {
     Some(line.split_whitespace().skip(1).filter(|domain| *domain != ".").map(str::to_owned).collect())
 }
 
-/// Whether one of these name servers knows the world outside. In an air gap none does. Blocks for seconds.
+/// Whether any of these name servers can resolve public names. In an air gap none can. Blocks for seconds.
 pub fn any_resolves_root(mut servers: impl Iterator<Item = SocketAddr>) -> bool {
     servers.any(|server| matches!(ask(server, ".", TYPE_NS), Ok(NO_ERROR)))
 }
@@ -114,7 +111,7 @@ fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
     }
 }
 
-/// Returns the code of the answer.
+/// Sends one DNS query over UDP, and returns the response code (RCODE), the low four bits of the fourth byte.
 fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<u8> {
     let mut query = QUERY_HEADER.to_vec();
     for label in name.split('.').filter(|label| !label.is_empty()) {
@@ -135,7 +132,7 @@ fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<u8> {
     Ok(answer[3] & 0x0f)
 }
 
-/// Sends the probes side by side, from this thread's namespace. Returns the error of each. Blocks for seconds.
+/// Sends the probes in parallel, from this thread's namespace. Returns the error of each. Blocks for seconds.
 pub fn send_all(probes: &[NetworkProbe]) -> Vec<Option<String>> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = probes.iter().map(|probe| scope.spawn(move || probe.find_error())).collect();

@@ -49,7 +49,7 @@ impl Attachment {
         self.cni_args.iter().find(|[key, _]| key == name).map(|[_, value]| value.as_str())
     }
 
-    /// Other container engines use the same directory.
+    /// Whether the interface belongs to a pod. Other container engines keep their files in the same directory.
     fn is_of_pod(&self) -> bool {
         self.find_argument("K8S_POD_NAME").is_some()
     }
@@ -78,7 +78,7 @@ pub(super) struct Plugins {
     directories: [PathBuf; 4],
     /// Where the plug-ins look for programs such as iptables.
     pub(super) search_path: String,
-    /// Those that have timed out, as one does that needs its own pod. They are not called again.
+    /// The plug-ins that have timed out, for example because they need their own pod. They are not called again.
     silent: BTreeSet<String>,
 }
 
@@ -123,7 +123,7 @@ impl Plugins {
             ("PATH", format!("{}:{path}", self.search_path)),
             ("CNI_PATH", path),
         ];
-        // A plug-in prints its error on standard output.
+        // A plug-in prints its error on standard output, so the shell redirects that to standard error.
         let arguments = [
             "-c".to_owned(),
             r#"exec "$0" < "$1" >&2"#.to_owned(),
@@ -139,7 +139,7 @@ impl Plugins {
     }
 }
 
-/// Those that can be read. Files of a pod's earlier sandboxes may be among them.
+/// The readable attachments in CNI's result cache. They may include those of a pod's earlier sandboxes.
 pub(super) fn list_attachments(root: &Path) -> Vec<Attachment> {
     const REASON: &str = "that pod is then neither probed nor repaired";
     let results = root.join(RESULTS);
@@ -170,7 +170,7 @@ pub fn is_pod_interface_taken(root: &Path, default_interface: Option<&str>) -> b
             continue;
         };
 
-        // In this order, a pod that ends meanwhile does not count.
+        // Check `master` first and the link second, so that a pod that exits in between does not count.
         let link = root.join("sys/class/net").join(name);
         let is_detached =
             fs::known_there(&link.join("master")).is_absent() && fs::known_there(&link).yes().is_some();
@@ -181,7 +181,8 @@ pub fn is_pod_interface_taken(root: &Path, default_interface: Option<&str>) -> b
     false
 }
 
-/// No pod may run. A plug-in's failure does not stop the rest, and the first one is returned.
+/// Frees the network resources of all pods; none may be running. After a plug-in fails it continues, and returns
+/// the first error.
 pub async fn release_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let mut plugins = Plugins::new(root, data_dir);
     let mut outcome = Ok(());

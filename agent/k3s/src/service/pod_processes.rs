@@ -1,4 +1,4 @@
-//! Finds the processes of pods without asking containerd. Their cgroups name them, also when a shim is gone.
+//! Finds the processes of pods without asking containerd. Their cgroups identify them, even when a shim is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ pub(super) const CONTAINERD_SOCKET: &str = "/run/k3s/containerd/containerd.sock"
 /// Which pods are meant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pods {
-    /// Those that k3s's own containerd is known to have started. The machine may run another Kubernetes.
+    /// Only the pods that k3s's own containerd started, because the machine may run another Kubernetes.
     OfContainerd,
     /// Every pod of this machine's kubelet.
     All,
@@ -21,10 +21,10 @@ pub enum Pods {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// The first process of a container. It stops the others in its own way.
+    /// The first process of a container, which is responsible for stopping the others.
     Main,
     Child,
-    /// A shim, or the process that holds a pod's namespaces. Containers need them until they have ended.
+    /// A shim, or a pod's pause process. It must outlive the pod's containers.
     Support,
 }
 
@@ -34,7 +34,7 @@ pub struct PodProcess {
     pub name: String,
     pub pod_uid: Option<String>,
     pub part: Part,
-    /// Clock ticks after the boot. They distinguish it from a later process with the same id.
+    /// The start time in clock ticks since boot. It tells this process from a later one with the same PID.
     started: u64,
 }
 
@@ -155,7 +155,8 @@ fn read_process(directory: &Path) -> Result<Option<Process>, FsError> {
         return Ok(None);
     }
 
-    // The name in brackets may contain anything. proc_pid_stat(5) gives the field after it the number 3.
+    // The name in parentheses may contain anything. `proc_pid_stat(5)` numbers the fields after it: 3 is the
+    // state, 4 the parent, 20 the thread count and 22 the start time.
     let malformed = || FsError::reading(directory)(std::io::ErrorKind::InvalidData.into());
     let (head, tail) = stat.rsplit_once(") ").ok_or_else(malformed)?;
     let field = |number: usize| tail.split(' ').nth(number - 3).unwrap_or_default();
@@ -177,8 +178,8 @@ fn read_process(directory: &Path) -> Result<Option<Process>, FsError> {
     }))
 }
 
-/// A shim's program may have been moved aside, so its arguments count. Those of a k3s in a container are the
-/// same, but it has a second process id.
+/// Whether a shim belongs to this machine's k3s. It is judged by its arguments, because its binary may have been
+/// moved. The shim of a k3s in a container has the same arguments, but a second PID in `NSpid`.
 fn is_shim_of_k3s(directory: &Path) -> Result<bool, FsError> {
     let status = read_entry(directory, "status")?;
     let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:")).unwrap_or_default();

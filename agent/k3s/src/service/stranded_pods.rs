@@ -1,4 +1,4 @@
-//! Finds and restarts pods whose address lies outside their Node's range.
+//! Finds and restarts stranded pods: those whose IP address lies outside their Node's pod CIDR.
 //!
 //! A Node that is deleted and registers again gets a new range. Pods that outlive this keep their addresses, to
 //! which nothing is routed, and the kubelet does not notice.
@@ -17,7 +17,7 @@ use super::pod_processes::{BUNDLES, CONTAINERD_SOCKET};
 
 /// The ranges from which flannel's plug-in gives new pods their addresses.
 const RANGES_FILE: &str = "run/flannel/subnet.env";
-/// It has a file for each sandbox that the plug-in has connected.
+/// The directory with one file for each sandbox that flannel's plug-in has connected.
 const FLANNEL_SANDBOXES: &str = "var/lib/cni/flannel";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 const WITHOUT_PROOF: &str = "a pod is restarted only on proof";
@@ -53,8 +53,9 @@ fn parse_ranges(text: &str) -> Vec<Cidr> {
         .collect()
 }
 
-/// Ends only each sandbox's pause process. The kubelet then gives the containers their grace period, and starts
-/// them in a new sandbox. `crictl stopp` would kill them at once, and deleting a pod would lose its `emptyDir`.
+/// Restarts the stranded pods by killing only their pause processes. The kubelet then stops the containers
+/// gracefully and starts them in a new sandbox. `crictl stopp` would kill them at once, and deleting a pod would
+/// lose its `emptyDir`.
 pub async fn restart_all(root: &Path, data_dir: &Path) -> anyhow::Result<()> {
     let ctr = data_dir.join("data/current/bin/ctr").display().to_string();
     let mut outcome = Ok(());

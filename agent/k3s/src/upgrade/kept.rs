@@ -1,5 +1,5 @@
-//! Keeps two releases next to the installed one. The next release waits for this server's turn, so that an
-//! earlier crash or reboot does not start it. The previous release allows a rollback.
+//! Keeps two k3s binaries next to the installed one, `target`. The next release waits there for this server's
+//! planned restart, so that an earlier crash or reboot does not start it. The previous release allows a rollback.
 //!
 //! k3s unpacks itself at its first start, and points `data/current` and the network plugins at the unpacked
 //! files. A release that was unpacked before leaves these links alone (`extract` in its `cmd/k3s/main.go`),
@@ -33,9 +33,9 @@ fn unpacked(kept: &Path) -> PathBuf {
 /// # Errors
 /// When a step fails. The call may be repeated.
 pub fn exchange(target: &Path, data_dir: &Path, runs: Option<&str>, next: &str) -> Result<bool, FsError> {
-    let waits = path(target, next);
-    if let (Some(runs), Some(())) = (runs, fs::known_there(&waits).into_result()?) {
-        keep_with(target, data_dir, runs, &waits)?;
+    let staged = path(target, next);
+    if let (Some(runs), Some(())) = (runs, fs::known_there(&staged).into_result()?) {
+        keep_with(target, data_dir, runs, &staged)?;
     }
     put_back(target, data_dir, next)
 }
@@ -61,12 +61,12 @@ fn keep_with(target: &Path, data_dir: &Path, release: &str, next: &Path) -> Resu
     }
     match fs::known_link(&data_dir.join("data/current")).into_result()? {
         Some(current) => fs::link_atomic(&current, &unpacked(&kept)),
-        // It has not run here, or unpacked elsewhere.
+        // This k3s has never run here, or was unpacked elsewhere.
         None => Ok(()),
     }
 }
 
-/// Puts the kept binary of a release in place, with its links. False where none is kept.
+/// Installs the kept binary of a release, and restores its links. Returns false if that release is not kept.
 ///
 /// # Errors
 /// When a step fails. The call may be repeated.
@@ -81,7 +81,7 @@ pub fn put_back(target: &Path, data_dir: &Path, release: &str) -> Result<bool, F
         let plugin = old.join("bin/cni");
         for name in fs::known_names(&data.join("cni")).into_result()?.into_iter().flatten() {
             let link = data.join("cni").join(name);
-            // Others are a person's own plugins.
+            // Repoint only the links to k3s's own `cni` binary. Other entries are the operator's plugins.
             if fs::known_link(&link)
                 .into_result()?
                 .is_some_and(|to| to.starts_with(&data) && to.ends_with("bin/cni"))

@@ -1,6 +1,5 @@
-//! The programs that k3s unpacks for each of its releases into `data/HASH`, and never deletes. Pods need the
-//! directory from which they were started for as long as they run, and k3s does not start if a part of one is
-//! missing.
+//! Manages the `data/HASH` directories into which k3s unpacks each release, and which it never deletes. A pod
+//! needs the directory that it was started from while it runs, and k3s does not start from an incomplete one.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -19,14 +18,14 @@ use crate::data::data_mounts;
 /// A directory is renamed with this prefix before deletion, so that k3s never finds half of one.
 const GOING: &str = "muster-removed-";
 const UNPACK_TIMEOUT: Duration = Duration::from_secs(120);
-/// After this time, or after a boot, no trial or rollback needs an older directory.
+/// After this time, or after a reboot, an upgrade counts as settled, so no rollback needs an older directory.
 pub const SETTLE_TIME: Duration = Duration::from_secs(86_400);
 
-/// Lets a machine's first k3s unpack itself while the machine waits for its turn. k3s does that under a lock
-/// before any of its commands, and at its start if this has failed.
+/// Unpacks a machine's first k3s while the machine waits to join, to speed up its start. Any k3s command unpacks
+/// under a lock, so if this fails, k3s's start does it.
 pub async fn unpack_first(paths: Paths) {
     let is_first = fs::known_there(&paths.data_dir.join("data")).is_absent();
-    // SELinux labels the files by the program that creates them.
+    // Skip it under SELinux, which labels files by the program that creates them.
     let is_unlabelled = fs::known_there(&paths.root.join("sys/fs/selinux/enforce")).is_absent();
     if !is_first || !is_unlabelled || data_mounts::missing(&paths).is_some() {
         return;
@@ -39,8 +38,8 @@ pub async fn unpack_first(paths: Paths) {
     }
 }
 
-/// The names of the unused directories. The current one, the previous one, and any from which a process runs are
-/// in use. So are all others, unless k3s last changed before `settled_unix`.
+/// The names of the unused directories: all but the current one, the previous one, and those that a process runs
+/// from. No release is unused unless `current` last changed before `settled_unix`.
 pub fn list_unused(data_dir: &Path, processes: &Path, settled_unix: i64) -> Vec<String> {
     let data = data_dir.join("data");
     let mut names = match fs::known_names(&data) {
@@ -108,7 +107,8 @@ fn needed(data: &Path, processes: &Path, settled_unix: i64) -> Option<BTreeSet<O
             Err(_) => return None,
         }
     }
-    // After a rollback k3s runs from an older directory. `current` does not show that, but its process does.
+    // After a rollback only k3s's process shows its directory, not `current`. So without any process it is
+    // unknown.
     (!runs.is_empty()).then(|| needed.into_iter().chain(runs).collect())
 }
 

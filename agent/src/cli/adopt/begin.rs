@@ -1,4 +1,4 @@
-//! Sets Muster up next to another tool's k3s. Every refusal comes before the first change.
+//! Begins an adoption: sets Muster up next to another tool's k3s. All checks come before the first change.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -41,7 +41,7 @@ struct Installed {
     pins_address: bool,
 }
 
-/// `None` if this machine has no such service.
+/// The k3s that another tool runs here under systemd. `None` if there is none.
 async fn installed(ctx: &Invocation, http: &Http) -> anyhow::Result<Option<Installed>> {
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     let usual = ctx.local_k3s().0;
@@ -82,6 +82,7 @@ fn refuse(reasons: &[String]) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// `muster adopt --yes`: begins the adoption on the first server, and starts Muster.
 pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8> {
     if let Some(record) = muster_sys::ledger::peek(&ctx.state_dir())?.filter(|record| !record.is_new()) {
         ensure!(
@@ -114,14 +115,14 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
     let new_token =
         fs::read_text(Path::new(TOKEN_FILE))?.map_or(token::generate(clock::random()?), Secret::new);
     secrets.push((TOKEN_FILE, new_token));
-    let mut alone = document.clone();
-    alone["token-file"] = TOKEN_FILE.into();
-    check(&alone, &secrets)?;
+    let mut with_own_token = document.clone();
+    with_own_token["token-file"] = TOKEN_FILE.into();
+    check(&with_own_token, &secrets)?;
     load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
-    // A token that the operator has given stays.
+    // If the operator has configured a token elsewhere, keep that one and write no token file.
     match ctx.load() {
         Ok(loaded) if loaded.token_source != TokenSource::File(TOKEN_FILE.into()) => drop(secrets.pop()),
-        _ => document = alone,
+        _ => document = with_own_token,
     }
 
     runtime.block_on(become_first(&local_api(&http, &here.paths, here.role)?, &here.name))?;
@@ -129,6 +130,7 @@ pub(super) fn first(ctx: &Invocation, accepts_outage: bool) -> anyhow::Result<u8
     up::up(ctx, Detail::BRIEF)
 }
 
+/// `muster adopt --invited`: prepares a further machine of the cluster. Does nothing if it has no k3s.
 pub(super) fn invited(ctx: &Invocation, ca: &CaHash, is_worker: bool) -> anyhow::Result<u8> {
     let Some(here) = runtime()?.block_on(installed(ctx, &Http::new()))? else { return Ok(DONE) };
     let mut reasons = [service::refusals(&here.paths, here.role)?, here.flags.refusals()].concat();
@@ -164,6 +166,7 @@ fn write(root: &Path, document: &Value, secrets: &[(&str, Secret)]) -> anyhow::R
     Ok(fs::write_atomic(&beneath(settings::DROP_IN), text.as_bytes(), 0o600)?)
 }
 
+/// Writes Muster's settings and secrets, and leaves the request that Muster watch this k3s.
 fn prepare(
     here: &Installed,
     document: &Value,
@@ -184,7 +187,7 @@ fn prepare(
     requests::submit(&here.paths.state_dir, &AdoptRequest::Watch { role, ca: here.ca.clone(), first, sqlite })
 }
 
-/// The API lets only one of two servers write the Lease, so two operators cannot begin two groups.
+/// Takes the adoption Lease for this server. Only one server can, so two operators cannot begin two adoptions.
 async fn become_first(api: &KubeApi<'_>, name: &str) -> anyhow::Result<()> {
     let mut lease = api.lease(FIRST_SERVER_LEASE).await.into_result()?;
     if lease.as_ref().is_none_or(|lease| lease.holder.is_none()) {

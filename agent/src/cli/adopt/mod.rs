@@ -38,6 +38,7 @@ pub(super) struct AdoptArgs {
 }
 
 impl AdoptArgs {
+    /// Whether the flags ask only for the report, which changes nothing.
     pub(super) fn only_looks(&self) -> bool {
         !self.yes && !self.take_over && !self.undo && self.invited.is_none()
     }

@@ -34,6 +34,7 @@ pub(super) fn report(ctx: &Invocation) -> anyhow::Result<u8> {
     ctx.print(&value, || {
         text(&found, &assessment, screen::width()) + &outlook(ctx, &paths, &found, &refusals)
     })?;
+    // The exit code: 4 if there is a risk, 3 if a check could not be made, else 0.
     Ok(match (assessment.risks.is_empty(), assessment.unchecked.is_empty()) {
         (false, _) => PARKED,
         (true, false) => WAITING,

@@ -1,4 +1,5 @@
-//! `muster adopt --take-over`: orders every machine to replace k3s's unit and settings in its turn.
+//! `muster adopt --take-over`: orders the machines to replace k3s's unit and settings with Muster's, one at a
+//! time.
 
 use anyhow::{Context, anyhow, ensure};
 use muster_client::cli::context::Invocation;
@@ -33,6 +34,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
     };
     let lacks_muster = |node: &NodeInfo| !machines.iter().any(|one| one.live && one.name == node.name);
 
+    // The adoption state that each live machine gossips.
     let claims = || machines.iter().filter(|one| one.live).filter_map(|one| one.adoption.as_deref());
     let facts = TakeOverFacts {
         obstacle: claims().filter(|claim| !claim.failed).find_map(|claim| claim.obstacle.as_deref()),
@@ -82,6 +84,7 @@ pub(super) fn take_over(ctx: &Invocation, args: &AdoptArgs) -> anyhow::Result<u8
         return Ok(FAILED);
     }
     here.back_up()?;
+    // Orders are numbered, so this one must be higher than any that a machine has seen.
     let order = claims().map(|claim| claim.order).max().unwrap_or(0).saturating_add(1);
     let submit = || requests::submit(&here.settings.state_dir, &AdoptRequest::TakeOver { order });
     let answer = submit_and_follow(ctx, Follow::default(), submit, |status| read_take_over(status, order))?;

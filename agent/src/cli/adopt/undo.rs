@@ -1,5 +1,6 @@
-//! `muster adopt --undo`: gives k3s its files back, and removes Muster's. k3s keeps running, and the same command
-//! continues after an interruption.
+//! `muster adopt --undo`: restores k3s's original files, and removes Muster's. k3s keeps running, and the same
+//! command continues after an interruption. If this server holds the adoption Lease, which prevents a second
+//! adoption, the Lease passes to another server that has Muster, or is freed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -74,14 +75,15 @@ pub(super) fn undo(ctx: &Invocation, purges: bool) -> anyhow::Result<u8> {
     let to_keep = if !purges && kept::has_backups(&paths)? { Some(Kept::find(ctx, &paths)?) } else { None };
     runtime()?.block_on(async {
         let was_running = init.state("muster").await.into_result()?.is_some_and(|unit| unit.is_up());
-        // A stopped or parked agent knows no peers.
+        // A Muster that is stopped, or knows no cluster, has no list of peers, so its status is ignored.
         let status = ctx.status().ok().filter(|status| was_running && status.certificate.is_some());
         stop_installed(&*init, &["muster"]).await?;
         let http = Http::new();
         let checks = async {
             let record = match muster_sys::ledger::peek(&ctx.state_dir()) {
                 Ok(record) => Ok(record.unwrap_or_default()),
-                // No file of k3s is put back, so the ledger is needed only to name the other servers.
+                // A damaged ledger (Muster's membership record) is tolerated if an undo is already under way, or
+                // if no k3s file has to be restored.
                 Err(damage) if before.undoing || Originals::read(&paths).is_absent() => Err(damage),
                 Err(damage) => return Err(damage.into()),
             };
@@ -134,11 +136,13 @@ async fn plan_handover<'a>(
     }
 }
 
+/// Warns that the Lease cannot be handed over, and plans no handover.
 fn keep_lease<'a>(cause: &anyhow::Error) -> Option<Handover<'a>> {
     eprintln!("The Lease kube-system/{FIRST_SERVER_LEASE} may still name this machine: {cause:#}");
     None
 }
 
+/// Whether the saved files still fit this k3s: whether they are of its role, and which flags have changed since.
 async fn old_files(record: &Record, paths: &Paths) -> Known<OldFiles> {
     let saved = try_yes!(Originals::read(paths));
     let Some(role) = record.role().and_then(K3sRole::of).filter(|role| saved.are_of(paths, *role)) else {
@@ -163,7 +167,7 @@ enum Peer {
     Silent,
 }
 
-/// The other servers that have had Muster. The ledger remembers them while there is no status.
+/// The other servers that have had Muster: those in the status, and those that the ledger remembers.
 fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<String, Peer> {
     let remembered = record.into_iter().flat_map(|record| {
         record.peers.values().filter(|peer| peer.voter || record.voters.contains_key(&peer.name))
@@ -179,27 +183,28 @@ fn other_servers(record: Option<&Record>, status: Option<&Status>) -> BTreeMap<S
     servers
 }
 
-/// The server that may still have Muster, a live one first. Muster counts as removed only where it is silent
-/// and the Node is Ready or gone: a machine that is off may return with it.
+/// The server that should get the Lease: one that may still have Muster, preferably a live one. Muster counts as
+/// removed only where it is silent and the Node is Ready or gone, because a machine that is off may return with
+/// it.
 async fn next_holder(
     others: &BTreeMap<String, Peer>,
-    node: impl AsyncFn(&str) -> Known<bool>,
+    is_node_ready: impl AsyncFn(&str) -> Known<bool>,
 ) -> Option<&str> {
     let mut others: Vec<_> = others.iter().collect();
     others.sort_by_key(|(_, peer)| **peer);
     for (name, peer) in others {
-        if *peer != Peer::Silent || !matches!(node(name).await, Known::Yes(true) | Known::Absent) {
+        if *peer != Peer::Silent || !matches!(is_node_ready(name).await, Known::Yes(true) | Known::Absent) {
             return Some(name);
         }
     }
     None
 }
 
-/// A change of the Lease that this server holds. A new adoption may begin only when no server has Muster.
+/// A change of the adoption Lease that this server holds. A new adoption may begin only when no server has Muster.
 struct Handover<'a> {
     api: KubeApi<'a>,
     lease: LeaseSeen,
-    /// Empty to free the Lease.
+    /// The next holder. Empty to free the Lease.
     to: String,
 }
 
@@ -266,7 +271,8 @@ async fn remove(
         }
     }
     init.reload().await?;
-    // A directory of another name may be shared with other programs.
+    // Delete the whole state directory only if it is one of Muster's own. Another may be shared with other
+    // programs.
     match of_muster(paths).contains(&paths.state_dir) {
         true => delete(std::slice::from_ref(&paths.state_dir), &kept)?,
         false => ["ledger.json", "adopt.json"]

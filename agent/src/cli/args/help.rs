@@ -84,7 +84,7 @@ const OPTIONS: &str = "  -o json          Print JSON, as do --output json and MU
   -V, --version    Print the version
   For flags such as --servers and --token-file: muster help settings";
 
-/// Replaces the one list of commands by the groups.
+/// Replaces clap's flat list of commands with the groups in `TASKS`.
 pub(crate) fn grouped(command: clap::Command) -> clap::Command {
     let styles = command.get_styles();
     let (header, literal) = (*styles.get_header(), *styles.get_literal());
@@ -111,7 +111,7 @@ pub(crate) fn add_settings_topic(command: clap::Command) -> clap::Command {
 }
 
 pub(crate) fn completion(shell: clap_complete::Shell) -> anyhow::Result<u8> {
-    // The generator panics when it cannot write.
+    // Generate into a buffer, because the generator panics when it cannot write.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut crate::cli::command(), "muster", &mut script);
     print!("{}", String::from_utf8_lossy(&script));

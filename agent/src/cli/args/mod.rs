@@ -552,8 +552,8 @@ pub(super) enum GateRole {
 }
 
 impl Command {
-    /// Whether a service runs this command. A wrongly set variable must not stop it, because nobody would
-    /// read the error.
+    /// Whether a service runs this command. An invalid environment variable must not stop such a command, because
+    /// nobody would read the error.
     pub(super) fn is_of_a_service(&self) -> bool {
         matches!(
             self,
@@ -568,7 +568,8 @@ impl Command {
         )
     }
 
-    /// Whether the command changes k3s or the membership, which Muster does only where it runs k3s itself.
+    /// Whether the command changes k3s or the membership, so it is refused while another tool's unit still runs
+    /// k3s.
     pub(super) fn needs_own_k3s(&self) -> bool {
         let may_change = matches!(
             self,
@@ -588,7 +589,7 @@ impl Command {
         may_change && !self.only_shows()
     }
 
-    /// Whether the command changes nothing, and may be ended at any moment.
+    /// Whether the command changes nothing, and so may be interrupted at any moment.
     pub(super) fn only_shows(&self) -> bool {
         if let Self::Adopt(args) = self {
             return args.only_looks();

@@ -8,6 +8,7 @@ use std::path::Path;
 use clap::{Arg, Command};
 use muster_sys::edge::fs;
 
+/// The Markdown table of commands for `docs/commands.md`.
 fn generated() -> String {
     let root = crate::cli::command();
     let mut text = String::from("| command | what it does |\n|---|---|\n");

@@ -1,4 +1,5 @@
-//! Maps commands of other tools to their equivalents here.
+//! Improves the error for an unknown command or flag, such as one from another tool, by naming Muster's
+//! equivalent.
 
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use muster_config::key_of_flag;
@@ -56,7 +57,7 @@ const KNOWN: [(&[&str], &str); 17] = [
     ),
 ];
 
-/// Suggests a command for the unknown word in this error, if clap has no suggestion.
+/// The advice for the unknown command or flag in this error. `None` leaves clap's own message.
 pub(crate) fn instead(error: &Error) -> Option<String> {
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(name)) => Some(name.as_str()),
@@ -97,8 +98,12 @@ pub(crate) fn instead(error: &Error) -> Option<String> {
 
 /// The command that differs from this word by one typo.
 fn nearly(name: &str) -> Option<String> {
-    let slip = |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
-    crate::cli::command().get_subcommands().find(slip).map(|command| command.get_name().to_owned())
+    let is_one_typo_away =
+        |command: &&clap::Command| strsim::damerau_levenshtein(command.get_name(), name) == 1;
+    crate::cli::command()
+        .get_subcommands()
+        .find(is_one_typo_away)
+        .map(|command| command.get_name().to_owned())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! `muster backup check`: tries the store with this machine's credentials.
+//! `muster backup check`: tests the store (the bucket for backups) with this machine's credentials.
 
 use anyhow::Context;
 use muster_client::cli::context::Invocation;

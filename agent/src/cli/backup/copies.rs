@@ -1,4 +1,4 @@
-//! Asks the other machines which backups they have. Gossip names only the newest one of each.
+//! Asks the other machines which backups they have, because gossip carries only each machine's newest backup.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    /// `own` has the IDs of this machine's backups.
+    /// Asks the peers for their lists. `own` has the IDs of this machine's backups.
     pub(super) fn collect(settings: &Settings, status: &Status, own: Vec<String>) -> anyhow::Result<Self> {
         let mut copies = Self::default();
         copies.lists.insert(status.node.name.clone(), own);

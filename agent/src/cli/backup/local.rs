@@ -1,4 +1,5 @@
-//! Finds the backup that a person names: in a file, on this machine, on another one, or in the store.
+//! Finds the backup that an operator names: in a file, on this machine, on another one, or in the store (the
+//! bucket).
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,12 +16,12 @@ use muster_sys::edge::fs;
 
 use super::{WORKS_ONLY, finder, read_contents, store};
 
-/// Whether a person means a file, and not a backup that Muster keeps.
+/// Whether the argument is a file path, rather than `latest` or the name of a backup that Muster keeps.
 pub(in crate::cli) fn names_file(typed: &str) -> bool {
     typed != "latest" && made_at(typed).is_none()
 }
 
-/// Reads the description of a file that a person has named.
+/// Reads the description in a backup file that the operator has named.
 pub(in crate::cli) fn read_description(file: &Path) -> anyhow::Result<About> {
     let name = file.display();
     let found = fs::known_metadata(file).into_result()?;
@@ -42,7 +43,7 @@ pub(in crate::cli) fn open_file(
     }
 }
 
-/// A backup that is on this machine, at least for now.
+/// A backup file on this machine, possibly a temporary download.
 pub(in crate::cli) struct LocalBackup {
     pub(in crate::cli) backup_dir: BackupDir,
     pub(in crate::cli) path: PathBuf,
@@ -79,7 +80,7 @@ impl LocalBackup {
     }
 }
 
-/// The whole name of a backup, and the machines that may have it.
+/// Resolves `latest` to a backup's name, and returns the name with the addresses of the peers that may have it.
 pub(super) fn place(
     ctx: &Invocation,
     settings: &Settings,
@@ -112,7 +113,8 @@ fn find_latest(settings: &Settings, in_status: Option<&StatusBackup>) -> anyhow:
     Ok(contents.find_latest()?.context("there is no backup yet, and none in the bucket")?.id.clone())
 }
 
-/// The status learns of a backup some seconds after `muster backup now` has made it. `here` has its latest last.
+/// The newer of the status's backup and the last of `here`. Both are needed, because the status learns of a local
+/// backup only some seconds after it was made.
 fn choose_latest<'a>(in_status: Option<&'a StatusBackup>, here: &'a [About]) -> Option<&'a str> {
     let elsewhere = in_status.filter(|newest| here.iter().all(|about| about.id != newest.id));
     let elsewhere = elsewhere.map(|newest| (newest.sequence.unwrap_or(newest.taken_unix), &*newest.id));

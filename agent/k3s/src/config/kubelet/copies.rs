@@ -1,4 +1,4 @@
-//! k3s's copies of the file and the directory that the kubelet's flags name.
+//! Manages k3s's copies of the file and the directory that the kubelet's `config` and `config-dir` flags refer to.
 //!
 //! k3s copies them at every start, and never deletes anything. So a copy would stay in force after its flag or its
 //! source has gone.
@@ -19,7 +19,7 @@ pub(super) struct K3sCopy {
     pub(super) source: Option<PathBuf>,
 }
 
-/// A file that a flag names is no copy, even under such a name.
+/// The copies that k3s manages. If a flag points at the copy's own path, that is an original, so it is not listed.
 pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
     let directory = directory(paths);
 
@@ -38,8 +38,8 @@ pub(super) fn list_copies(paths: &Paths, flags: &KubeletFlags) -> Vec<K3sCopy> {
     copies
 }
 
-/// Call it just before k3s starts. The copies are moved aside, because a person may have edited them. Returns the
-/// new places of those that k3s will not make again.
+/// Moves stale copies aside rather than deleting them, because an operator may have edited them. Call it just
+/// before k3s starts. Returns the new paths of the copies that k3s will not make again.
 pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     let directory = directory(paths);
 
@@ -60,7 +60,7 @@ pub fn remove_stale_copies(paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
     Ok(unused)
 }
 
-/// Files from earlier starts stay there, unless a newer one has their name.
+/// Moves `from` to `to`, merging directories. Files already in `to` stay, unless a new file has the same name.
 fn move_aside(from: &Path, to: &Path) -> anyhow::Result<()> {
     match (is_directory(from)?, is_directory(to)?) {
         (true, true) => {
@@ -75,7 +75,7 @@ fn move_aside(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(fs::rename(from, to)?)
 }
 
-/// A link is moved itself, and not followed.
+/// Whether the path itself is a directory. A link is not followed, so that the link is what gets moved.
 fn is_directory(path: &Path) -> anyhow::Result<bool> {
     Ok(fs::known_entry(path).into_result()?.is_some_and(|entry| entry.is_dir()))
 }

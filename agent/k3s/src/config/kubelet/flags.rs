@@ -1,4 +1,4 @@
-//! The flags that k3s gives to the kubelet, and the fields that they set.
+//! Parses the flags that k3s passes to the kubelet, and maps them to fields of the kubelet's configuration.
 
 use muster_config::{argument_name, items};
 use serde_json::{Map, Value};
@@ -19,11 +19,12 @@ enum Syntax {
     List,
     /// Names and values, with this sign between them.
     Pairs(char),
-    /// The only flag that adds to the files' value. All others replace it.
+    /// Feature gates: the only flag that is merged with the value in the configuration files, and does not replace
+    /// it.
     Gates,
 }
 
-/// The flags that bear on a default of Muster's, or on the machine's capacity.
+/// (flag, configuration field, syntax) of each flag that affects a Muster default or the machine's capacity.
 const FIELDS: [(&str, &str, Syntax); 8] = [
     ("enforce-node-allocatable", "enforceNodeAllocatable", Syntax::List),
     ("eviction-hard", "evictionHard", Syntax::Pairs('<')),
@@ -35,7 +36,7 @@ const FIELDS: [(&str, &str, Syntax); 8] = [
     ("system-reserved", "systemReserved", Syntax::Pairs('=')),
 ];
 
-/// Names and values, in their order.
+/// The kubelet's flags as (name, value), in command-line order.
 #[derive(Clone)]
 pub struct KubeletFlags(Vec<(String, String)>);
 
@@ -45,7 +46,7 @@ impl KubeletFlags {
         Ok(Self::with_drop_ins(read_mapping(&text)?.get(KEY), paths))
     }
 
-    /// The flags if `config.yaml` has this value for `kubelet-arg`.
+    /// The flags that result from `configured`, the `kubelet-arg` of `config.yaml`, and from k3s's drop-ins.
     pub fn with_drop_ins(configured: Option<&Value>, paths: &Paths) -> Self {
         let files = drop_ins(paths);
         let mut lists = Vec::from_iter(configured);
@@ -98,7 +99,7 @@ impl KubeletFlags {
     }
 }
 
-/// The values of a repeated list add up. Otherwise the last one counts.
+/// Parses all values of one flag. Repeated lists and pairs accumulate; for other flags the last value wins.
 fn parse_values(values: &[&str], syntax: Syntax) -> Option<Value> {
     let last = *values.last()?;
     let parts = values.iter().flat_map(|value| value.split(',')).filter(|part| !part.is_empty());

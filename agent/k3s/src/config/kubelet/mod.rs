@@ -1,4 +1,5 @@
-//! Computes the configuration that the kubelet starts with. Each default of Muster's asks it what the owner has set.
+//! Computes the configuration that the kubelet starts with, so that Muster's defaults can give way to whatever the
+//! machine's owner has set.
 //!
 //! k3s writes its defaults into `kubelet.conf.d`, and copies the sources of `config` and `config-dir` there. The
 //! kubelet merges all `*.conf` below that directory in the order of their paths, and applies its flags last.
@@ -32,7 +33,7 @@ pub fn directory(paths: &Paths) -> PathBuf {
     paths.data_dir.join("agent/etc/kubelet.conf.d")
 }
 
-/// Writes one of Muster's files.
+/// Writes one of Muster's drop-ins, with these YAML `fields`, into `kubelet.conf.d`.
 pub(crate) fn put(paths: &Paths, name: &str, fields: &str) -> Result<(), FsError> {
     fs::create_directory(&paths.data_dir, 0o755)?;
 
@@ -42,13 +43,13 @@ pub(crate) fn put(paths: &Paths, name: &str, fields: &str) -> Result<(), FsError
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layers {
-    /// k3s's defaults are among them once it has run here.
+    /// Every file. This includes k3s's defaults once k3s has run on this machine.
     All,
-    /// Without the defaults of k3s and Muster.
+    /// Only the owner's settings, without the defaults of k3s and Muster.
     Owners,
 }
 
-/// No `Debug`: a field may have a password.
+/// The kubelet's merged configuration. It has no `Debug`, because a field may contain a password.
 pub struct KubeletConfig {
     /// Named as in the kubelet's `/configz`. The kubelet's built-in defaults are left out.
     pub fields: Value,
@@ -56,7 +57,7 @@ pub struct KubeletConfig {
 }
 
 impl KubeletConfig {
-    /// With the flags that are in k3s's files.
+    /// Computes the configuration with the kubelet flags that are in k3s's files now.
     pub fn read(paths: &Paths, layers: Layers) -> anyhow::Result<Self> {
         Self::compute(paths, KubeletFlags::read(paths)?, layers)
     }
@@ -78,7 +79,7 @@ impl KubeletConfig {
         Ok(Self { fields, flags })
     }
 
-    /// The part that is certain while a file cannot be read.
+    /// Only the fields that the flags set. Flags win, so these are certain even if a file cannot be read.
     pub fn of_flags(flags: KubeletFlags) -> Self {
         let mut fields = json!({});
         flags.apply_to(&mut fields);
@@ -94,7 +95,7 @@ impl KubeletConfig {
     }
 }
 
-/// The files of the next start, by their names below the directory, each with the place of its content.
+/// The files that the kubelet will read at its next start: path below `kubelet.conf.d` -> path of the source.
 fn list_files(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<BTreeMap<PathBuf, PathBuf>> {
     let mut files = BTreeMap::new();
     collect_files(&directory(paths), Path::new(""), &mut files)?;
@@ -110,7 +111,7 @@ fn list_files(paths: &Paths, flags: &KubeletFlags) -> anyhow::Result<BTreeMap<Pa
     Ok(files)
 }
 
-/// Like the kubelet, this follows no link to a directory.
+/// Adds every `*.conf` below `source` to `files`. Like the kubelet, it follows no link to a directory.
 fn collect_files(source: &Path, name: &Path, files: &mut BTreeMap<PathBuf, PathBuf>) -> anyhow::Result<()> {
     let Some(entry) = fs::known_entry(source).into_result()? else { return Ok(()) };
 
@@ -124,7 +125,7 @@ fn collect_files(source: &Path, name: &Path, files: &mut BTreeMap<PathBuf, PathB
     Ok(())
 }
 
-/// RFC 7386: maps are merged, `null` deletes, and anything else replaces.
+/// Applies a JSON merge patch (RFC 7386): maps are merged, `null` deletes, and anything else replaces.
 fn merge_patch(target: &mut Value, patch: Value) {
     let Value::Object(patch) = patch else {
         *target = patch;

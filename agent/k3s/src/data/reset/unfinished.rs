@@ -1,9 +1,9 @@
-//! Finishes a reset that k3s has given up after etcd was reset.
+//! Completes a `k3s server --cluster-reset` that failed after it had already reset etcd.
 //!
-//! With gigabytes of data, k3s's reset can fail late, and so can every further attempt: it defragments twice at
-//! once until a request times out, or crashes on a copy that it took of the live database. What is left then is
-//! to write the CAs and credentials from etcd to the disk. An ordinary start of k3s does that, too, if the files
-//! on the disk are older than those in etcd (`pkg/cluster/bootstrap.go`).
+//! With gigabytes of data, every attempt can fail late: k3s runs two defragmentations at once until a request
+//! times out, or crashes on its copy of the live database. The only step left then is to write the CAs and
+//! credentials from etcd to disk. An ordinary start of k3s does that, too, if the files on disk are older than
+//! those in etcd (`pkg/cluster/bootstrap.go`), so this module backdates the files.
 
 use std::path::{Path, PathBuf};
 
@@ -13,9 +13,9 @@ use muster_sys::edge::task::blocking;
 use super::DONE;
 use crate::secrets::key_file::backdate;
 
-/// etcd has committed an entry as its only member.
+/// The log line that shows that etcd has committed an entry as its only member.
 const IS_ALONE: &str = "published local member to cluster";
-/// Each shows that this member has the machine's present address.
+/// Log lines that each show that the etcd member has the machine's current address.
 const HAS_ADDRESS: [&str; 3] = [
     "updated member",
     "Connection to etcd is ready",
@@ -23,7 +23,8 @@ const HAS_ADDRESS: [&str; 3] = [
 ];
 const BOOTSTRAP_DIRECTORIES: [&str; 3] = ["server/tls", "server/tls/etcd", "server/cred"];
 
-/// Returns whether the reset with this log was far enough to be finished. Its service must have ended.
+/// Completes the reset if its log shows that it got far enough, and returns whether it did. The reset's service
+/// must have exited.
 ///
 /// # Errors
 /// A file cannot be read or changed. The call can be repeated.

@@ -1,4 +1,5 @@
-//! Finds the end of etcd's log on a disk, from its files, while etcd has no quorum or does not run.
+//! Reads etcd's write-ahead log directly from disk, for when etcd has no quorum or does not run. It finds the last
+//! entry, and whether the member that wrote the log is a voter.
 //!
 //! The files consist of frames, each an eight-byte length and a record, with zeros after the last one. Each
 //! record has the checksum of everything so far. An incomplete record was never acknowledged, and etcd cuts
@@ -20,12 +21,13 @@ const ENTRY: u64 = 2;
 const STATE: u64 = 3;
 const SUM: u64 = 4;
 const SNAPSHOT: u64 = 5;
-/// The entry type of a membership change, and its kinds that add a voter or only update an address.
+/// `CHANGE` is raft's entry type for a membership change. `ADDED` (a voter) and `UPDATED` (an address) are its
+/// kinds.
 const CHANGE: u64 = 1;
 const ADDED: u64 = 0;
 const UPDATED: u64 = 2;
 
-/// The end of the log in a directory of its files, named in the order in which they were written.
+/// The term and index of the last entry in the log in `directory`.
 pub fn end(directory: &Path) -> Known<LogEnd> {
     try_yes!(files(directory));
     let end = last_entry(directory).map_err(|error| error.to_string());
@@ -33,9 +35,9 @@ pub fn end(directory: &Path) -> Known<LogEnd> {
     Known::of_result(directory.display().to_string(), end)
 }
 
-/// The same, but `None` for a log that was read and has no complete entry.
+/// Like `end`, but returns `None` for a log that was read and has no complete entry.
 pub fn last_entry(directory: &Path) -> std::io::Result<Option<LogEnd>> {
-    // A new file begins without an entry.
+    // The newest file may have no entry yet, so search backwards.
     for name in listed(directory)?.iter().rev() {
         if let Some(end) = end_of(BufReader::with_capacity(1 << 20, File::open(directory.join(name))?))? {
             return Ok(Some(end));
@@ -56,6 +58,7 @@ pub fn own_id(directory: &Path) -> std::io::Result<Option<u64>> {
 pub fn gapless_after(directory: &Path) -> std::io::Result<u64> {
     let (mut after, mut last) = (0, 0);
     all_records(directory, |kind, bytes| {
+        // Field 1 is a snapshot's index, and field 3 an entry's.
         let Some(Fields { numbers: [_, first, _, third, _], .. }) = fields(bytes) else { return };
         let (before, index) = match kind {
             ENTRY => (third.saturating_sub(1), third),
@@ -93,6 +96,7 @@ fn files(directory: &Path) -> Known<Vec<String>> {
 fn end_of(file: impl Read) -> std::io::Result<Option<LogEnd>> {
     let mut end = None;
     records(file, |kind, bytes| {
+        // An entry has its term and index in fields 2 and 3. A snapshot has its index and term in fields 1 and 2.
         let Some(Fields { numbers: [_, first, second, third, ..], .. }) = fields(bytes) else { return };
         match kind {
             ENTRY => end = Some(LogEnd { term: second, index: third }),
@@ -118,11 +122,13 @@ pub fn votes(directory: &Path) -> Known<bool> {
 struct Membership {
     own: u64,
     committed: u64,
-    /// The entries at which it became or ceased to be a voter.
+    /// (index, is a voter from then on) for each entry that changed this member's status.
     changes: Vec<(u64, bool)>,
 }
 
 impl Membership {
+    /// Applies one record. Field 1 is the member id (metadata), the index (snapshot) or the type (entry). Field 3
+    /// is the commit index (state) or the index (entry).
     fn apply(&mut self, kind: u64, bytes: &[u8]) {
         let Some(Fields { numbers: [_, first, _, third, _], bytes }) = fields(bytes) else { return };
         match kind {
@@ -152,7 +158,7 @@ impl Membership {
     }
 }
 
-/// The voters in the state that a snapshot's record has: its first field, once for each.
+/// The voter ids in a snapshot record's `ConfState`, which has them as its repeated field 1.
 fn voters(mut state: &[u8]) -> Vec<u64> {
     let mut found = Vec::new();
     while let Some((1, Field::Number(voter))) = take_field(&mut state) {
@@ -179,7 +185,7 @@ fn records(mut file: impl Read, mut each: impl FnMut(u64, &[u8])) -> std::io::Re
     Ok(())
 }
 
-/// The next frame's record; none at the end, and none where the file ends within it.
+/// The next frame's record. `None` at the end of the log, or if the file ends within the frame.
 fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     let mut field = [0; 8];
     match file.read_exact(&mut field) {
@@ -187,6 +193,7 @@ fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
         read => read?,
     }
     let field = u64::from_le_bytes(field);
+    // The low 56 bits are the length. If the top bit is set, bits 56 to 58 are the number of padding bytes.
     let length = field & (u64::MAX >> 8);
     let padding = if field >> 63 == 1 { (field >> 56) & 7 } else { 0 };
     if field == 0 || length > MAX_RECORD_BYTES {
@@ -198,7 +205,7 @@ fn next(file: &mut impl Read) -> std::io::Result<Option<Vec<u8>>> {
     Ok((read as u64 == length + padding).then_some(record))
 }
 
-/// A message of protobuf whose fields 1 to 4 are numbers, or bytes: the last bytes are kept.
+/// A decoded protobuf message. `numbers[n]` is the numeric field `n` (1 to 4), and `bytes` the last bytes field.
 struct Fields<'a> {
     numbers: [u64; 5],
     bytes: &'a [u8],
