@@ -1,4 +1,4 @@
-//! The handle through which a sweep sends probes and receives their answers.
+//! The handle through which a sweep (a scan of the network for peers) sends probes and receives their answers.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -13,11 +13,11 @@ use super::chitchat::transport::{SealedTransport, StartError, TransportState, ne
 use super::keys::GossipKeys;
 use super::network::{Network, UdpNetwork};
 
-/// Probes unknown addresses. Only holders of the key answer.
+/// Probes unknown addresses. Only machines that have the gossip key answer.
 #[derive(Clone)]
 pub struct Prober {
     link: Arc<TransportState>,
-    /// The receiving task, if no gossip runs.
+    /// Keeps the receiving task alive. `None` if a running gossip reads the socket instead.
     _receives: Option<Arc<JoinSet<()>>>,
 }
 

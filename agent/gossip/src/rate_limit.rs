@@ -1,5 +1,5 @@
-//! Limits the rate of challenges. An attacker can replay recorded datagrams without end, so no single address
-//! may use up the total.
+//! Limits the rate of challenges, the replies with which unknown senders must prove that they are live. An
+//! attacker can replay recorded datagrams without end, so each address also has a limit of its own.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use muster_core::types::Instant;
 const STRANGERS: f64 = 192.0;
 /// The same limit for addresses that it has written to: seeds and members.
 const EXPECTED: f64 = 64.0;
-/// The share of one address.
+/// The limit for a single address.
 const EACH: f64 = 32.0;
 /// The most addresses to track. Beyond it all counts are reset; the total limit still holds.
 const MAX_ADDRESSES: usize = 1_024;
@@ -51,7 +51,8 @@ impl Default for RateLimit {
 }
 
 impl RateLimit {
-    /// Takes one for an address, if it may have one; `expected` says that this node has written to it a moment ago.
+    /// Whether `address` may get a challenge now, which is then counted. `expected` says that this node has
+    /// recently written to the address.
     pub(super) fn allow(&mut self, now: Instant, address: IpAddr, expected: bool) -> bool {
         let (all, rate) =
             if expected { (&mut self.expected, EXPECTED) } else { (&mut self.strangers, STRANGERS) };

@@ -1,5 +1,5 @@
-//! Reassembles sealed fragments, within limits of time, number and size. Missing fragments are requested a
-//! few times: at 10% loss, a message of sixty fragments arrives whole only once in 550 tries.
+//! Reassembles gossip messages from their fragments, within limits of time, number and size. Missing fragments are
+//! requested again, because at 10% loss a message of sixty fragments arrives whole only once in 550 tries.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub(super) const MAX_FRAGMENTS: u8 = 64;
 /// The silence after which missing fragments are requested. It doubles with each unanswered request, because
 /// the round trip may be longer.
 const ASK_AFTER: Duration = Duration::from_millis(30);
-/// How often the rest of one message is requested.
+/// How many times the missing fragments of one message are requested.
 pub(super) const QUESTIONS: u8 = 10;
 /// Completed messages to remember. On a slow path fragments arrive twice, and a late one must not start the
 /// message again.
@@ -34,6 +34,8 @@ pub(super) struct FragmentPosition {
     pub(super) count: u8,
 }
 
+/// An unfinished message. `got` has a bit for each received fragment, and `asked` counts the requests for the
+/// rest.
 struct Partial {
     count: u8,
     got: u64,
@@ -45,7 +47,7 @@ struct Partial {
     ask_at: Instant,
 }
 
-/// The missing fragments of a message, one bit each, starting at the lowest.
+/// A message's missing fragments, as a bit mask whose lowest bit is the first fragment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Missing {
     /// The sender's number for the message.
@@ -56,6 +58,7 @@ pub(super) struct Missing {
 /// Unfinished messages of all sessions, by a session's key and the message's number.
 pub(super) struct Reassembly<K> {
     partials: HashMap<(K, u32), Partial>,
+    /// The recently completed messages, oldest first.
     whole: VecDeque<(K, u32)>,
     bytes: usize,
     largest: usize,
@@ -169,6 +172,7 @@ impl<K: Copy + Eq + std::hash::Hash> Reassembly<K> {
         self.bytes -= dropped.map(|(_, partial)| partial.bytes).sum::<usize>();
     }
 
+    /// Drops a session's oldest unfinished messages until one more fits.
     fn make_room(&mut self, from: K) {
         while self.partials.keys().filter(|(owner, _)| *owner == from).count() >= PER_SESSION {
             let Some(oldest) = self.oldest(|(owner, _)| *owner == from) else { return };

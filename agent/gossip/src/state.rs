@@ -1,4 +1,5 @@
-//! The state that the handle, its supervisor and both kinds of run share.
+//! The state that the `Gossip` handle, its supervisor task and the current run share. A run is one period of
+//! either gossiping or polling the members. Both spread claims: the signed state that each machine publishes.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -15,27 +16,29 @@ use crate::quiet::DirectoryKeys;
 use crate::quiet::clients::Clients;
 use crate::quiet::invited::Invited;
 
-/// This node's published values, signed, by key.
+/// What this node has published. `values` has the signed claim and the signed parameters, each with its key.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Published {
+    /// The claim's generation and counter.
     pub(super) number: (u64, u64),
     pub(super) claim: Arc<Claim>,
     pub(super) values: [(&'static str, String); 2],
 }
 
 impl Published {
-    /// Whether no change is expected soon.
+    /// Whether no change is expected soon, because the node is ready and its claim requests nothing.
     pub(super) fn is_idle(&self) -> bool {
         self.claim.phase == Phase::Serving && self.claim.asks().is_none()
     }
 }
 
 pub(super) enum GossipCommand {
+    /// Greet the machine at this address.
     Meet(SocketAddr),
     Shutdown,
 }
 
-/// State shared by the handle, the supervisor and the runs.
+/// Everything that outlives a single run.
 pub(super) struct GossipState {
     pub(super) cluster: String,
     pub(super) node: NodeId,
@@ -48,10 +51,12 @@ pub(super) struct GossipState {
     pub(super) address: SocketAddr,
     /// Whether this node gossips. Otherwise it polls members.
     pub(super) gossips: watch::Sender<bool>,
+    /// The queue of received polls and replies.
     pub(super) post: tokio::sync::Mutex<mpsc::Receiver<PollMessage>>,
+    /// The machines that poll this node.
     pub(super) clients: Mutex<Clients>,
     pub(super) invited: Mutex<Invited>,
-    /// Whether members invite this node, or do not answer it.
+    /// Whether members invite this node to gossip, or do not answer its polls.
     pub(super) poll_results: Mutex<PollResults>,
     pub(super) knowledge: Mutex<Knowledge>,
     pub(super) published: Mutex<Option<Published>>,
@@ -84,7 +89,7 @@ impl GossipState {
         std::mem::replace(&mut lock(&self.poll_results).unanswered, unanswered) != unanswered
     }
 
-    /// Publishes the current view to readers, if it has changed.
+    /// Rebuilds the view of the peers, and notifies readers if more than the traffic counters has changed.
     pub(super) fn show(&self) {
         // Take one lock at a time, because `publish` takes them in the other order.
         let own = self.published().map(|own| own.claim);
@@ -121,6 +126,7 @@ pub(crate) struct Run {
     pub(crate) shared: Arc<GossipState>,
     pub(crate) listen: SocketAddr,
     pub(crate) generation: u64,
+    /// The seed for random choices.
     pub(crate) dice: u64,
 }
 

@@ -1,4 +1,6 @@
-//! The handle on a running gossip, and the task that keeps it running.
+//! The handle on a running gossip, and the supervisor task that restarts it. Gossip spreads claims: the signed
+//! state that each machine publishes. A claim's version is its generation, which grows with every start, and a
+//! counter.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +57,7 @@ pub struct GossipConfig {
     pub keys: GossipKeys,
     /// The keys for polls and their replies.
     pub directory: Option<DirectoryKeys>,
-    /// Whether it gossips from the start.
+    /// Whether the node starts by gossiping. Otherwise it polls the members.
     pub gossips: bool,
     /// The key that signs claims. Its node ID is this node's.
     pub signer: Signer,
@@ -68,13 +70,13 @@ pub struct GossipConfig {
 /// Why a claim was not published. The previous claim stays published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PublishError {
-    /// It is not this node's claim: others would ignore it.
+    /// The claim belongs to another node, so peers would ignore it.
     #[error("the claim's owner {0} is not this node")]
     Foreign(NodeId),
-    /// It is not later than the last one, and differs from it: others would ignore it.
+    /// The claim differs from the last one but has no later version, so peers would ignore it.
     #[error("claim {generation}.{counter} is not later than the published one")]
     NotLater { generation: u64, counter: u64 },
-    /// It is too large for gossip.
+    /// A value is too large for gossip.
     #[error("{what} of {bytes} bytes exceeds the limit of {MAX_VALUE}")]
     TooLarge {
         /// Which value: the claim or the parameters.
@@ -82,12 +84,12 @@ pub enum PublishError {
         /// Its size, signed.
         bytes: usize,
     },
-    /// It cannot be serialised.
+    /// A value cannot be serialised.
     #[error("{0} cannot be written as JSON")]
     Text(&'static str),
 }
 
-/// A running gossip. Dropping it ends it.
+/// A running gossip, which stops when this handle is dropped.
 pub struct Gossip {
     shared: Arc<GossipState>,
     commands: mpsc::UnboundedSender<GossipCommand>,
@@ -167,11 +169,12 @@ impl Gossip {
             return Err(PublishError::Foreign(claim.owner.clone()));
         }
         let text = serde_json::to_string(claim).map_err(|_| PublishError::Text("the claim"))?;
-        let other = serde_json::to_string(parameters).map_err(|_| PublishError::Text("the parameters"))?;
+        let parameters_json =
+            serde_json::to_string(parameters).map_err(|_| PublishError::Text("the parameters"))?;
         let number = (claim.generation, claim.counter);
         let values = [
             (CLAIM, shared.signer.sign(&shared.cluster, CLAIM, &text)),
-            (PARAMETERS, shared.signer.sign(&shared.cluster, PARAMETERS, &other)),
+            (PARAMETERS, shared.signer.sign(&shared.cluster, PARAMETERS, &parameters_json)),
         ];
         for (what, (_, value)) in ["the claim", "the parameters"].into_iter().zip(&values) {
             if value.len() > MAX_VALUE {
@@ -198,7 +201,7 @@ impl Gossip {
         Ok(())
     }
 
-    /// Switches between gossiping and polling. A switch takes a new generation.
+    /// Switches between gossiping (`true`) and polling. A switch to gossiping starts a new generation.
     pub fn speak(&self, gossips: bool) {
         if self.shared.gossips.send_if_modified(|now| std::mem::replace(now, gossips) != gossips) {
             *lock(&self.shared.poll_results) = PollResults::default();
@@ -220,9 +223,9 @@ impl Gossip {
         self.shared.link.recent_senders()
     }
 
-    /// Greets an address now. Its own address is skipped.
+    /// Greets an address now, unless it is this node's own.
     pub fn meet(&self, address: SocketAddr) {
-        // The supervisor lives as long as this handle.
+        // The send cannot fail, because the supervisor lives as long as this handle.
         let _ = self.commands.send(GossipCommand::Meet(address));
     }
 
@@ -282,12 +285,12 @@ impl Supervisor {
                 Some(wire) => Ok(wire),
                 None => self.network.bind(self.listen).await,
             };
-            let mut turns = false;
+            let mut is_mode_switch = false;
             let cause = match bound {
                 Ok(wire) => match self.run_once(generation, wire).await {
                     Some(Ended::Asked) => return,
                     Some(Ended::Turned) => {
-                        turns = true;
+                        is_mode_switch = true;
                         String::new()
                     }
                     Some(ended) => ended.to_string(),
@@ -298,15 +301,17 @@ impl Supervisor {
             if started.elapsed() > HEALTHY_RUN_TIME {
                 backoff = BACKOFF.0;
             }
-            if turns && !*self.shared.gossips.borrow() {
+            // A switch to polling needs no new generation.
+            if is_mode_switch && !*self.shared.gossips.borrow() {
                 continue;
             }
-            if !turns {
+            if !is_mode_switch {
                 tracing::warn!(cause, generation, wait = ?backoff, "gossip ended and starts again");
                 self.shared.link.counters().restarts += 1;
             }
+            // Get a later generation, with backoff. Only the first attempt after a switch of mode does not wait.
             loop {
-                if !std::mem::take(&mut turns) {
+                if !std::mem::take(&mut is_mode_switch) {
                     tokio::time::sleep(backoff).await;
                     backoff = (backoff * 2).min(BACKOFF.1);
                 }

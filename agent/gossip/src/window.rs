@@ -1,6 +1,6 @@
-//! A sliding window over the counters received from one session.
+//! Replay protection: a sliding window over the datagram counters received from one session (one run of a sender).
 
-/// A boot session of a sender: 128 random bits.
+/// The ID of one run of a sender: 128 random bits.
 pub type SessionId = [u8; 16];
 
 /// Counters this far or further below the highest one seen count as replays.
@@ -53,6 +53,7 @@ impl ReplayWindow {
     }
 }
 
+/// The word index and bit mask of a counter in the ring of bits.
 fn place(counter: u64) -> (usize, u64) {
     let index = counter % WINDOW;
     ((index / 64) as usize, 1 << (index % 64))

@@ -1,5 +1,6 @@
-//! Carries out a plan: checks again, writes the intent, makes the change, writes the end. After an
-//! interruption the next run continues.
+//! Applies a plan of host changes (swap, modules, sysctls, files). Each change is checked again, recorded as an
+//! intent in a write-ahead journal, made, and recorded as done, so the next run can continue after a crash. A
+//! "row" is one requirement in Muster's table of what a host needs.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ pub enum StepOutcome {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct StepReport {
     pub row: String,
-    /// Needed or wished. A wished step that fails stops nothing.
+    /// Whether the row is required or only recommended. A recommended step that fails blocks nothing.
     pub level: Level,
     pub what: String,
     #[serde(flatten)]
@@ -56,8 +57,8 @@ pub struct Prepared {
     pub reports: Vec<StepReport>,
 }
 
-/// The most rounds of checks and changes. A module adds its sysctls, and a reload adds generated units. If
-/// more rounds are needed, something else changes the host back.
+/// The most rounds of checks and changes. One change can reveal more: a module adds sysctls, and a reload adds
+/// generated units. If more rounds are needed, something else is reverting the changes.
 const ROUND_LIMIT: usize = 4;
 
 /// How long a list of the ports in use stays valid.
@@ -67,7 +68,8 @@ const LISTENERS_MAX_AGE: Duration = Duration::from_secs(1);
 pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result<Prepared, HostError> {
     let mut reports = Vec::new();
     let data_dir = wanted.data_dir.as_deref();
-    let (mut looked, mut facts) = (clock::now(), probe_with(machine.tree(), machine.scope(), data_dir));
+    let (mut fully_probed_at, mut facts) =
+        (clock::now(), probe_with(machine.tree(), machine.scope(), data_dir));
     for _ in 0..ROUND_LIMIT {
         let judged = plan(&facts, wanted);
         let round = apply(machine, &judged).await?;
@@ -76,12 +78,13 @@ pub async fn prepare<M: Machine>(machine: &mut M, wanted: &HostWanted) -> Result
         if !changed {
             return Ok(Prepared { plan: judged, reports });
         }
-        // Most changes take milliseconds; turning swap off may take minutes.
+        // Reuse the list of listening ports if the round was quick. Most are, but turning swap off may take
+        // minutes.
         let now = clock::now();
-        facts = if now - looked < LISTENERS_MAX_AGE {
+        facts = if now - fully_probed_at < LISTENERS_MAX_AGE {
             probe_again(machine.tree(), machine.scope(), &facts)
         } else {
-            looked = now;
+            fully_probed_at = now;
             probe_with(machine.tree(), machine.scope(), data_dir)
         };
         read_data_dir(machine.tree(), &mut facts, data_dir);
@@ -106,6 +109,7 @@ pub async fn apply<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<S
     reports
 }
 
+/// The body of `apply`, which runs while the host lock is held.
 async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<StepReport>, HostError> {
     // Read again, because another process may have changed it before this one had the lock.
     let mut journal = JournalFile::load(machine)?;
@@ -113,10 +117,11 @@ async fn locked<M: Machine>(machine: &mut M, plan: &HostPlan) -> Result<Vec<Step
     let mut reports = Vec::new();
     let mut steps = plan.steps.as_slice();
     while let Some(step) = steps.first() {
-        // Sysctls take microseconds each, and a sync takes milliseconds: they share one.
-        let together = steps.iter().take_while(|step| matches!(step.act, HostAct::SetSysctl { .. })).count();
-        if together > 1 {
-            let (now, later) = steps.split_at(together);
+        // Consecutive sysctls share one journal sync, because a sync takes far longer than setting them.
+        let sysctl_count =
+            steps.iter().take_while(|step| matches!(step.act, HostAct::SetSysctl { .. })).count();
+        if sysctl_count > 1 {
+            let (now, later) = steps.split_at(sysctl_count);
             reports.extend(perform_group(machine, &mut journal, now).await?);
             steps = later;
             continue;
@@ -187,6 +192,7 @@ async fn reload<M: Machine>(
     }
 }
 
+/// Performs one act. For a file, it first creates the missing directories, each as a change of its own.
 async fn perform<M: Machine>(
     machine: &mut M,
     journal: &mut JournalFile,
@@ -208,7 +214,8 @@ async fn perform<M: Machine>(
     perform_one(machine, journal, row, change).await
 }
 
-/// The change of an act that needs a new entry in the journal. Any other act ends here, with its outcome.
+/// The change for an act, if it needs a new journal entry. Otherwise the act is settled here, and `Err` has its
+/// outcome, which need not be a failure.
 async fn new_change<M: Machine>(
     machine: &mut M,
     journal: &JournalFile,
@@ -226,8 +233,8 @@ async fn new_change<M: Machine>(
     })
 }
 
-/// Whether the journal has this change already, and somebody else undid it. Its first entry has the state
-/// before Muster, so repeated changes do not make the journal grow.
+/// Whether the journal already has this change, which somebody else then undid. It gets no second entry, because
+/// the first has the state from before Muster, and the journal must not grow with every repair.
 fn is_ours(journal: &JournalFile, change: &Change) -> bool {
     journal.journal.entries().filter(|entry| entry.done).any(|entry| match (&entry.change, change) {
         (Change::Sysctl { key, after, .. }, Change::Sysctl { key: now, after: wanted, .. }) => {

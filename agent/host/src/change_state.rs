@@ -1,4 +1,5 @@
-//! Reads from the host how far a change got, so that Muster can continue after a crash.
+//! Reads from the host whether a change, such as a sysctl or a file, is in effect, so Muster can continue after a
+//! crash.
 
 use muster_core::types::{Known, chain};
 
@@ -8,11 +9,12 @@ use crate::facts::{kernel, swap};
 use crate::probe::{package_there, sysctl_value};
 use crate::{Change, Tree};
 
-/// How far a change got.
+/// Whether the host has the state from before a change, or from after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ChangeState {
     Before,
     After,
+    /// Neither: somebody else has changed it.
     Foreign,
     Unknown(String),
 }

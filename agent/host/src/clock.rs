@@ -10,10 +10,9 @@ use muster_sys::edge::clock::{ClockSync, read_sync_state};
 use muster_sys::edge::systemd::transient;
 use muster_sys::edge::{exec, fs};
 
-/// Starting one small process through systemd takes a tenth of a second, but a machine that boots may be
-/// slow.
+/// The timeout for a helper process. It usually takes a tenth of a second, but a booting machine may be slow.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The transient unit logs nothing, and can only write its answer.
+/// The properties of the transient unit: it logs nothing, and can only write its answer.
 const CONFINED: [&str; 5] = [
     "LogLevelMax=notice",
     "CapabilityBoundingSet=",
@@ -22,20 +21,21 @@ const CONFINED: [&str; 5] = [
     "ReadWritePaths=/run/muster",
 ];
 
+/// The clock's synchronisation according to the kernel, or to chrony if the kernel reports none.
 pub async fn clock() -> Known<ClockSync> {
     let of_kernel = ask_kernel().await;
     if of_kernel.yes().is_none_or(|clock| clock.synchronised) {
         return of_kernel;
     }
 
-    // From an error of 16 s on, chrony tells the kernel that the clock is not synchronised.
+    // Ask chrony too, because from an error of 16 s on it tells the kernel that the clock is not synchronised.
     match exec::run("chronyc", &["-c", "tracking"], QUERY_TIMEOUT).await {
         Ok(output) => parse_tracking(&output.stdout).map_or(of_kernel, Known::Yes),
         Err(_no_chrony) => of_kernel,
     }
 }
 
-/// `None` unless chrony has a time source.
+/// Parses the CSV line of `chronyc -c tracking`. `None` unless chrony has a time source.
 fn parse_tracking(line: &str) -> Option<ClockSync> {
     let fields: Vec<&str> = line.trim().split(',').collect();
     let [_, _, _, _, offset, .., leap_status] = fields[..] else { return None };
@@ -47,8 +47,8 @@ fn parse_tracking(line: &str) -> Option<ClockSync> {
     Some(ClockSync { synchronised: true, offset_micros: (seconds.abs() * 1e6) as u64 })
 }
 
-/// `ProtectClock=` of the agent's unit forbids the call, even for reading. Then a
-/// transient unit of this program makes it, without any capability.
+/// Reads the kernel's sync state. `ProtectClock=` in Muster's unit forbids even reading it, so the fallback is
+/// `muster clock` in a transient unit without any capability.
 async fn ask_kernel() -> Known<ClockSync> {
     let refused = match read_sync_state() {
         Ok(discipline) => return Known::Yes(discipline),

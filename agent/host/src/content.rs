@@ -1,5 +1,5 @@
-//! The complete content of a path, kept so that it can be restored: bytes, mode, owner, or the target of a
-//! link.
+//! A snapshot of a file or symlink (bytes, mode and owner, or link target), kept so that a host change can be
+//! undone.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of a file. `Debug` shows the length only: an fstab may hold the password of a network share.
+/// The bytes of a file. `Debug` shows only the length, because an fstab may hold the password of a network share.
 ///
 /// Serialised as `{"text": …}` when it is UTF-8 and `{"base64": …}` otherwise; that form belongs in the
 /// journal alone.

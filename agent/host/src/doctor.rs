@@ -1,4 +1,5 @@
-//! The diagnosis: the roles that this machine can take, with the worst finding first. Pure.
+//! The verdict of `muster doctor`, and its text: the k3s roles that this machine can take, and its problems, the
+//! worst first. A "row" is one check in Muster's table of host requirements. Nothing here reads the host.
 
 use std::fmt::Write;
 
@@ -28,7 +29,7 @@ pub struct Identity {
     /// First half of SHA-256 over the machine-id, in hexadecimal: systemd asks programs not to publish the id
     /// itself.
     pub machine_id_hash: Option<String>,
-    /// The maker's uuid.
+    /// The hardware vendor's UUID.
     pub product_uuid: Option<String>,
     /// Hardware addresses by interface, those of containers and loopbacks left out.
     pub macs: std::collections::BTreeMap<String, String>,
@@ -62,7 +63,7 @@ pub struct Diagnosis {
     pub fit: SuitableRole,
     /// The role in its configuration.
     pub asked: WantedRole,
-    /// Whether it is configured as a balancer, which runs no k3s.
+    /// Whether the machine is configured as a load balancer, which runs no k3s.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub balances: bool,
     /// Whether the user is not root, so that some facts are unknown.
@@ -73,7 +74,7 @@ pub struct Diagnosis {
     pub findings: Vec<HostFinding>,
     /// Steps that `muster apply` would take.
     pub steps: usize,
-    /// The class in its claim, 0 to 3; none while it could not be measured.
+    /// Its fitness as a server, from 0 to 3 (best). `None` if it could not be measured.
     pub class: Option<u8>,
     /// The node's address, and how it was chosen.
     pub address: String,
@@ -94,19 +95,21 @@ impl Diagnosis {
         }
     }
 
-    /// Whether the verdict depends only on facts that need root.
+    /// Whether the verdict is undecided, because the machine fails only on facts that this user cannot read
+    /// without root.
     pub fn is_open(&self) -> bool {
-        let most = self.findings.iter().map(|finding| finding.blocks).max();
-        let known =
-            |finding: &HostFinding| Some(finding.blocks) == most && finding.verdict == HostVerdict::Missing;
-        self.unprivileged && !self.suffices() && !self.findings.iter().any(known)
+        let worst_block = self.findings.iter().map(|finding| finding.blocks).max();
+        let is_proven_blocker = |finding: &HostFinding| {
+            Some(finding.blocks) == worst_block && finding.verdict == HostVerdict::Missing
+        };
+        self.unprivileged && !self.suffices() && !self.findings.iter().any(is_proven_blocker)
     }
 }
 
 /// Judges a machine for both roles, whatever its configuration asks for.
 pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diagnosis {
-    let both = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
-    let mut judged: HostPlan = plan(facts, &both);
+    let for_both_roles = HostWanted { role: WantedRole::Auto, ..wanted.clone() };
+    let mut judged: HostPlan = plan(facts, &for_both_roles);
     if wanted.k3s_runs {
         judged.findings.extend(undone(&judged));
     }
@@ -133,8 +136,8 @@ pub fn diagnose(facts: &HostFacts, wanted: &HostWanted, address: String) -> Diag
     }
 }
 
-/// Settings that k3s needs and that something has switched off. While k3s runs, these are findings, not
-/// planned steps.
+/// Findings for required sysctls that have the wrong value. While k3s runs they are faults, and not only planned
+/// steps.
 fn undone(judged: &HostPlan) -> Vec<HostFinding> {
     let is_sysctl = |name: &str| matches!(row(name).map(|row| row.kind), Some(RowKind::Sysctl(..)));
     let lacks = |row: &&RowState| row.planned && row.level == Level::Needed && is_sysctl(&row.row);
@@ -152,7 +155,7 @@ fn undone(judged: &HostPlan) -> Vec<HostFinding> {
     judged.rows.iter().filter(lacks).map(finding).collect()
 }
 
-/// The running agent's finding about a row that is met again.
+/// Converts the running Muster's warning that another machine has the same identifier into a finding.
 fn agents_finding(why: &Why) -> Option<HostFinding> {
     let row = row(why.rule.strip_prefix("host.")?)?;
     Some(HostFinding {

@@ -1,4 +1,4 @@
-//! Errors while the host is read or changed.
+//! Errors from reading or changing the host. The "journal" is Muster's write-ahead log of its changes to the host.
 
 use std::path::PathBuf;
 
@@ -72,7 +72,7 @@ pub enum HostError {
     /// The journal cannot be trusted: nothing is changed.
     #[error(transparent)]
     Journal(#[from] JournalError),
-    /// The journal cannot be written: the change it should have announced was not made.
+    /// The journal cannot be written, so the change that it should have recorded was not made.
     #[error("cannot write the host journal {}", path.display())]
     JournalWrite {
         path: PathBuf,

@@ -1,5 +1,5 @@
-//! The slower checks: measures the disk, reads clock and free space, tests the ports of peers, reads k3s's
-//! certificates.
+//! The slower host checks: measures the disk, reads the clock's synchronisation and the free space, tests the
+//! ports of peers, and reads k3s's certificates.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -74,7 +74,7 @@ pub fn examine(data_dir: &Path) -> Examined {
 pub struct Obstacles {
     /// The settings do not fit the machine, and no boot changes that.
     pub permanent: Vec<Why>,
-    /// The rest. A first boot may still be fixing these, such as a route that is not up yet.
+    /// Other obstacles, which may clear during a first boot, such as a route that is not up yet.
     pub others: Vec<Why>,
 }
 
@@ -85,22 +85,22 @@ pub fn before_start(wanted: &HostWanted) -> Obstacles {
 
 fn obstacles(facts: &HostFacts, wanted: &HostWanted) -> Obstacles {
     let name = facts.live.as_ref().and_then(|live| live.host_name.yes());
-    // On a first boot the network may still bring the name.
+    // A missing host name is not permanent, because on a first boot the network may still supply one.
     let unnamed =
         name.is_none_or(|name| name.is_empty() || name.starts_with("localhost") || name == "(none)");
     let mut obstacles = Obstacles::default();
     let is_missing = |finding: &HostFinding| finding.verdict == HostVerdict::Missing;
     for finding in plan(facts, wanted).findings.into_iter().filter(is_missing) {
-        let blocks = finding.blocks == Blocks::Everything;
+        let blocks_all_roles = finding.blocks == Blocks::Everything;
         let is_permanent = match finding.row.as_str() {
             "host-name" => !unnamed,
             "disk.exec" => true,
-            "cgroup.version" | "network.overlap" | "containerd.template" => blocks,
+            "cgroup.version" | "network.overlap" | "containerd.template" => blocks_all_roles,
             _ => false,
         };
         if is_permanent {
             obstacles.permanent.push(finding.why);
-        } else if blocks {
+        } else if blocks_all_roles {
             obstacles.others.push(finding.why);
         }
     }
@@ -164,7 +164,7 @@ async fn check_port(host: &str, port: u16) -> PortAnswer {
     }
 }
 
-/// Free space for root's processes, in the nearest directory above that exists.
+/// The available MiB in `dir`, or in its nearest ancestor that exists.
 pub fn disk_free(dir: &Path) -> Known<u64> {
     let Some(place) = dir.ancestors().find(|place| !fs::known_there(place).is_absent()) else {
         return Known::unknown(dir.display().to_string(), "no directory above it exists");
@@ -175,8 +175,7 @@ pub fn disk_free(dir: &Path) -> Known<u64> {
     }
 }
 
-/// The certificates of k3s that expire within years. Its CAs are in the same directories and are checked,
-/// too.
+/// The validity periods of k3s's certificates, including its CAs. Absent if k3s has none yet.
 pub fn certificates(data_dir: &Path) -> Known<Vec<CertificateSeen>> {
     let mut seen = Vec::new();
     for part in ["server/tls", "server/tls/etcd", "agent"] {

@@ -1,4 +1,7 @@
-//! Facts about the host: types, and parsers of text. Nothing here reads a file.
+//! The facts that Muster collects about a host, and their parsers. Nothing here reads a file. "The table" is
+//! Muster's list of host requirements, and a "row" is one of them. A `Known` value is present, absent or
+//! unreadable, so `Known<()>` is a yes or no. A "captured" machine is a copy of a host's files, without a kernel
+//! to ask.
 
 pub mod examined;
 pub mod firewall;
@@ -79,8 +82,7 @@ pub struct FileFacts {
     pub systemd: Known<()>,
     /// Swap units and services that turn swap on, by name.
     pub units: Known<BTreeMap<String, HostUnit>>,
-    /// Services and targets that a link in `/etc/systemd/system/*.wants` starts, or in a runlevel of OpenRC,
-    /// by unit names.
+    /// The units that start at boot, through a link in `/etc/systemd/system/*.wants` or an OpenRC runlevel.
     pub enabled: Known<BTreeSet<String>>,
     /// Effective configuration files of the zram generator, and the state of their override paths in `/etc`.
     pub zram: Known<Vec<ZramConfig>>,
@@ -88,7 +90,7 @@ pub struct FileFacts {
     pub builtin: Known<BTreeSet<String>>,
     /// Modules that an installed kernel (the running one, on a live host) can load.
     pub loadable: Known<BTreeSet<String>>,
-    /// Our list of modules.
+    /// Muster's file of modules to load at boot.
     pub modules_file: Known<FileState>,
     /// Our sysctl file.
     pub sysctl_file: Known<FileState>,
@@ -102,7 +104,7 @@ pub struct FileFacts {
     pub logind: Known<()>,
     /// Our logind file.
     pub logind_file: Known<FileState>,
-    /// The file with a person's own limit for logind's delay of a shutdown.
+    /// The file in which an operator has set their own limit for logind's shutdown delay.
     pub logind_own: Known<String>,
     /// The file that lets unattended-upgrades reboot the machine.
     pub automatic_reboot: Known<String>,
@@ -110,7 +112,7 @@ pub struct FileFacts {
     pub ufw: Known<()>,
     /// The rules that ufw has, as `ufw allow` takes them.
     pub ufw_rules: Known<BTreeSet<String>>,
-    /// Those of them that Muster added.
+    /// The ufw rules that Muster added.
     pub ufw_own_rules: Known<BTreeSet<String>>,
     /// Our two firewalld policies.
     pub firewalld_policies: [Known<FileState>; 2],
@@ -123,7 +125,7 @@ pub struct FileFacts {
     /// Whether multipathd's configuration excludes some disks; absent if it has none.
     pub multipath_spares_disks: Known<bool>,
     pub manager: Known<Manager>,
-    /// Packages of the table that are there, by their effect.
+    /// Whether each package of the table is present, judged by what it provides.
     pub packages: BTreeMap<Package, Known<()>>,
     /// Whether k3s's SELinux policy is installed.
     pub selinux_policy: Known<()>,
@@ -139,7 +141,7 @@ impl FileFacts {
 }
 
 impl LiveFacts {
-    /// The reverse path filter that holds for every interface together with its own.
+    /// The sysctl for the reverse path filter that applies to every interface, in addition to the interface's own.
     pub const RP_FILTER: &'static str = "net.ipv4.conf.all.rp_filter";
 }
 
@@ -151,7 +153,7 @@ pub struct LiveFacts {
     pub swaps: Known<Vec<ActiveSwap>>,
     /// Loaded modules; absent on a kernel without loadable modules.
     pub loaded: Known<BTreeSet<String>>,
-    /// Whether the effect of each module of the table is there.
+    /// For each module of the table, whether its feature is available, loaded or built in.
     pub effects: BTreeMap<&'static str, Known<()>>,
     /// Values of the sysctls of the table.
     pub sysctls: BTreeMap<&'static str, Known<String>>,
@@ -162,8 +164,7 @@ pub struct LiveFacts {
     pub host_name: Known<String>,
     /// A process of k3s that runs on this machine.
     pub k3s: Known<String>,
-    /// The switches of forwarding of single interfaces, and of those that are made later (`default`): keys
-    /// with slashes, and values.
+    /// The forwarding sysctls of each interface and of `default`, by their keys with slashes.
     pub forwarding: Known<BTreeMap<String, String>>,
     /// The mount that forbids running programs in k3s's data directory.
     pub noexec: Known<String>,
@@ -173,7 +174,7 @@ pub struct LiveFacts {
     pub containerd_template: Known<template::ContainerdTemplate>,
     /// The directory that replaces a read-only one for programs, and whether it is writable.
     pub programs: Known<(String, bool)>,
-    /// The device of the kernel's messages.
+    /// Whether `/dev/kmsg` exists.
     pub kmsg: Known<()>,
     pub memory_kib: Known<u64>,
     pub cpus: Known<u32>,
@@ -210,10 +211,10 @@ pub struct LiveFacts {
     pub selinux: Known<bool>,
     /// Whether AppArmor is on; absent when the kernel has none.
     pub apparmor: Known<bool>,
-    /// The limit of open files that the first process can give to services.
+    /// The limit of open files that PID 1 can give to services.
     pub init_limits: Known<InitLimits>,
     /// The machine's own interfaces by name; those of containers are left out.
     pub links: Known<BTreeMap<String, Link>>,
-    /// The maker's uuid of this machine; absent where there is none.
+    /// The hardware vendor's UUID of this machine, if it has one.
     pub product_uuid: Known<String>,
 }

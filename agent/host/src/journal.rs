@@ -1,9 +1,10 @@
-//! The journal of changes: the intent with old and new value, and the result. One JSON record per line.
+//! The write-ahead journal of Muster's changes to the host, from which `muster revert` undoes them. Each line is a
+//! JSON record: an intent with the old and new value, or the result of an intent.
 //!
 //! An intent is written and synced before its change is made, so after a crash the journal has every change
 //! that may have happened. Only the host shows which of them really did.
 //!
-//! An unknown line comes from a newer version. It is kept and skipped.
+//! A record of an unknown kind comes from a newer version of Muster. It is kept and skipped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -146,10 +147,10 @@ struct NewerRecord {
     n: Option<u64>,
 }
 
-/// Muster never reaches such numbers. A journal with one is damaged.
+/// The limit for the numbers of changes. Muster never reaches it, so a journal that does is damaged.
 const ENTRY_NUMBER_LIMIT: u64 = 1 << 53;
 
-/// A damaged journal. Muster changes nothing because of it.
+/// A damaged journal, with which Muster refuses to change the host.
 #[derive(Debug, thiserror::Error)]
 pub enum JournalError {
     /// A line in the middle is not a record. A torn *last* line is ordinary (a crash while writing it) and is
@@ -163,7 +164,7 @@ pub enum JournalError {
         #[source]
         source: serde_json::Error,
     },
-    /// A record about a change that was never intended.
+    /// A result for a change that has no intent.
     #[error("line {line} of the host journal speaks of change {n}, which is not in it")]
     Stray { line: usize, n: u64 },
     /// A change with an impossible number.
@@ -179,7 +180,7 @@ pub struct JournalEntry {
     pub n: u64,
     pub row: String,
     pub change: Change,
-    /// Whether the change's end was written. If not, a crash interrupted it.
+    /// Whether the `Done` record was written. If not, a crash may have interrupted the change.
     pub done: bool,
 }
 
@@ -191,11 +192,13 @@ pub struct Journal {
     texts: BTreeMap<u64, String>,
     /// Lines of a newer version, in order.
     newer: Vec<String>,
-    /// The changes that those lines refer to.
+    /// The numbers of the changes that the lines in `newer` refer to.
     beyond: BTreeSet<u64>,
     pending_reloads: BTreeSet<Reload>,
+    /// The highest number of a change.
     last: u64,
     records: usize,
+    /// Whether the last line is incomplete, because a crash interrupted its write.
     torn: bool,
 }
 
@@ -210,6 +213,7 @@ impl Journal {
                 break;
             };
             let line = index + 1;
+            // `None` for a newer version's line, and for the result of a change that such a line began.
             let record = match serde_json::from_str::<JournalRecord>(whole) {
                 Ok(JournalRecord::Done { n } | JournalRecord::Undone { n })
                     if journal.beyond.contains(&n) && !journal.entries.contains_key(&n) =>
@@ -236,9 +240,9 @@ impl Journal {
             if let Some(n) = intent.filter(|n| *n >= ENTRY_NUMBER_LIMIT) {
                 return Err(JournalError::Number { line, n });
             }
-            let is_known = serde_json::to_string(&record).is_ok_and(|known| known == whole);
+            let round_trips = serde_json::to_string(&record).is_ok_and(|known| known == whole);
             journal.add(record).map_err(|n| JournalError::Stray { line, n })?;
-            if let (Some(n), false) = (intent, is_known) {
+            if let (Some(n), false) = (intent, round_trips) {
                 journal.texts.insert(n, whole.to_owned());
             }
         }
@@ -310,7 +314,7 @@ impl Journal {
         self.torn || self.records > 64 + 4 * self.entries.len()
     }
 
-    /// The shortest text with the same meaning.
+    /// Compacts the journal: returns the shortest text with the same meaning.
     pub fn rewritten(&mut self) -> Result<String, serde_json::Error> {
         let mut text: String = self.newer.iter().map(|line| format!("{line}\n")).collect();
         for entry in self.entries.values() {
@@ -323,8 +327,8 @@ impl Journal {
                 text += &line(&JournalRecord::Done { n })?;
             }
         }
-        // In the rewritten text every done change needs its reload again, so cancel the reloads that are not
-        // pending.
+        // Parsing the new text makes the reload of every done change pending, so correct that to the real pending
+        // set.
         let again: BTreeSet<Reload> = self
             .entries
             .values()

@@ -1,5 +1,5 @@
-//! The journal with its file. It is written before the host is changed. After a crash, the state of the host
-//! completes it.
+//! Loads and appends to the write-ahead journal of host changes. An intent is written before each change, and its
+//! result afterwards. If a crash loses the result, it is recovered from the state of the host.
 
 use muster_core::types::{Known, chain};
 
@@ -23,9 +23,9 @@ impl JournalFile {
 
     /// Writes to the file first, then updates the memory.
     ///
-    /// An intent is synced, because its change must never exist without it. So is an undone change: otherwise
-    /// Muster could later take an equal value set by somebody else for its own. The end of a change is not
-    /// synced. If a power cut removes it, Muster checks the host again.
+    /// `Intent` is synced, because a change must never exist without its record. `Undone` is synced, or Muster
+    /// could later mistake an equal value set by somebody else for its own. `Done` is not synced, because Muster
+    /// checks the host again if a power cut loses it.
     pub(super) fn write<M: Machine>(
         &mut self,
         machine: &mut M,
@@ -49,13 +49,13 @@ impl JournalFile {
         let lines: Result<String, _> = records.iter().map(line).collect();
         machine.journal_append(&lines.map_err(unwritable)?, synced)?;
         for record in records {
-            // The numbers are from this journal, so the records fit it.
+            // This cannot fail, because the records' numbers come from this journal.
             let _ = self.journal.add(record);
         }
         Ok(())
     }
 
-    /// Checks on the host the result of every change without an end.
+    /// Writes the missing result of each interrupted change, by checking on the host whether it took effect.
     pub(super) fn finish_open<M: Machine>(&mut self, machine: &mut M) -> Result<(), HostError> {
         let open: Vec<_> = self.journal.entries().filter(|entry| !entry.done).cloned().collect();
         for entry in open {
@@ -67,7 +67,8 @@ impl JournalFile {
                 continue;
             }
             match change_state(machine.tree(), &entry.change) {
-                // A foreign state keeps its entry: revert will report it and leave it alone.
+                // If somebody else has changed it since, keep the entry, so that revert reports it and leaves it
+                // alone.
                 ChangeState::After | ChangeState::Foreign => {
                     self.write(machine, JournalRecord::Done { n: entry.n })?
                 }
@@ -75,7 +76,7 @@ impl JournalFile {
                 ChangeState::Unknown(_) => {}
             }
         }
-        // In an image no program has the files in memory.
+        // An image needs no reloads, because no program runs in it.
         if machine.scope() == Scope::Image {
             for what in self.journal.pending_reloads().clone() {
                 self.write(machine, JournalRecord::Reloaded { what })?;

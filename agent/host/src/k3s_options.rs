@@ -1,4 +1,5 @@
-//! The options that k3s will get on this machine, for the rows that compare them with the host.
+//! Computes the flags that k3s will get on this machine, so that the host checks can take them into account. A
+//! machine may become a server or an agent, so there is one set of flags for each possible role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -49,7 +50,7 @@ impl K3sOptions {
     pub(super) fn lacking_files(&self, paths: &Paths) -> Vec<String> {
         let keys = ["kube-apiserver-arg", "kube-controller-manager-arg", "kube-scheduler-arg"];
         let lists = self.0.iter().flat_map(|options| keys.iter().filter_map(|key| options.get(*key)));
-        let read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
+        let files_read = lists.flat_map(items).filter_map(Value::as_str).filter_map(|argument| {
             let (name, file) = (argument_name(argument), argument.split_once('=')?.1);
             let is_read = name.ends_with("config") || name.ends_with("-file") && name != "log-file";
             (is_read && file.starts_with('/')).then_some(file)
@@ -58,7 +59,7 @@ impl K3sOptions {
             !comes_with_a_server(Path::new(file), &paths.data_dir)
                 && fs::known_there(Path::new(file)).is_absent()
         };
-        read.filter(is_lacking).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
+        files_read.filter(is_lacking).collect::<BTreeSet<_>>().into_iter().map(str::to_owned).collect()
     }
 
     /// Options from one YAML text for each role.
@@ -86,7 +87,7 @@ fn list_tables<'a>(settings: &Settings, k3s: &'a K3sSettings) -> Vec<&'a Options
     }
 }
 
-/// The owner's configuration of the kubelet, for each of those roles.
+/// The kubelet configuration that the operator has given, for each role that the machine may take.
 pub(super) fn read_kubelets(settings: &Settings, k3s: &K3sSettings, paths: &Paths) -> Vec<KubeletConfig> {
     let mut kubelets = Vec::new();
     for table in list_tables(settings, k3s) {

@@ -9,10 +9,9 @@
 //!                                                 revert: the journal backwards
 //! ```
 //!
-//! [`muster_core::profile::ROWS`] describes the host. Each row documents its reason, the component that needs it,
-//! how it is probed, changed and undone, and how its absence limits the node's role. The same plan serves a
-//! running machine and a mounted image. An image has no running kernel, so only its files are judged and
-//! changed.
+//! [`muster_core::profile::ROWS`] lists the requirements for a host. Each row has its reason, how it is probed,
+//! changed and undone, and which roles the node cannot take without it. The same plan serves a running machine and
+//! a mounted image. An image has no running kernel, so only its files are checked and changed.
 //!
 //! `facts`, `profile`, `plan` and `render` are pure. `tree`, `machine`, `probe`, `measure`, `examine` and
 //! `clock` touch the machine. Every change is written to the journal, synced, before it is made.

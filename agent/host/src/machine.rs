@@ -1,4 +1,5 @@
-//! Every change of the host goes through this trait.
+//! The `Machine` trait, through which every change of the host goes, and its real implementation. The "journal" is
+//! the write-ahead log of those changes.
 //!
 //! Reads go through the [`Tree`], also for `/proc`. Only changes use the trait, so that a test can stop after
 //! any of them.
@@ -52,7 +53,8 @@ pub trait Machine: Send {
     fn swap_off(&mut self, path: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Turns swap on; a negative priority leaves it to the kernel.
     fn swap_on(&mut self, path: &str, priority: i32) -> impl Future<Output = Result<(), HostError>> + Send;
-    /// Loads a module with its dependencies. Check the effect: an error does not prove a failure.
+    /// Loads a module with its dependencies. Callers must check the effect, because modprobe may fail for a
+    /// built-in one.
     fn load_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
     /// Unloads an unused module.
     fn unload_module(&mut self, name: &str) -> impl Future<Output = Result<(), HostError>> + Send;
@@ -101,8 +103,8 @@ impl LocalMachine {
         if root == Path::new("/") { Self::live(state_dir) } else { Self::image(root, state_dir) }
     }
 
-    /// Runs a tool of the distribution, outside the agent's sandbox where systemd runs: package managers
-    /// write to `/usr`.
+    /// Runs a tool of the distribution. With systemd it runs in a transient unit outside Muster's sandbox, because
+    /// package managers write to `/usr`.
     async fn outside(&self, line: &[String], timeout: Duration) -> Result<(), exec::ExecError> {
         let words: Vec<&str> = line.iter().map(String::as_str).collect();
         if self.tree.there("/run/systemd/system").yes().is_some() {
@@ -130,7 +132,7 @@ const SWAP_FLAG_PRIO_MASK: i32 = 0x7fff;
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Covers downloads and the scripts of packages. If it takes longer, something is prompting or hangs.
 const PACKAGE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Generators run in this time.
+/// Long enough for `daemon-reload`, which runs all of systemd's generators.
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(90);
 
 impl Machine for LocalMachine {
@@ -277,7 +279,7 @@ impl Machine for LocalMachine {
             Reload::Units => &["daemon-reload"],
             Reload::NetworkManager => &["try-reload-or-restart", "NetworkManager.service"],
             Reload::Firewalld => &["try-reload-or-restart", "firewalld.service"],
-            // Its unit has no reload, and a restart may end sessions.
+            // Send SIGHUP, because logind's unit has no reload, and a restart may end sessions.
             Reload::Logind => &["kill", "--signal=HUP", "systemd-logind.service"],
         };
         match exec::run("systemctl", arguments, SYSTEMCTL_TIMEOUT).await {
@@ -289,7 +291,7 @@ impl Machine for LocalMachine {
     }
 }
 
-/// A blocking swap call on a thread of its own: turning swap off moves every page of it back to memory.
+/// Runs `swapon` or `swapoff` on a blocking thread, because turning swap off moves every page back to memory.
 async fn swap_call(
     action: &'static str,
     path: String,

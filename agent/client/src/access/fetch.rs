@@ -1,4 +1,5 @@
-//! A workstation's side: verifies a server with the token, and fetches what a kubeconfig is made from.
+//! The workstation's side of getting a kubeconfig: verifies a server with the cluster token, and fetches the
+//! certificate authorities from two encrypted files that k3s serves.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use super::{Authority, COMPLETE, DIRECTORY};
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_FILE_BYTES: usize = 256 * 1024;
 
-/// No variant has a URL, because the name of a file is a secret.
+/// Why the fetch failed. No variant contains a URL, because the file names are secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     #[error("no server answers ({0})")]
@@ -39,7 +40,8 @@ impl From<HttpError> for FetchError {
     }
 }
 
-/// Makes one attempt, on new connections: a balancer may then choose another server.
+/// Makes one attempt to fetch the CAs. It opens new connections, so that a load balancer may choose another
+/// server.
 pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority, FetchError> {
     let http = Http::new();
     let get = async |name: &str, trust: &Trust| {
@@ -63,13 +65,15 @@ pub async fn fetch_authority(server: &str, key: &AccessKey) -> Result<Authority,
             .ok_or_else(|| FetchError::Unverified("the token does not open its answer".to_owned()))
     };
 
+    // The first two requests cannot verify TLS yet. The token authenticates the server CA, which verifies the
+    // third.
     if get("", &Trust::Anyone).await?.as_deref() != Some(COMPLETE) {
         return Err(FetchError::NotOffered);
     }
     let server_ca = open(AccessFile::ServerCa, &Trust::Anyone).await?;
     let authority = open(AccessFile::ClientCa, &Trust::Only(server_ca.to_vec())).await?;
 
-    // The parser's error could quote the key.
+    // Drop the parser's error, because it could quote the CA's private key.
     serde_json::from_slice(&authority)
         .map_err(|_| FetchError::Unverified("its answer has an unknown format".to_owned()))
 }

@@ -1,7 +1,7 @@
 //! How the cluster token gets a kubeconfig through port 6443 alone.
 //!
-//! k3s serves the directory `server/static` to anyone. Each server links two sealed files into it, whose
-//! names and keys are derived from the token:
+//! k3s serves the directory `server/static` to anyone. Each server links two sealed (encrypted) files into it,
+//! whose names and keys are derived from the token:
 //!
 //! ```text
 //! workstation                                        server
@@ -11,8 +11,8 @@
 //!   | <--  the clients' CA and its key, sealed         |
 //! ```
 //!
-//! k3s's `server-bootstrap` would need the server password, which TLS alone cannot protect: the servers' CA
-//! also signs a certificate for each agent's kubelet. And it is off with an external database.
+//! k3s's own `server-bootstrap` endpoint is not used. It is off with an external database, and it needs the server
+//! password, which TLS alone cannot protect because the servers' CA also signs each kubelet's certificate.
 
 pub mod fetch;
 #[cfg(unix)]
@@ -43,28 +43,29 @@ pub struct Authority {
     pub server_ca: String,
     pub client_ca: String,
     pub client_ca_key: String,
-    /// Why backups do not reach the store. The first kubeconfig may be all that anybody looks at.
+    /// Why backups do not reach the bucket. It is sent along because a user may look at nothing but this command.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store_failure: Option<String>,
-    /// `None` where no server keeps a binding: Muster only watches k3s, or is older than 0.8.0.
+    /// `None` if no server maintains the admins' role binding: Muster only watches k3s, or is older than 0.8.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub admins: Option<Admins>,
 }
 
-/// The group from which administrators get their rights until the next rotation.
+/// The Kubernetes group that gives administrators their rights until the token is rotated.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admins {
     pub group: String,
+    /// Whether the cluster's role binding already refers to the group.
     pub is_bound: bool,
 }
 
-/// The group for a cluster token.
+/// The administrators' group, whose name is derived from the cluster token.
 pub fn find_admin_group(cluster: &str, token: &Secret) -> String {
     admin_group(&GroupToken::Cluster(token.clone()).id(cluster))
 }
 
 impl Authority {
-    /// Reads a server's files.
+    /// Reads the CAs from a server's k3s data directory.
     pub fn read(cluster: &str, k3s_data_dir: &Path) -> anyhow::Result<Self> {
         let read = |name: &str| {
             let path = k3s_data_dir.join("server/tls").join(name);

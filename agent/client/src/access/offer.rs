@@ -1,4 +1,6 @@
-//! A server's side: keeps the sealed files in the run directory, so that no disk, backup or image has them.
+//! The server's side of `muster kubeconfig --token-file`: offers the cluster's CAs in two files, encrypted with
+//! the token, which k3s serves through a symlink. They are in the run directory, so no disk, backup or image has
+//! them.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,13 +12,13 @@ use zeroize::Zeroizing;
 
 use super::{Admins, Authority, COMPLETE, DIRECTORY, find_admin_group};
 
-/// How often the files are written again. The CAs may have changed.
+/// How often the files are rewritten, because the CAs may have changed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Without this file, k3s would list the directory's names.
 const INDEX: &str = "index.html";
 
-/// The files are withdrawn when this is dropped: a stopped agent would miss a change of the token.
+/// Keeps the files up to date. Dropping it removes them, because a stopped Muster would miss a token rotation.
 pub struct Offer {
     cluster: String,
     k3s_data_dir: PathBuf,
@@ -42,7 +44,7 @@ impl Offer {
         }
     }
 
-    /// The next update passes it on.
+    /// Records why backups do not reach the bucket. The next `update` writes that into the files.
     pub fn note_store_failure(&mut self, cause: Option<&str>) {
         if self.store_failure.as_deref() != cause {
             self.store_failure = cause.map(str::to_owned);
@@ -50,7 +52,8 @@ impl Offer {
         }
     }
 
-    /// The group that the cluster's binding names. The next update passes it on.
+    /// Records the group in the administrators' role binding. The next `update` writes whether it is the current
+    /// one.
     pub fn note_bound_admins(&mut self, group: Option<&str>) {
         if self.bound_admins.as_deref() != group {
             self.bound_admins = group.map(str::to_owned);
@@ -58,7 +61,7 @@ impl Offer {
         }
     }
 
-    /// Offers the files to this token alone, or to nobody.
+    /// Writes the files for `token` and removes all others. `None` removes them all.
     pub fn update(&mut self, now: Instant, token: Option<Secret>) {
         if token == self.token && now < self.refresh_at {
             return;
@@ -81,7 +84,7 @@ impl Offer {
 
     fn write_files(&self, token: &Secret) -> anyhow::Result<()> {
         let key = &AccessKey::derive(token);
-        // An old token loses its files even if the new ones cannot be written.
+        // Remove an old token's files first, so that they go even if the new ones cannot be written.
         self.withdraw_except(&[AccessFile::ServerCa, AccessFile::ClientCa].map(|file| key.file_name(file)))?;
         let mut authority = Authority::read(&self.cluster, &self.k3s_data_dir)?;
         authority.store_failure.clone_from(&self.store_failure);
@@ -114,6 +117,8 @@ impl Offer {
         fs::write_volatile(&path, &sealed, 0o600).map_err(|error| self.hide_name(&error))
     }
 
+    /// Removes the offered files whose names are not in `kept`. If any go, it empties the index to mark the offer
+    /// incomplete.
     fn withdraw_except(&self, kept: &[Secret]) -> anyhow::Result<()> {
         let mut names = fs::known_names(&self.directory).into_result()?.unwrap_or_default();
         names.retain(|name| name != INDEX && kept.iter().all(|kept| kept.expose() != name));
@@ -127,6 +132,7 @@ impl Offer {
         Ok(fs::write_volatile(&self.directory.join(INDEX), b"", 0o600)?)
     }
 
+    /// The error without the file's name, which is a secret.
     fn hide_name(&self, error: &fs::FsError) -> anyhow::Error {
         anyhow::anyhow!("cannot change a file in {}: {}", self.directory.display(), error.io().kind())
     }

@@ -1,4 +1,5 @@
-//! How the cluster token gets a machine's status through the gossip port, without k3s.
+//! Fetches a machine's status with the cluster token, over HTTP on the gossip port, so it works without k3s. The
+//! "question" proves that the client has the token, and the answer is sealed (encrypted) for that question.
 //!
 //! ```text
 //! GET /status, Authorization: Muster QUESTION   --> 200, sealed: the machine's clock, and status.json
@@ -19,7 +20,7 @@ pub const PATH: &str = "/status";
 pub const SCHEME: &str = "Muster ";
 /// Enough for 10,000 machines.
 pub const MAX_STATUS_BYTES: usize = 8 << 20;
-/// The clock, the nonce and the tag.
+/// Room for what an answer adds to the status: the clock, the nonce and the tag.
 const MAX_OVERHEAD_BYTES: usize = 64;
 const DEFAULT_PORT: u16 = 7846;
 const API_PORT: u16 = 6443;
@@ -45,7 +46,8 @@ pub enum StatusError {
 pub struct MachineAddress(String);
 
 impl MachineAddress {
-    /// Reads a name or an address. A port is the gossip port, unless the text is an address of the API.
+    /// Parses a host name or address. A port in the text counts as the gossip port, unless it is 6443 or the text
+    /// is an `https://` URL of the API.
     pub fn parse(text: &str, gossip_port: Option<u16>) -> anyhow::Result<Self> {
         let advice = || format!("{text:?} is not the address of a machine, such as 10.0.0.11");
         let is_api_url = text.starts_with("https://");
@@ -73,14 +75,15 @@ impl std::fmt::Display for MachineAddress {
     }
 }
 
-/// The content of an answer, before it is sealed.
+/// The plaintext of an answer: the machine's clock in 8 bytes, then the status.
 pub fn pack(now_unix: i64, status: &[u8]) -> Vec<u8> {
     [&now_unix.to_be_bytes()[..], status].concat()
 }
 
-/// Converts the status's time to the reader's clock, which may differ: new machines often have a wrong one.
+/// Parses an answer, and converts the status's time to the reader's clock, because new machines often have a wrong
+/// one.
 fn unpack(content: &[u8], now_unix: i64) -> Option<Status> {
-    /// A smaller difference between the clocks may be the time of the request.
+    /// Seconds. A smaller difference between the clocks is ignored, because it may be the request's latency.
     const MIN_CLOCK_OFFSET: u64 = 5;
 
     let (machines_now, json) = content.split_first_chunk()?;
@@ -93,6 +96,8 @@ fn unpack(content: &[u8], now_unix: i64) -> Option<Status> {
     Some(status)
 }
 
+/// Asks with the members' key. A worker refuses that and names its cluster, so it is asked again with the workers'
+/// key.
 pub async fn fetch_status(
     machine: &MachineAddress,
     cluster_token: &Secret,
@@ -106,7 +111,7 @@ pub async fn fetch_status(
 
     let worker_token = GroupToken::Worker(ClusterKeys::derive(&cluster, cluster_token).worker_token);
     match ask(machine, &StatusKey::of_workers(&worker_token.worker_keys(&cluster)), timeout).await? {
-        // Every worker has this key, and none of them may speak for a server.
+        // Every worker has this key, so an answer under it that claims to be a server's may be forged.
         Answer::Status(status) if status.node.role == Role::Server => Err(StatusError::Unverified),
         Answer::Status(status) => Ok(*status),
         Answer::Refused { .. } => Err(StatusError::OtherToken),

@@ -1,4 +1,4 @@
-//! Advice that depends on the computer on which it is read.
+//! Chooses advice by where the command runs: on a machine of the cluster, or on a workstation that needs `--ssh`.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub const NOT_RUNNING: &str = "Muster is not running here. To start it: muster u
 pub const ON_WORKSTATION: &str =
     "Muster is not running here. To run this command on a machine of the cluster, add --ssh USER@MACHINE";
 
-/// Whether Muster has neither run nor been configured on this computer, and the user sits at it.
+/// Whether this is a workstation: it is not Linux, or the session is local and Muster has no files here.
 pub fn is_workstation() -> bool {
     !cfg!(target_os = "linux") || !Terminal::is_remote() && has_no_traces(Path::new("/"))
 }
@@ -28,7 +28,7 @@ pub(super) fn names_directory(flags: &Flags, env: &Env) -> bool {
         || env.names_directory()
 }
 
-/// A package leaves only empty directories.
+/// Whether Muster has no configuration or state under `root`. The empty directories of a package do not count.
 fn has_no_traces(root: &Path) -> bool {
     let is_empty = |directory: &&str| {
         let names = fs::known_names(&root.join(directory));
@@ -41,6 +41,7 @@ pub fn not_running() -> &'static str {
     if is_workstation() { ON_WORKSTATION } else { NOT_RUNNING }
 }
 
+/// Whether a message mentions `muster COMMAND` with a command that needs a machine of the cluster.
 pub(super) fn recommends_command(text: &str) -> bool {
     text.split("muster ").skip(1).any(|rest| {
         let word = rest.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The command line of the client. The machines' program has these commands, too.
+//! The command line of the workstation client. The full binary on the cluster's machines has these commands, too.
 
 use clap::{CommandFactory, Parser, Subcommand};
 use muster_config::{Flags, with_texts};

@@ -1,4 +1,4 @@
-//! The program for workstations that cannot run the agent.
+//! The entry point of the client binary, for workstations that cannot run the agent.
 
 use std::process::ExitCode;
 
@@ -38,9 +38,9 @@ pub fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
 
     let kubeconfig = remote::read_flags(&matches, &cli.settings);
-    let only_shows = !matches!(cli.command, Command::Remove(_) | Command::Reboot(_));
+    let is_read_only = !matches!(cli.command, Command::Remove(_) | Command::Reboot(_));
     match wants_json(cli.output) {
-        Ok(json) => exit_code(run(cli, json, kubeconfig), only_shows),
+        Ok(json) => exit_code(run(cli, json, kubeconfig), is_read_only),
         Err(error) => {
             eprintln!("muster: {error}");
             ExitCode::from(USAGE)

@@ -1,4 +1,4 @@
-//! The context of a command: its options, and the settings, ledger and status of this machine.
+//! The context of a command: its options, and this machine's settings, status and ledger (its durable state file).
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Another command on this machine.
+    /// A context for this machine with other flags, and without `--kubeconfig`.
     pub fn local(&self, flags: Flags, json: bool) -> Self {
         Self { flags, json, remote: None, k3s_files: self.k3s_files }
     }
@@ -35,7 +35,8 @@ impl Invocation {
             .map_err(|errors| self.explain(errors))
     }
 
-    /// On a workstation, the advice to make a token would mislead.
+    /// Converts configuration errors. On a workstation it advises `--ssh`, because the advice to make a token
+    /// would mislead.
     pub fn explain(&self, errors: ConfigErrors) -> anyhow::Error {
         if errors.lacks_only_token() && self.is_on_workstation() {
             return anyhow!(
@@ -55,7 +56,7 @@ impl Invocation {
         Ok(self.load()?.settings)
     }
 
-    /// The same, for commands that need a machine on which Muster has run: elsewhere they say that first.
+    /// Like `settings`, but if they fail to load and Muster has never run here, the error says the latter.
     pub fn settings_here(&self) -> anyhow::Result<Settings> {
         self.settings().or_else(|error| self.record().and(Err(error)))
     }
@@ -70,7 +71,8 @@ impl Invocation {
         PathBuf::from(row.unwrap_or("/var/lib/muster"))
     }
 
-    /// The directory of the status. If the configuration cannot be read, the status is in the usual one, with the reason.
+    /// The directory of the status file. With an invalid configuration it is the default one, where Muster reports
+    /// why.
     pub fn run_dir(&self) -> PathBuf {
         let given = self.flags.run_dir.clone().map(PathBuf::from);
         given.or_else(|| Some(self.settings().ok()?.run_dir)).unwrap_or_else(|| "/run/muster".into())
@@ -91,7 +93,8 @@ impl Invocation {
         record(&self.state_dir())
     }
 
-    /// Messages name commands as they are typed on a machine.
+    /// With `--kubeconfig`, explains how to run the recommended commands from here, since messages assume a
+    /// cluster machine.
     pub fn explain_commands(&self) {
         if self.remote.is_some() && !self.json && output::has_recommended_command() {
             eprintln!(
@@ -124,7 +127,8 @@ pub fn require_root(reason: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A fact without which a command cannot begin.
+/// Unwraps a fact that a command needs before it changes anything. `absent` is the error if the fact does not
+/// exist.
 pub fn required<T>(fact: Known<T>, absent: &str) -> anyhow::Result<T> {
     fact.required(absent).map_err(|cause| anyhow!("{cause}. Nothing was changed"))
 }

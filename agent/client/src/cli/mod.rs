@@ -1,4 +1,4 @@
-//! The commands that need no Linux, and what all commands share.
+//! The commands that also run on macOS and Windows, and the exit codes and helpers that all commands share.
 
 #[macro_use]
 mod macros;
@@ -38,7 +38,8 @@ pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
 /// `why`, `up`, `health --ready`: the node waits for something, or is degraded.
 pub const WAITING: u8 = 3;
-/// `why`, `up`, `health`: the node is parked until a person acts or the named cause is gone.
+/// `why`, `up`, `health`: the node is parked, so it does nothing until an operator acts or the reported cause is
+/// gone.
 pub const PARKED: u8 = 4;
 /// `doctor`: the machine may be an agent, and is not configured as one.
 pub const AGENT_ONLY: u8 = 5;
@@ -69,10 +70,10 @@ pub fn wants_json(flag: Option<OutputKind>) -> anyhow::Result<bool> {
     }
 }
 
-/// Prints the error of a command, if it has one.
+/// Turns a command's result into an exit code, and prints its error. `only_shows` marks a read-only command.
 pub fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
     match result {
-        // Lost output fails a query. A change has been made regardless.
+        // A read-only command fails if its output was lost. Other commands have made their change regardless.
         Ok(DONE) if only_shows && output::lost().is_some() => {
             eprintln!("muster: cannot write the output: {}", output::lost().unwrap_or_default());
             ExitCode::from(FAILED)
@@ -85,7 +86,7 @@ pub fn exit_code(result: anyhow::Result<u8>, only_shows: bool) -> ExitCode {
     }
 }
 
-/// The ledger's record; an error where Muster has never run.
+/// Reads the ledger, this machine's durable state file. Fails if Muster has never run here.
 pub fn record(state_dir: &std::path::Path) -> anyhow::Result<Record> {
     let record = ledger::peek(state_dir)?;
     record.ok_or_else(|| match advice::is_workstation() {

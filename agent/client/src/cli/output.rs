@@ -1,4 +1,4 @@
-//! Printing that survives a closed or full output, so that no change panics halfway.
+//! Printing that survives a closed or full output, so that a command never panics halfway through a change.
 
 use std::fmt::Arguments;
 use std::io::{self, Write};
@@ -16,7 +16,7 @@ static LOST: OnceLock<String> = OnceLock::new();
 /// Whether standard output is reserved for JSON.
 static IS_DIVERTED: AtomicBool = AtomicBool::new(false);
 static HAS_RECOMMENDED: AtomicBool = AtomicBool::new(false);
-/// Paths on this machine, each with the name that the user knows.
+/// Local paths, each with the name that messages show instead, because the user knows the file by that name.
 static RENAMED: Mutex<Vec<(String, String)>> = Mutex::new(Vec::new());
 static CAPTURED: Mutex<Option<String>> = Mutex::new(None);
 
@@ -35,6 +35,7 @@ pub fn divert_text() {
     IS_DIVERTED.store(true, Ordering::Relaxed);
 }
 
+/// Prints a line of JSON to standard output, with the paths from `rename_file` replaced.
 pub fn say_json(json: &str) {
     let rename = |json: String, (path, name): &(String, String)| {
         json.replace(
@@ -56,12 +57,12 @@ pub fn rename_file(path: &Path, name: String) {
     lock(&RENAMED).push((path.display().to_string(), name));
 }
 
-/// The text with the user's names of files.
+/// Replaces the paths from `rename_file` in a text.
 pub fn with_users_names(text: String) -> String {
     lock(&RENAMED).iter().fold(text, |text, (path, name)| text.replace(path, name))
 }
 
-/// Also returns what the work would have printed to standard output.
+/// Runs `work`, and returns its result with the text that it would have printed to standard output.
 pub fn capture<T>(work: impl FnOnce() -> T) -> (T, String) {
     *lock(&CAPTURED) = Some(String::new());
     let result = work();
@@ -73,7 +74,7 @@ pub fn has_recommended_command() -> bool {
     HAS_RECOMMENDED.load(Ordering::Relaxed)
 }
 
-/// For messages whose commands nobody needs to run.
+/// Resets `has_recommended_command`, after messages whose commands nobody needs to run.
 pub fn forget_recommendations() {
     HAS_RECOMMENDED.store(false, Ordering::Relaxed);
 }
@@ -91,7 +92,7 @@ fn write_stdout(text: &str, end: &str) {
     }
 }
 
-/// Call this before printing a secret. A shell creates the file behind `>` readable by every user.
+/// Protects a redirected output before a secret is printed, because a shell creates the file world-readable.
 pub fn hide_from_other_users() {
     if os::protect_new_stdout().is_err() {
         eprintln!("Warning: the output has a secret, and other users may be able to read its file.");
@@ -109,8 +110,8 @@ fn write(stream: &mut impl Write, text: Arguments<'_>, end: &str) -> io::Result<
     stream.write_all(end.as_bytes())
 }
 
-/// Replaces the characters that would control a terminal. Texts come from users and from other machines, and
-/// also a pipe may end at a terminal, as with ssh.
+/// Replaces terminal control characters with spaces, because texts come from users and other machines. This also
+/// applies to pipes, which may end at a terminal, as with ssh.
 pub fn without_escapes(text: &str) -> String {
     let is_escape =
         |at: usize, c: char| c.is_control() && c != '\n' && c != '\t' && !text[at..].starts_with("\r\n");

@@ -1,5 +1,5 @@
-//! `muster reboot`: asks machines to reboot in turn. They follow the same rules as after an update of their
-//! system.
+//! `muster reboot`: orders a rolling reboot by annotating each Node with its current boot ID, and follows the
+//! progress. The machines apply the same rules as for a reboot after an OS update.
 
 use std::time::Duration;
 
@@ -98,7 +98,7 @@ fn names(nodes: &[NodeInfo]) -> String {
     listed(&nodes.iter().map(|node| &*node.name).collect::<Vec<_>>())
 }
 
-/// The Nodes with these names; all of them without a name.
+/// The Nodes with these names, or all Nodes if `names` is empty.
 fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> {
     if let Some(name) = names.iter().find(|name| nodes.iter().all(|node| node.name != **name)) {
         bail!("there is no Node {}. Nothing was changed. To see the names: muster status", brief(name));
@@ -106,7 +106,7 @@ fn named(nodes: &[NodeInfo], names: &[String]) -> anyhow::Result<Vec<NodeInfo>> 
     Ok(nodes.iter().filter(|node| names.is_empty() || names.contains(&node.name)).cloned().collect())
 }
 
-/// The machines that get the order, and with `all` why the others do not.
+/// The Nodes to reboot, servers first. With `all`, also a message for each machine that is left out.
 fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(Vec<NodeInfo>, Vec<String>)> {
     let boots = Vec::from_iter(nodes.iter().map(|node| (&*node.name, node.boot_id.as_deref())));
     let left_out = reboots(status, &boots, all).map_err(anyhow::Error::msg)?;
@@ -115,6 +115,7 @@ fn choose(status: &Status, nodes: Vec<NodeInfo>, all: bool) -> anyhow::Result<(V
     Ok((ordered, left_out.into_values().collect()))
 }
 
+/// The paragraphs that tell the operator what will happen, before the confirmation.
 fn announcement(ctx: &Invocation, status: &Status, ordered: &[NodeInfo]) -> Vec<String> {
     let what = match ordered {
         [one] => format!("{} reboots when all servers are healthy. Its pods move away first.", one.name),
@@ -133,7 +134,8 @@ fn pause_note(status: &Status) -> Option<String> {
     Some(format!("The cluster is paused {length}, so no reboot begins. To end the pause: muster resume"))
 }
 
-/// `ordered` are the Nodes as they were before the order, and `nodes` as they are.
+/// The progress of the reboots. `ordered` has the Nodes from before the order, and `nodes` the current list, if
+/// readable.
 fn receipt(status: &Status, ordered: &[NodeInfo], nodes: Option<&[NodeInfo]>) -> Receipt {
     let compare = |before: &NodeInfo| {
         let name = before.name.clone();

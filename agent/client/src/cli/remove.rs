@@ -1,4 +1,5 @@
-//! `muster remove NAME`: takes any machine out of the cluster.
+//! `muster remove NAME`: takes any machine out of the cluster. It first revokes the machine's identity, so that
+//! the servers refuse it. The "order" is a Node annotation that tells the machine to drain itself and stop k3s.
 //!
 //! ```text
 //! its identity is revoked --> order on its Node --> it leaves, as after muster leave --> its Node is deleted
@@ -47,7 +48,7 @@ pub struct RemoveArgs {
 }
 
 impl RemoveArgs {
-    /// The machine that is meant, if the status has it.
+    /// Looks up the machine by name or address in the status.
     pub fn find_machine(&self, status: &Status) -> anyhow::Result<Option<StatusPeer>> {
         let known: Vec<StatusPeer> = status.peers.iter().cloned().chain([status.own()]).collect();
         let found =
@@ -68,7 +69,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     let machine = machine.as_ref();
     let name = machine.map_or(&*args.name, |one| &one.name);
 
-    // The name becomes part of a URL.
+    // Validate the name, because it becomes part of a URL.
     muster_config::node_name(name)
         .map_err(|cause| anyhow!("{name:?} is not the name of a machine: {cause}"))?;
     if args.cancel {
@@ -137,11 +138,11 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
         }
     }
 
-    // A server has deleted its Node itself.
+    // Read the Node again, because a server that leaves deletes its own Node.
     let now = runtime.block_on(api.node(name));
     if !now.is_absent() {
         let admitted = if removal == Removal::DeleteSilentNode {
-            // The machine may have returned while the question was open.
+            // Check again, because the machine may have returned while the operator was asked to confirm.
             let now = required(now, "the Node is gone")?;
             describe_node(status, &now, has_volumes(&now)).admit_deletion(record)
         } else {
@@ -160,7 +161,7 @@ pub fn remove(ctx: &Invocation, cluster: Cluster<'_>, args: &RemoveArgs) -> anyh
     Ok(DONE)
 }
 
-/// A machine without a Node leaves when it hears that it is revoked.
+/// Removes a machine that has no Node. Revoking it is enough, because it leaves when it learns of that.
 fn remove_without_node(
     ctx: &Invocation,
     cluster: &Cluster<'_>,
@@ -173,13 +174,15 @@ fn remove_without_node(
     Ok(DONE)
 }
 
-/// The uid protects a new machine of the same name.
+/// Deletes the Node. `Admitted` proves that the safety checks passed. The UID protects a new Node of the same
+/// name.
 async fn delete_node(api: &KubeApi<'_>, node: &NodeInfo, _: Admitted<to::DeleteNode>) -> anyhow::Result<()> {
     api.delete_node(&node.name, &node.uid).await?;
     Ok(())
 }
 
-/// It prints the receipt only after a failure, because the removal is done when the Node is gone, too.
+/// Tells the machine to leave, and waits. Prints the receipt (the result) only on failure, because on success the
+/// caller still has to delete the Node.
 fn order_remote_leave(
     ctx: &Invocation,
     request: &LeaveRequest,
@@ -197,7 +200,7 @@ fn order_remote_leave(
     Ok(answer.code)
 }
 
-/// Describes the cluster without this machine.
+/// Tells the operator how many servers remain without the machine `name`, and whether an agent replaces it.
 pub fn consequence(status: &Status, name: &str) -> String {
     let machines = status.machines();
     let left = machines.iter().filter(|one| one.role == Role::Server && one.live && one.name != name).count();
@@ -217,6 +220,7 @@ pub fn consequence(status: &Status, name: &str) -> String {
     format!("{} will be left.{then}", counted(left, "running server"))
 }
 
+/// Decides whether the machine is told to leave or only its Node is deleted. Fails if the removal is refused.
 fn plan(
     status: &Status,
     record: &Record,

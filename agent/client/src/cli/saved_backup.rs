@@ -10,7 +10,7 @@ use muster_sys::edge::fs;
 
 const MAX_HEADER_BYTES: u64 = 1 << 17;
 
-/// A part of a backup's second line.
+/// Two fields of a backup's JSON header, which is its second line. `ca` identifies the cluster.
 #[derive(serde::Deserialize)]
 struct Header {
     id: String,
@@ -32,7 +32,8 @@ pub fn put(backup: &Path, to: &Path) -> anyhow::Result<PathBuf> {
         None => to.to_owned(),
     };
 
-    // After a loss, an empty cluster may answer the cron job. It must not replace the last backup of the real one.
+    // Replace only a backup of the same cluster. After a total loss, a cron job may get its backup from a new,
+    // empty cluster, and that must not overwrite the last backup of the real one.
     if fs::known_there(&file).into_result()?.is_some() {
         ensure!(
             read_header(&file).is_some_and(|old| old.ca == new.ca),

@@ -1,4 +1,5 @@
-//! The token on a workstation, where it is an ordinary user's file and there is no configuration.
+//! Reads, creates and prints tokens on a workstation, where a token is an ordinary file and Muster has no
+//! configuration.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -16,7 +17,7 @@ use zeroize::Zeroizing;
 use super::terminal::Terminal;
 use super::{DONE, Invocation};
 
-/// Reads a token of either kind. `None` if the file does not exist.
+/// Reads a cluster token or a worker token. `None` if the file does not exist.
 pub fn read_token_file(path: &Path) -> anyhow::Result<Option<GroupToken>> {
     let shown = path.display();
     let text = if is_stream(path) { TokenText::Text(read_stream(path)?) } else { read_token(path) };
@@ -93,7 +94,7 @@ pub fn expired_on(token: &Secret) -> Option<time::Date> {
     (*today().yes()? > last_day).then_some(last_day)
 }
 
-/// `muster token worker`. Without a configuration, any file of the user's can be the `--token-file`.
+/// `muster token worker`. Reads `--token-file` directly if it is a pipe or Muster is not configured here.
 pub fn print_worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
     let is_configured =
         ctx.flags.config_dir.is_some() || !fs::known_there(Path::new("/etc/muster")).is_absent();
@@ -122,7 +123,7 @@ pub fn new_token(ctx: &Invocation, founds_for: u16) -> anyhow::Result<u8> {
     print_token(ctx, TokenDate { day, founds_for }.token(bytes).expose())
 }
 
-/// Prints the worker token that follows from this machine's cluster token.
+/// Prints the worker token that is derived from this machine's cluster token.
 fn worker_token(ctx: &Invocation) -> anyhow::Result<u8> {
     let keys = ctx.settings()?.cluster_keys();
     let keys = keys.context(

@@ -1,4 +1,8 @@
-//! A member's record of the machines that do not gossip. It uses no socket or clock.
+//! A gossip member's list of its clients: the machines that poll it instead of gossiping. For each client it keeps
+//! the claim (the signed state that a machine publishes) and whether the client is live. It uses no socket or
+//! clock.
+//!
+//! Polls are encrypted with the group's key (from the cluster token), or with the less trusted workers' key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,46 +23,49 @@ const MAX_CLIENTS: usize = 10_000;
 const MOST_SILENT: usize = 500;
 /// How long a poll may be overdue before the machine counts as silent.
 const GRACE: Duration = Duration::from_secs(15);
-/// How often a machine is prompted for the same news, if it does not poll.
+/// How many times a machine is prompted to poll for the same news.
 const MAX_PROMPTS: u8 = 3;
 /// How many machines are prompted at a time, so that their polls fit into the queue.
 const PROMPT_BATCH: usize = 128;
 
 struct Client {
-    /// With only the workers' key, the fields reserved for members are removed.
+    /// If the machine has only the workers' key, the fields reserved for members are removed.
     claim: Arc<Claim>,
+    /// The signed text of the claim.
     value: Arc<str>,
     digest: u64,
     at: SocketAddr,
+    /// When the machine counts as silent, unless it polls again.
     until: Instant,
     live: bool,
-    /// It has the cluster token, so its claim counts as in gossip.
+    /// The machine has the cluster token, so its claim is trusted like a gossiped one.
     trusted: bool,
     prompts_left: u8,
 }
 
-/// How a poll relates to this member's knowledge.
+/// Whether this member knows the claim of a polling machine.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Recognition {
-    /// Its claim is known.
+    /// The machine need not send its claim.
     Known,
-    /// It must send its claim.
+    /// The machine must send its claim.
     Unknown,
-    /// Another claim of its identity is known, with the same or a later number. The machine was copied, or
-    /// its disk was rolled back.
+    /// This different claim of the same identity is known, with the same or a later version. So the machine was
+    /// copied, or its disk was rolled back.
     Other(Arc<str>),
 }
 
 #[derive(Default)]
 pub(crate) struct Clients {
     list: BTreeMap<NodeId, Client>,
-    /// The cluster's certificate. Thousands of claims name it, so they share this copy.
+    /// The cluster's birth certificate (its founding record). Thousands of claims contain it, so they share this
+    /// copy.
     certificate: Option<Arc<Certificate>>,
     changed: bool,
 }
 
 impl Clients {
-    /// Records a poll's information about its sender.
+    /// Records that the sender of a poll is live, and stores its claim if the poll includes one.
     pub(crate) fn hear(
         &mut self,
         cluster: &str,
@@ -126,8 +133,8 @@ impl Clients {
         }
     }
 
-    /// Records the claim in a reply, and returns whether it is new. A member polls under the group's key, so
-    /// a reply under the workers' key is a replay.
+    /// Records the claim in another machine's reply, and returns whether the list changed. A member polls under
+    /// the group's key, so a reply under the workers' key is a replay and is ignored.
     pub(crate) fn hear_answer(
         &mut self,
         cluster: &str,
@@ -156,7 +163,7 @@ impl Clients {
         }
     }
 
-    /// The next machines that have not polled since the news.
+    /// Takes the next batch of machines to prompt: those that have not polled since the news.
     pub(crate) fn take_prompts(&mut self) -> Vec<(SocketAddr, KeyScope)> {
         let mut prompts = Vec::new();
         for client in self.list.values_mut().filter(|client| client.prompts_left > 0).take(PROMPT_BATCH) {
@@ -166,6 +173,7 @@ impl Clients {
         prompts
     }
 
+    /// Whether another machine fits into the list. If the list is full, this evicts a silent machine.
     fn has_room(&mut self) -> bool {
         if self.list.len() < MAX_CLIENTS {
             return true;
@@ -195,8 +203,8 @@ impl Clients {
         std::mem::take(&mut self.changed)
     }
 
-    /// The claims of others that share a name, an address or an identity hash with this one: they reveal
-    /// copies.
+    /// Up to four signed claims of live machines that may be copies of `owner`, because they share its name, its
+    /// address or an identity hash.
     pub(crate) fn like(&self, owner: &NodeId) -> Vec<(Arc<str>, SocketAddr)> {
         let Some(own) = self.list.get(owner).map(|client| &client.claim) else { return Vec::new() };
         let alike = |claim: &Claim| {
@@ -219,8 +227,8 @@ impl Clients {
         self.list.get(owner).map(|client| Arc::clone(&client.claim))
     }
 
-    /// Adds the clients to the view. A machine's gossip takes precedence if it is current or newer than its
-    /// poll.
+    /// Adds the clients to the view. A machine's gossiped entry stays, unless only its polls are live and at least
+    /// as new. `known` has the claims of the members.
     pub(crate) fn join(&self, view: &mut PeerView, own: &NodeId, known: &[Arc<Claim>]) {
         for (id, client) in &self.list {
             let number = |claim: &Claim| (claim.generation, claim.counter);
@@ -248,36 +256,36 @@ impl Clients {
 /// Whether a machine that had the group's key now polls under the workers' key, because it was given a worker
 /// token and has restarted.
 ///
-/// The machine signed the poll, and its claim is later than the known one, so this is no replay. A holder of
-/// the workers' key cannot read polls under the group's key, and polls from before that key have earlier
-/// claims.
+/// The machine signed the poll, and its claim is later than the known one, so the poll is no replay: a holder of
+/// the workers' key cannot read polls under the group's key, and any older poll has an earlier claim.
 fn has_changed_its_token(cluster: &str, owner: &NodeId, question: &PollRequest, known: &Client) -> bool {
     let number = |claim: &Claim| (claim.generation, claim.counter);
     let claim = question.claim.as_deref().and_then(|value| read(cluster, owner, value));
     claim.is_some_and(|claim| number(&claim) > number(&known.claim))
 }
 
+/// Parses a signed claim, if `owner` signed it and it is about `owner`.
 fn read(cluster: &str, owner: &NodeId, value: &str) -> Option<Claim> {
     let (by, text) = signed::open(cluster, crate::knowledge::CLAIM, value).ok()?;
     let claim = serde_json::from_str::<Claim>(text).ok()?;
     (by == *owner && claim.owner == *owner && claim.v == 1).then_some(claim)
 }
 
-/// Removes the fields reserved for members. The workers' key carries no decision and no vote.
+/// Removes the fields reserved for members, because the workers' key must not allow a decision or a vote.
 fn restrict_to_worker(claim: &mut Claim) {
     (claim.register, claim.proposal, claim.annulment, claim.log, claim.restores) =
         (None, None, None, None, None);
     (claim.voter, claim.api, claim.permission, claim.backup) = (None, None, PermissionClaim::default(), None);
     // A worker reserves no server's place, and counts as no copy of a backup.
     (claim.eligible, claim.wants) = (false, WantedRole::Agent);
-    // Otherwise it could get a new cluster token by denying that it is a worker.
+    // Otherwise a worker could get a new cluster token by denying that it is a worker.
     claim.token.worker = true;
     if claim.role == Role::Server {
         claim.role = Role::Undecided;
     }
 }
 
-/// The claim without any cluster or recovery that no member confirms.
+/// A worker's claim, without any certificate or recovery that no member's claim in `known` confirms.
 fn confirmed(claim: &Arc<Claim>, known: &[Arc<Claim>]) -> Arc<Claim> {
     let certified =
         claim.certificate.is_none() || known.iter().any(|member| member.certificate == claim.certificate);

@@ -1,13 +1,14 @@
-//! The polls of machines that do not gossip, and the members' replies.
+//! The polls of machines that do not gossip, and the replies of gossip members. Both carry claims (the signed
+//! state that each machine publishes), or only their digests if the other side already has the claims.
 //!
 //! ```text
 //! question: "muster?1" | signed by the asker under `q`
 //! answer:   "muster!1" | signed with the group's directory key under `a`
 //! ```
 //!
-//! They travel under the group's key, or under the workers' key if one side has no other. Every worker knows
-//! that key. So an answer counts only if it is signed with the directory key, which no worker has, and
-//! repeats the question's random number.
+//! Both are encrypted with the group's key, or with the workers' key if one side has only a worker token. Every
+//! worker knows the workers' key. So an answer is accepted only if it is signed with the directory key, which no
+//! worker has, and repeats the question's random number.
 
 use std::net::SocketAddr;
 
@@ -21,7 +22,8 @@ const ANSWERS: &[u8] = b"muster!1";
 const QUESTION: &str = "q";
 const ANSWER: &str = "a";
 
-/// A short digest of a signed value. A signer gains nothing from a collision.
+/// The 32-bit digest that identifies a signed value. It can be short, because a signer gains nothing from a
+/// collision.
 pub(crate) fn name_of(value: &str) -> u64 {
     let sum = digest(&SHA256, value.as_bytes());
     let first = sum.as_ref().first_chunk::<4>().copied().unwrap_or_default();
@@ -41,7 +43,7 @@ pub(crate) struct PollRequest {
     /// The sorted digests of the members' claims that the sender has.
     #[serde(default)]
     pub(crate) have: Vec<u64>,
-    /// Maximum seconds until its next poll.
+    /// Maximum seconds until the sender polls this member again.
     pub(crate) again: u32,
 }
 
@@ -54,7 +56,7 @@ pub(crate) struct Listed {
     /// The address at which it is polled.
     #[serde(rename = "a")]
     pub(crate) at: SocketAddr,
-    /// Whether it does not gossip either, and is listed as a possible copy of the sender.
+    /// Whether the listed machine does not gossip, such as a possible copy of the polling machine.
     #[serde(rename = "q", default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) quiet: bool,
 }
@@ -78,7 +80,7 @@ pub(crate) struct PollReply {
     /// There are more values, so the machine should poll again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) more: bool,
-    /// The member does not know the polling machine's claim.
+    /// The member does not know the polling machine's claim, and asks for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tell: bool,
     /// The members invite the polling machine to gossip.
@@ -117,7 +119,7 @@ impl PollReply {
     }
 }
 
-/// Parses a message; `None` if it is invalid.
+/// Parses a message and verifies its signature; `None` if it is invalid. A reply must be signed by `directory`.
 pub(crate) fn read(cluster: &str, directory: &NodeId, bytes: &[u8]) -> Option<Heard> {
     let (kind, value) = bytes.split_at_checked(ASKS.len())?;
     let value = std::str::from_utf8(value).ok()?;

@@ -1,5 +1,6 @@
-//! Machines that do not gossip. They poll a member periodically, and members keep a list of them. The cost of
-//! each does not grow with their number.
+//! Polling, for "quiet" machines: those that do not gossip. They poll a gossip member periodically for the
+//! members' claims (the signed state that each machine publishes), and members keep a list of them. The cost per
+//! quiet machine does not grow with the size of the cluster.
 //!
 //! ```text
 //! quiet machine: asker  --question: who I am, what I hold-->  member: responder -> Clients -> PeerView
@@ -22,7 +23,7 @@ use ring::signature::Ed25519KeyPair;
 
 use super::keys::GossipKeys;
 
-/// The keys for polls and their replies.
+/// The keys for polls and their replies. The "directory key" signs replies, and is derived from the cluster token.
 pub struct DirectoryKeys {
     /// The keys shared with machines that have only a worker token.
     pub seal: Option<GossipKeys>,
@@ -39,7 +40,7 @@ impl DirectoryKeys {
         Some(Self { seal: Some(seal), id: signer.node_id().clone(), signer: Some(signer) })
     }
 
-    /// The keys of a machine with a worker token, which names the directory key.
+    /// The keys of a machine with a worker token. `id` comes from that token, and identifies the directory key.
     pub fn of_worker(id: NodeId) -> Self {
         Self { seal: None, id, signer: None }
     }

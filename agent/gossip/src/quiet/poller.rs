@@ -1,4 +1,5 @@
-//! The loop of a machine that does not gossip: which member it polls, when, and how it uses the replies.
+//! The loop of a "quiet" machine, which polls gossip members instead of gossiping: which member it polls, when,
+//! and how it uses the replies. A poll exchanges claims (the signed state that each machine publishes).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -15,7 +16,7 @@ use crate::pace::{Dice, Renewal};
 use crate::state::{Ended, GossipCommand, GossipState, Run};
 use crate::system;
 
-/// The longest interval between polls once the machine serves.
+/// The longest interval between polls once the machine is ready.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between polls while the machine is joining.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,33 +27,35 @@ const REPLY_TIMEOUT: Duration = Duration::from_millis(1_500);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a machine that has just started polls without a reply before it gossips.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same timeout after it has had a reply. The first machines to gossip then answer the others.
+/// The timeout before gossiping once a member has replied. The first machines to gossip then answer the others.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most addresses from discovery to remember.
 const MAX_DISCOVERED: usize = 64;
 /// The number of servers that get a new claim at once.
 const NEWS_FANOUT: usize = 5;
-/// How often a server gets a poll again that it has not answered.
+/// How many times an unanswered poll is repeated to the same server.
 const MAX_REPEATS: u8 = 3;
-/// Maximum number of servers that are polled in turn.
+/// Maximum number of servers in the round robin.
 const MAX_SERVERS: usize = 12;
 
 struct MemberPoller {
     shared: Arc<GossipState>,
     dice: Dice,
+    /// Addresses from discovery and from other quiet machines, newest first.
     met: VecDeque<SocketAddr>,
-    /// Polls that await their reply, by number.
+    /// Polls that await their reply, by their random number: where and when each was sent.
     open: BTreeMap<u64, (SocketAddr, Instant)>,
     /// The servers whose last poll got no reply, and how often it has been repeated.
     repeats: BTreeMap<SocketAddr, u8>,
+    /// When the next regular poll is due.
     next: Instant,
     turn: usize,
     /// Consecutive unanswered polls.
     failed: u32,
-    /// The interval between polls while the machine serves. It doubles with every reply without news, because
-    /// after a change more may follow, and a server that has restarted knows no machine to prompt.
+    /// The interval between polls while the machine is ready. News resets it, and it doubles with every other
+    /// reply. It starts short because more changes may follow, and a restarted server knows no machine to prompt.
     interval: Duration,
-    /// When it starts to gossip because no member answers.
+    /// When this machine starts to gossip, unless a member answers first.
     alone: Instant,
 }
 
@@ -86,7 +89,7 @@ pub(crate) async fn run(
         alone: Instant::now(),
     };
     asker.alone = Instant::now() + asker.jittered(FIRST_ANSWER_TIMEOUT);
-    // Servers that knew this machine as a member would miss it until its turn comes.
+    // Report to the servers now. Otherwise those that knew this machine from gossip would miss it until polled.
     asker.tell_news().await;
     loop {
         if *gossips.borrow_and_update() {
@@ -119,6 +122,7 @@ pub(crate) async fn run(
 }
 
 impl MemberPoller {
+    /// When the next poll is due or the first open one times out.
     fn due(&self) -> Instant {
         let late = self.open.values().map(|(_, at)| *at + REPLY_TIMEOUT).min();
         late.map_or(self.next, |late| late.min(self.next))
@@ -156,6 +160,7 @@ impl MemberPoller {
         known
     }
 
+    /// Remembers an address from discovery, and polls it if no member is known yet.
     async fn meet(&mut self, address: SocketAddr) {
         if address == self.shared.address {
             return;
@@ -186,7 +191,7 @@ impl MemberPoller {
             if self.failed >= all && self.shared.knowledge().list(&[]) {
                 self.shared.show();
             }
-            // Poll all in turn, then back off. A member that returns answers in the next round.
+            // Try every target once, then back off exponentially. A member that returns answers in the next round.
             let (rounds, within) = ((self.failed / all.max(1)).min(8), self.failed % all.max(1));
             let wait = if within == 0 {
                 (BUSY_INTERVAL * 2_u32.pow(rounds) / 4).min(MAX_BACKOFF)
@@ -201,8 +206,8 @@ impl MemberPoller {
         self.next = now + self.jittered(self.pace());
         if !targets.is_empty() {
             self.turn = self.turn.wrapping_add(1);
-            let tells = self.failed > 0;
-            self.ask(targets[self.turn % targets.len()], tells).await;
+            let sends_claim = self.failed > 0;
+            self.ask(targets[self.turn % targets.len()], sends_claim).await;
         }
     }
 
@@ -215,8 +220,8 @@ impl MemberPoller {
         self.repeats.retain(|at, _| servers.contains(at));
     }
 
-    /// Polls the servers again that missed a poll. Until its next turn, minutes later, such a server would have
-    /// an old claim, or count this machine as silent. This follows a reply, so an outage gets no extra traffic.
+    /// Repeats unanswered polls to servers, which would otherwise keep an old claim or count this machine as
+    /// silent for minutes. This runs only after a reply, so it adds no traffic during an outage.
     async fn repeat_unanswered(&mut self) {
         for at in self.servers() {
             let is_open = self.awaits_reply(at);
@@ -241,17 +246,18 @@ impl MemberPoller {
         wait * (800 + part) / 1_000
     }
 
-    async fn ask(&mut self, at: SocketAddr, tells: bool) {
+    /// Sends one poll. With `sends_claim` it carries this machine's whole claim, and not only the digest.
+    async fn ask(&mut self, at: SocketAddr, sends_claim: bool) {
         let Some(published) = self.shared.published() else { return };
         let claim = &published.values[0].1;
         let servers = u32::try_from(self.targets().len()).unwrap_or(1).clamp(1, MAX_SERVERS as u32);
-        // The reply may slow the polls down, and the member must not count that as silence.
+        // Announce the longest interval, because the member must not count slower polls as silence.
         let longest = if published.is_idle() { IDLE_INTERVAL } else { BUSY_INTERVAL };
         let again = longest * servers * 3 / 2;
         let question = PollRequest {
             n: self.dice.roll() >> 12,
             digest: name_of(claim),
-            claim: tells.then(|| claim.clone()),
+            claim: sends_claim.then(|| claim.clone()),
             have: self.shared.knowledge().names(),
             again: u32::try_from(again.as_secs()).unwrap_or(u32::MAX).max(10),
         };
@@ -262,7 +268,7 @@ impl MemberPoller {
         }
     }
 
-    /// Sends local changes to the servers at once.
+    /// Sends this machine's claim to several servers at once.
     async fn tell_news(&mut self) {
         let targets = self.targets();
         for at in self.dice.choose(targets, NEWS_FANOUT) {
@@ -283,11 +289,11 @@ impl MemberPoller {
             return;
         }
         let known = self.server_generations();
-        let (mut changed, lacks) = self.learn(answer);
+        let (mut changed, lacks_claim) = self.learn(answer);
         let servers = self.server_generations();
         if servers.iter().any(|server| server.0 != from && !known.contains(server)) {
-            // Poll a new or restarted server at once, or this machine would seem silent there until that
-            // server's turn comes. More servers also delay the turns of the others.
+            // Poll a new or restarted server at once, or it would count this machine as silent until the round
+            // robin reaches it. Poll the others too, because more servers make each round longer.
             for server in servers.into_iter().take(MAX_SERVERS) {
                 self.ask(server.0, !known.contains(&server)).await;
             }
@@ -300,14 +306,15 @@ impl MemberPoller {
         if changed {
             self.shared.show();
         }
-        if answer.tell || answer.more || lacks && !answer.values.is_empty() {
+        if answer.tell || answer.more || lacks_claim && !answer.values.is_empty() {
             self.ask(from, answer.tell).await;
         }
         self.repeat_unanswered().await;
         self.next = Instant::now() + self.jittered(self.pace());
     }
 
-    /// A former member answers every poll, so no timeout would ever take it off the list.
+    /// Removes a machine that no longer gossips from the members. It still answers polls, so no timeout would do
+    /// so.
     fn forget_member(&self, at: SocketAddr) {
         let mut members = self.shared.knowledge().members();
         members.retain(|one| one.quiet || one.at != at);

@@ -1,4 +1,6 @@
-//! Answers the polls of machines that do not gossip.
+//! Answers the polls of "quiet" machines, which do not gossip. A reply has the members' claims (the signed state
+//! that each machine publishes) that the polling machine lacks. It may also invite the machine to gossip as a
+//! spare: an agent that can be promoted to a server.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -20,7 +22,7 @@ const MAX_ANSWER_BYTES: usize = 40_000;
 
 /// Whether a server's claim has changed in a way that agents act on: a revision, an upgrade, a pause or a token.
 pub(crate) fn has_news_for_agents(last: &Claim, next: &Claim) -> bool {
-    // The results of probes change too often in a large cluster.
+    // Ignore the results of pod probes, because they change too often in a large cluster.
     let planned = |claim: &Claim| RestartClaim { pod_test: None, pod_network: None, ..claim.restart.clone() };
     next.role == Role::Server
         && (planned(last) != planned(next)
@@ -38,12 +40,12 @@ impl GossipState {
         let Some(bytes) = prompt.signed(&self.cluster, signer) else { return };
 
         for (at, lane) in prompts {
-            // It is repeated in the next interval.
+            // A failed send is harmless, because the prompt is repeated in the next interval.
             let _ = self.link.write(at, &bytes, lane).await;
         }
     }
 
-    /// Answers a poll, or returns a reply to the caller.
+    /// Handles a received message: answers it if it is a poll, and returns it if it is a reply.
     pub(crate) async fn serve(&self, poll_message: &PollMessage, gossips: bool) -> Option<PollReply> {
         let (from, bytes, lane) = poll_message;
         match read(&self.cluster, &self.directory.as_ref()?.id, bytes)? {
@@ -58,11 +60,13 @@ impl GossipState {
         }
     }
 
-    /// The reply of a machine that does not gossip to a greeting.
+    /// The reply with which a quiet machine answers a gossip greeting: its own claim and the members that it
+    /// knows.
     pub(crate) fn pointer(&self, to: SocketAddr) -> Option<Vec<u8>> {
         self.reply((&self.node, to, KeyScope::Group), &PollRequest::default(), false)
     }
 
+    /// Records the poll, and builds the signed reply. `gossips` says whether this machine is a gossip member.
     fn reply(
         &self,
         client: (&NodeId, SocketAddr, KeyScope),
@@ -83,7 +87,7 @@ impl GossipState {
             Recognition::Other(value) => values.push((CLAIM, value.to_string())),
         }
         let client = clients.claim(owner);
-        // Another machine gossips under the polling machine's identity, or did so later.
+        // If a twin (a member with the same identity) has a claim that is at least as new, send that claim.
         let number = |claim: &Claim| (claim.generation, claim.counter);
         let twin =
             known.iter().find(|one| one.claim.owner == *owner && name_of(&one.value) != question.digest);
@@ -101,14 +105,15 @@ impl GossipState {
                 values.insert(0, (CLAIM, claim));
                 values.push((PARAMETERS, parameters));
             }
-            let may = |claim: &Claim| {
+            let may_be_server = |claim: &Claim| {
                 claim.eligible && matches!(claim.wants, WantedRole::Auto | WantedRole::Server)
             };
             let is_spare = |claim: &Claim| claim.role != Role::Server;
             let own = published.claim;
             let spares = known.iter().filter(|one| !one.quiet && is_spare(&one.claim)).count()
                 + usize::from(is_spare(&own));
-            // A zone without any spare gets one, as long as no other zone loses its own.
+            // Invite a machine from a zone without a spare even if there are enough spares, unless each is alone
+            // in its zone.
             let zones: BTreeSet<&str> = known
                 .iter()
                 .filter(|one| !one.quiet && is_spare(&one.claim))
@@ -119,7 +124,7 @@ impl GossipState {
             let spares = if bare { spares.min(SPARES - 1) } else { spares };
             answer.come = gossips
                 && own.certificate.is_some()
-                && client.is_some_and(|claim| may(&claim))
+                && client.is_some_and(|claim| may_be_server(&claim))
                 && self.invited().wants(now, owner, spares);
         }
         let mut members: Vec<_> =

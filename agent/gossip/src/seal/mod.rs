@@ -1,12 +1,13 @@
-//! The sealed envelope of every gossip datagram. It uses no socket, clock or random source: bytes, time since
-//! boot and random numbers are arguments, and datagrams to send are results.
+//! Seals (encrypts and authenticates) and opens every gossip datagram. It uses no socket, clock or random source:
+//! bytes, time since boot and random numbers are arguments, and datagrams to send are results.
 //!
 //! ```text
 //! version 1 | key id 4 | session 16 | counter 8 | AES-256-GCM( kind 1 | cookie 0 or 16 | body ) | tag 16
 //! ```
 //!
-//! The header is authenticated. Each boot session of a sender has a key of its own, and the counter is the nonce.
-//! The counter only grows, and ends in a hash of the plaintext: see `Sealer::spend`.
+//! The header is authenticated. A session is a random ID that a sender picks at each start. Each session has its
+//! own key, and the counter is the nonce. The counter only grows, and ends in a plaintext hash: see
+//! `Sealer::spend`.
 //!
 //! A receiver knows a session together with its address and a window of counters. A datagram from an unknown
 //! session, or from a known one at another address, is answered with a challenge smaller than three times the
@@ -77,43 +78,43 @@ pub struct Datagram {
     pub bytes: Vec<u8>,
 }
 
-/// The result of opening a datagram.
+/// What a received datagram was, and what was done with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Opened {
     /// A whole message from a session that has answered its challenge.
     Message(Vec<u8>),
     /// A fragment of a message that is not complete yet.
     Partial,
-    /// It opened, but its session or address is new. A challenge is sent, and nothing is delivered.
+    /// Valid, but its session or address is new. A challenge is sent, and nothing is delivered.
     Challenged,
-    /// It challenged a recent message, which is resent.
+    /// A challenge of a recently sent message, which is resent with the cookie.
     Answered,
-    /// It requested lost fragments, which are resent if they are still kept.
+    /// A request for lost fragments, which are resent if they are still kept.
     Asked,
-    /// It was a probe, and was answered if this node has an address to advertise.
+    /// A discovery probe. It was answered if this node has an address to advertise.
     Probed,
-    /// It answers a recent probe. This address should be greeted.
+    /// The answer to a recent probe: a peer is at this address, and should be greeted.
     Here(SocketAddr),
-    /// It was a ping, and was answered.
+    /// A ping, which was answered.
     Pinged,
-    /// It answers a recent ping: this incarnation is live.
+    /// The answer to a recent ping: this incarnation is live.
     Lives(ping::Incarnation),
-    /// It reports that some member fell silent.
+    /// A report that some member fell silent.
     Alarm,
-    /// It is a greeting under a retired key, and got only a refusal.
+    /// A greeting under the key of a rotated token. It got only a refusal.
     Refused,
     /// A member of the cluster reports that this node's own token is retired.
     Retired,
-    /// It does not open under any key: dropped, no reply.
+    /// Malformed, or no key decrypts it: dropped, no reply.
     Unopened,
-    /// It was seen before, or nothing may be concluded from it: dropped, no reply.
+    /// A replay, or otherwise stale, unexpected or rate-limited: dropped, no reply.
     Replayed,
-    /// It is this node's own: dropped, no reply.
+    /// Sent by this node itself: dropped, no reply.
     Own,
 }
 
-/// Its key is derived for every datagram. Kept here, it would take more memory than all the rest, for
-/// thousands of workers.
+/// A peer's session that has passed a challenge. Its key is derived again for every datagram, because the keys of
+/// thousands of workers would take more memory than all the rest.
 struct PeerSession {
     address: SocketAddr,
     window: ReplayWindow,
@@ -129,6 +130,7 @@ pub struct Sealer {
     former: Option<SessionId>,
     own_key: Option<LessSafeKey>,
     counter: u64,
+    /// The local secret for cookies and for the hash in the counter.
     mac: hmac::Key,
     sessions: HashMap<SessionRef, PeerSession>,
     pending: Pending,
@@ -177,8 +179,7 @@ impl Sealer {
         self.sessions.retain(|(key, _), _| self.ring.by_id(key).is_some());
     }
 
-    /// Starts a new session, which must be fresh random bytes. Peers challenge its first datagram and
-    /// continue.
+    /// Starts a new session, whose ID must be fresh random bytes. Peers challenge its first datagram.
     pub fn renew(&mut self, session: SessionId) {
         self.own_key = self.ring.sealing().session(&self.cluster, &session);
         self.former = Some(std::mem::replace(&mut self.session, session));
@@ -239,8 +240,8 @@ impl Sealer {
         let Some(sealed) = plain.and_then(|plain| read_plain(known, counter, plain)) else {
             return Opened::Unopened;
         };
-        // A challenge is used up by the message that it names, not by the window. Otherwise two nodes that
-        // contact each other at once would reject a challenge that an answer has overtaken.
+        // These kinds bypass the replay window. A challenge is valid once for the message that it names. With the
+        // window, two nodes that contact each other at once would reject a challenge that an answer has overtaken.
         match sealed.kind {
             KIND_CHALLENGE => return self.answer(now, from, &sealed, out),
             KIND_PROBE => return self.answer_probe(now, from, &sealed, out),
@@ -254,7 +255,7 @@ impl Sealer {
         if sealed.cookie.is_some_and(|cookie| self.is_cookie(now, &sealed.known.1, from, cookie)) {
             self.admit(now, sealed.known, from, counter);
         } else if self.sessions.get(&known).is_none_or(|session| session.address != from) {
-            // Only a known session has a reason to ask, so a challenge would be useless.
+            // Only established sessions send these kinds, so a challenge would be useless.
             if matches!(sealed.kind, KIND_MISSING | KIND_PING | KIND_PONG | KIND_ALARM) {
                 return Opened::Replayed;
             }
@@ -272,6 +273,7 @@ impl Sealer {
         }
     }
 
+    /// Returns a whole message, or adds a fragment. A fragment begins with: message number 4 | index 1 | count 1.
     fn deliver(&mut self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
         if sealed.kind == KIND_WHOLE {
             return Opened::Message(sealed.body.to_vec());
@@ -301,6 +303,7 @@ impl Sealer {
         self.sessions.insert(known, PeerSession { address, window, used: now });
     }
 
+    /// Answers a datagram from an unknown session or address with a cookie, which the sender must echo.
     fn challenge(
         &mut self,
         now: Instant,
@@ -308,7 +311,7 @@ impl Sealer {
         sealed: &Unsealed<'_>,
         out: &mut Vec<Datagram>,
     ) -> Opened {
-        // One challenge for all the fragments of a message.
+        // Challenge only the first fragment of a message. Byte 4 is the fragment's index.
         if sealed.kind == KIND_FRAGMENT && sealed.body.get(4) != Some(&0) {
             return Opened::Replayed;
         }
@@ -323,6 +326,7 @@ impl Sealer {
         self.reply(from, plain, Opened::Challenged, out)
     }
 
+    /// Answers a challenge: resends the message that it names, with its cookie.
     fn answer(
         &mut self,
         now: Instant,
@@ -357,6 +361,7 @@ impl Sealer {
         message: &[u8],
         out: &mut Vec<Datagram>,
     ) -> Result<(), SealError> {
+        // An unfragmented message needs no fragment header, so 6 more bytes fit.
         if message.len() <= PIECE + 6 {
             let mut plain = start(KIND_WHOLE, cookie);
             plain.extend_from_slice(message);
@@ -369,7 +374,7 @@ impl Sealer {
         self.seal_fragments(to, cookie, self.next_message, message, u64::MAX, out)
     }
 
-    /// Seals the fragments of a message whose bits are set. The lowest bit is the first fragment.
+    /// Seals those fragments of a message whose bits are set in `which`. The lowest bit is the first fragment.
     fn seal_fragments(
         &mut self,
         to: SocketAddr,
@@ -412,10 +417,11 @@ impl Sealer {
         seal_under((&self.ring.sealing().id, key), &self.session, counter, plain)
     }
 
-    /// The next counter. It is spent before the cipher sees it: no error path may use a nonce twice.
+    /// Advances the counter and returns it. This precedes encryption, so that no error path uses a nonce twice.
     ///
-    /// A machine that is restored with its memory counts the same numbers again, and may even draw the same random
-    /// bytes. With the hash, it seals another plaintext under another nonce, except once in 2^36 datagrams.
+    /// The low 36 bits are a keyed hash of the plaintext, because a machine restored from a memory snapshot
+    /// repeats its counters. With the hash, a different plaintext gets a different nonce, except once in 2^36
+    /// datagrams.
     fn spend(&mut self, plain: &[u8]) -> Result<u64, SealError> {
         let next = (self.counter | HASH_MASK).checked_add(1).ok_or(SealError::Exhausted)?;
         let mut context = hmac::Context::with_key(&self.mac);
@@ -452,7 +458,7 @@ impl Sealer {
     }
 }
 
-/// A datagram under this key, with a counter that was never used before.
+/// Builds a datagram: the header, and `plain` encrypted with `key`. `counter` must never have been used before.
 fn seal_under(
     (id, key): (&RingKeyId, &LessSafeKey),
     session: &SessionId,
@@ -470,7 +476,7 @@ fn seal_under(
     Ok(bytes)
 }
 
-/// The start of the plaintext.
+/// The start of a plaintext: the kind, and the cookie if there is one.
 fn start(kind: u8, cookie: Option<&[u8]>) -> Vec<u8> {
     let mut plain = Vec::with_capacity(MAX_DATAGRAM);
     plain.push(kind | if cookie.is_some() { WITH_COOKIE } else { 0 });

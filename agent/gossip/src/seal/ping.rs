@@ -1,5 +1,5 @@
-//! Pings ask a silent member whether this exact incarnation is live. They work only between established
-//! sessions.
+//! Pings ask a silent gossip member whether this exact incarnation (its node ID, generation and address) is live.
+//! A "mark" is the hash that identifies an incarnation. Pings work only between established sessions.
 //!
 //! ```text
 //! ping: kind | mark of the incarnation, 16 | when it was asked, 8 | padding, 16
@@ -21,13 +21,13 @@ use super::{Datagram, KIND_ALARM, KIND_PING, KIND_PONG, Opened, SealError, Seale
 /// Identifies one incarnation of a node.
 pub type Incarnation = [u8; 16];
 
-/// The size of a ping and of its answer.
+/// The size of the body of a ping and of a pong: mark, timestamp and session.
 const BODY: usize = 16 + 8 + 16;
 /// How long an answer is valid.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(1);
 
-/// Identifies a node's generation at an address. The address is included because copies of one disk may share
-/// the rest.
+/// Hashes a node's ID, generation and address into its mark. The address is included because copies of one disk
+/// may share the other two.
 pub fn mark(node: &str, generation: u64, address: SocketAddr) -> Incarnation {
     let mut text = digest::Context::new(&digest::SHA256);
     text.update(b"muster incarnation\0");
@@ -81,11 +81,13 @@ impl Sealer {
             return Opened::Replayed;
         }
         let mut plain = vec![KIND_PONG];
+        // Echo the mark (16 bytes) and the timestamp (8), then add the asker's session.
         plain.extend_from_slice(&sealed.body[..24]);
         plain.extend_from_slice(&sealed.known.1);
         self.reply(from, plain, Opened::Pinged, out)
     }
 
+    /// Accepts a pong only if it answers a recent ping of this session.
     pub(super) fn read_pong(&self, now: Instant, sealed: &Unsealed<'_>) -> Opened {
         let Some((mark, rest)) = sealed.body.split_first_chunk::<16>() else { return Opened::Unopened };
         let Some((asked, session)) = rest.split_first_chunk::<8>() else { return Opened::Unopened };

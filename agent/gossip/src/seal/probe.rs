@@ -1,5 +1,5 @@
-//! A sweep's probes: a sealed datagram to an unknown address, and a sealed answer that is no larger. Neither
-//! changes any session, window or pending message.
+//! The probes with which discovery scans a network for peers: an encrypted datagram to an unknown address, and an
+//! encrypted answer that is no larger. Neither changes any session, replay window or pending message.
 //!
 //! ```text
 //! probe:  kind | cookie of the probed address | address it is sent from, 16 | padding, 18
@@ -27,7 +27,7 @@ const MAX_REMEMBERED_PROBES: usize = 4_096;
 /// Answers in a burst, and per second.
 const ANSWERS: f64 = 256.0;
 
-/// A node's state for the probes that it has answered and those that it sends.
+/// A node's state for probes. `seen` and `order` hold the answered ones, `spent` and `counted` their rate limit.
 #[derive(Default)]
 pub(super) struct Probes {
     seen: HashSet<(SessionId, u64)>,
@@ -41,7 +41,7 @@ pub(super) struct Probes {
 }
 
 impl Probes {
-    /// Whether a probe may be answered: a new one, within the budget.
+    /// Whether a probe is new and within the rate limit. If so, it is recorded as answered.
     fn admits(&mut self, now: Instant, probe: (SessionId, u64)) -> bool {
         let waited = (now - self.counted).as_secs_f64();
         self.counted = now;
@@ -85,6 +85,7 @@ impl Sealer {
         Ok(Datagram { to, bytes: self.seal_one(&mut plain)? })
     }
 
+    /// Answers a probe once, if it came from the source address in its first 16 bytes.
     pub(super) fn answer_probe(
         &mut self,
         now: Instant,
@@ -110,13 +111,14 @@ impl Sealer {
         self.reply(from, plain, Opened::Probed, out)
     }
 
+    /// Returns the address to greet, if the answer's cookie is from a recent probe of this session.
     pub(super) fn read_answer(&self, now: Instant, from: SocketAddr, sealed: &Unsealed<'_>) -> Opened {
         let (Some(cookie), true) = (sealed.cookie, sealed.body.len() == BODY) else {
             return Opened::Unopened;
         };
         let (session, address) = sealed.body.split_at(16);
-        let knocked = |at: SocketAddr| self.is_cookie(now, &self.session, at, cookie);
-        if session != self.session || !(knocked(from) || self.probes.group.is_some_and(knocked)) {
+        let was_probed = |at: SocketAddr| self.is_cookie(now, &self.session, at, cookie);
+        if session != self.session || !(was_probed(from) || self.probes.group.is_some_and(was_probed)) {
             return Opened::Replayed;
         }
         let Some((ip, port)) = address.split_first_chunk::<16>() else { return Opened::Unopened };
@@ -125,8 +127,8 @@ impl Sealer {
             SocketAddr::new(IpAddr::V6(Ipv6Addr::from(*ip)).to_canonical(), u16::from_be_bytes(port));
         // A multicast probe is answered from a link-local address, so use the advertised one. An advertised
         // address of another family may not be reachable from here.
-        let greets = from.ip().is_ipv6() && advertised.ip().is_ipv6();
-        Opened::Here(if greets { advertised } else { from })
+        let uses_advertised = from.ip().is_ipv6() && advertised.ip().is_ipv6();
+        Opened::Here(if uses_advertised { advertised } else { from })
     }
 }
 

@@ -1,14 +1,14 @@
-//! Retransmits lost fragments on request. With a hundred members, a digest has seven fragments and a
-//! newcomer's first state has fifty. Without retransmission such a group converges about five times slower at
-//! 10% loss, and not at all at 30%. A lossless network carries no extra traffic.
+//! Retransmits lost fragments on request. With a hundred members, a gossip digest has seven fragments and a
+//! newcomer's first state has fifty. Without retransmission, gossip among them converges about five times slower
+//! at 10% loss, and not at all at 30%. A lossless network carries no extra traffic.
 //!
 //! ```text
 //! question: kind | number of the message 4 | missing fragments, a bit for each 8
 //! ```
 //!
-//! Requests go only to a session that has answered its challenge, at its address. Only such a session gets an
-//! answer, and only with fragments of a message that was recently sent to the request's source address. Both
-//! are limited for each message by [`QUESTIONS`](crate::reassembly::QUESTIONS).
+//! Requests go only to an established session (one that has answered a challenge), at its address. Only an
+//! established session gets fragments resent, and only of a message that was recently sent to its address.
+//! [`QUESTIONS`](crate::reassembly::QUESTIONS) limits both the requests and the resends for each message.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -52,7 +52,7 @@ impl SentMessages {
         }
     }
 
-    /// A message that was recently sent to this address and may be resent once more.
+    /// Finds a message that was recently sent to this address and may be resent once more, and counts the resend.
     fn find(&mut self, now: Instant, to: SocketAddr, number: u32) -> Option<&[u8]> {
         let message =
             self.messages.iter_mut().rfind(|message| message.number == number && message.to == to)?;

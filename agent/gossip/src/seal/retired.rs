@@ -1,14 +1,14 @@
-//! Answers a machine that still has a token from before the last change. The answer only states that the
-//! token is retired.
+//! Tells a machine that its cluster token is retired, which means that a rotation has replaced it. The answer (a
+//! "refusal") states nothing else.
 //!
 //! ```text
 //! greeting: any message or probe, sealed under the retired key
 //! refusal:  kind | session of the greeting, 16      sealed under the same key
 //! ```
 //!
-//! A retired key only opens greetings and seals refusals. No such greeting is delivered, so a thief of the
-//! old token can inject nothing. A refusal counts only under its receiver's current key, so the thief cannot
-//! forge one for a member either. A refusal is never answered, and is no larger than a greeting.
+//! The key of a retired token only decrypts greetings and encrypts refusals. The greeting is never delivered, so a
+//! thief of the old token can inject nothing. A refusal is accepted only under its receiver's current key, so the
+//! thief cannot forge one for a member. A refusal is never answered, and is no larger than a greeting.
 
 use muster_core::types::Instant;
 
@@ -32,7 +32,7 @@ impl Sealer {
         let mut sealed = datagram[HEADER..].to_vec();
         let plain = unseal(&theirs, counter, &datagram[..HEADER], &mut sealed);
         let greets = plain.and_then(|plain| read_plain(known, counter, plain)).is_some_and(|sealed| {
-            // One refusal for all the fragments of a message.
+            // Refuse only the first fragment of a message. Byte 4 is the fragment's index.
             let first = sealed.kind != KIND_FRAGMENT || sealed.body.get(4) == Some(&0);
             matches!(sealed.kind, KIND_WHOLE | KIND_FRAGMENT | KIND_PROBE) && first
         });
@@ -40,7 +40,7 @@ impl Sealer {
             return Opened::Unopened;
         }
         let Some(key) = retired.session(&self.cluster, &self.session) else { return Opened::Unopened };
-        // Replayed greetings must not use up the challenges for new machines.
+        // Refusals have their own rate limit, so that replayed greetings cannot use up the challenges.
         if !self.refusals.allow(now, from.ip(), false) {
             return Opened::Refused;
         }

@@ -1,4 +1,4 @@
-//! Facts that take longer than reading files: measurements, peers, certificates.
+//! The results of the slower host checks: disk and clock measurements, peers' ports, and k3s's certificates.
 
 use anyhow::Context;
 use muster_core::config::Limits;
@@ -21,11 +21,11 @@ pub struct Examined {
     pub disk_free_mib: Known<u64>,
     /// The largest directories there with their sizes, while space is short.
     pub largest: Vec<String>,
-    /// The wall clock's discipline.
+    /// How well the wall clock is synchronised.
     pub clock: Known<ClockSync>,
     /// Ports of the peers that were given.
     pub peers: Vec<PeerAnswer>,
-    /// The largest packets that get to peers, given or remembered.
+    /// The path MTU to each peer, whether given on the command line or remembered.
     pub paths: Vec<PathSeen>,
     /// Certificates of k3s; absent before it has any.
     pub certificates: Known<Vec<CertificateSeen>>,
@@ -99,7 +99,8 @@ pub fn parse_validity(pem: &[u8]) -> anyhow::Result<(i64, i64)> {
     Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
 }
 
-/// The limits that a machine misses: row, measured value, and what to do. An unknown value misses no limit.
+/// The limits for disk latency, free space and clock offset that the machine violates. Unknown values violate
+/// none.
 pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
     let judged = [
         examined.measured.yes().map(|disk| latency(disk.fdatasync_p99_micros, disk.writes, limits)),
@@ -109,8 +110,8 @@ pub fn shortcomings(examined: &Examined, limits: &Limits) -> Vec<Why> {
     judged.into_iter().flatten().filter_map(Result::err).collect()
 }
 
-/// The class in the claim. It comes from the measurements. A machine that misses a limit has the lowest one,
-/// so that all others come before it. None before the first measurement.
+/// The machine's fitness as a server, from 0 to 3 (best), which it gossips. A machine that violates a limit gets
+/// 0, so that others are preferred. `None` before the first measurement.
 pub fn fitness(examined: &Examined, limits: &Limits) -> Option<u8> {
     let class = super::super::class(examined.measured.yes()?);
     Some(if shortcomings(examined, limits).is_empty() { class } else { 0 })

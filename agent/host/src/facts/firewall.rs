@@ -1,4 +1,5 @@
-//! Parses the configuration files of firewalls.
+//! Parses the configuration of ufw and firewalld, to find out whether they block the cluster's traffic. A "closed"
+//! chain is one that rejects or drops whatever its rules do not accept.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ pub enum Firewall {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SavedRules {
     pub firewall: Firewall,
-    /// Their file, or the name of a firewall that is changed by commands.
+    /// The file with the rules, or the firewall's name if it is configured through commands.
     pub place: String,
     pub closed: Vec<ClosedChain>,
 }
@@ -58,7 +59,7 @@ pub fn ufw_chains(rules: &str, defaults: &str, ipv6: bool) -> Vec<ClosedChain> {
     let rules: Vec<&str> = rules.lines().collect();
     let prefix = if ipv6 { "ufw6-user" } else { "ufw-user" };
     let drops = setting(defaults, "DEFAULT_INPUT_POLICY") != Some("ACCEPT");
-    // Only ufw's REJECT is a rule, and so comes before those of flannel.
+    // For FORWARD only REJECT matters: ufw makes it a rule that precedes flannel's, while DROP is just the policy.
     let rejects = setting(defaults, "DEFAULT_FORWARD_POLICY") == Some("REJECT");
     let input = closed_chain(&rules, "INPUT", &format!("{prefix}-input"), ipv6, drops);
     input
@@ -73,8 +74,8 @@ pub fn setting<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     Some(value.trim_matches('"'))
 }
 
-/// The input of firewalld, from the files of its default zone and of the zone `trusted`. It forwards the packets of
-/// trusted sources, and those that k3s has redirected to a pod.
+/// Translates firewalld's default zone and its zone `trusted` into an INPUT chain. There is no FORWARD chain,
+/// because firewalld forwards the packets of trusted sources, and those that k3s has redirected to a pod.
 pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedChain> {
     let mut rules = Vec::new();
     for element in trusted.split('<').filter(|element| element.starts_with("source ")) {
@@ -96,7 +97,8 @@ pub fn firewalld_chain(zone: &str, trusted: &str, ipv6: bool) -> Option<ClosedCh
             ("port", Some(conditions)) => conditions.extend(port),
             ("source", Some(conditions)) if source.is_some() => conditions.extend([" -s ", source?]),
             ("accept" | "accept/", Some(conditions)) => rules.push(format!("-A zone{conditions} -j ACCEPT")),
-            // A rule with a condition that is not read here opens none of the cluster's ports.
+            // An unknown condition limits the rule to loopback, so that it counts as opening none of the cluster's
+            // ports.
             (_, Some(conditions)) => conditions.push_str(" -i lo"),
             (_, None) => {}
         }
@@ -108,7 +110,7 @@ fn attribute<'a>(element: &'a str, name: &str) -> Option<&'a str> {
     element.split_once(&format!(" {name}=\""))?.1.split('"').next()
 }
 
-/// The absolute paths that rules include. A path may have a `*` in its file name.
+/// The absolute paths in the `include` lines of an nftables file. A path may have a `*` in its file name.
 pub fn nftables_includes(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| line.split('#').next().unwrap_or_default().trim());
     lines

@@ -1,12 +1,12 @@
-//! Reads the filter table of saved iptables rules, as `iptables-save` writes them. The rules of other
-//! firewalls are translated into that form.
+//! Finds out which traffic saved iptables rules accept, from the filter table as `iptables-save` writes it. The
+//! rules of other firewalls are translated into that form.
 
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
 use muster_core::profile::Protocol;
 
-/// The most rules that are read for one chain, so that chains which jump in a circle end.
+/// The most rules that are read for one chain, so that a cycle of jumps cannot hang the check.
 const RULE_LIMIT: usize = 10_000;
 /// The deepest nesting of chains that is followed.
 const JUMP_LIMIT: usize = 8;
@@ -102,14 +102,15 @@ impl Match {
 pub fn closed_chains(text: &str, ipv6: bool) -> Vec<ClosedChain> {
     let table = text.lines().map(str::trim).skip_while(|line| *line != "*filter");
     let rules: Vec<&str> = table.take_while(|line| *line != "COMMIT").collect();
-    // Flannel appends its own rules to FORWARD. They come before a policy, but after a final rule.
+    // Ignore the policy of FORWARD, because the rules that flannel appends precede it. A final REJECT or DROP
+    // counts.
     let drops = rules.iter().any(|line| words(line).starts_with(&[":INPUT", "DROP"]));
     let input = closed_chain(&rules, "INPUT", "INPUT", ipv6, drops);
     input.into_iter().chain(closed_chain(&rules, "FORWARD", "FORWARD", ipv6, false)).collect()
 }
 
-/// The chain `own_name` of these rules in the place of the built-in chain `name`, if it ends in a refusal. `drops` is
-/// its policy.
+/// Evaluates the chain `own_name`, which acts as the built-in chain `name`. `None` unless it refuses the packets
+/// that no rule accepts. `drops` says whether its policy is DROP.
 pub(super) fn closed_chain(
     rules: &[impl AsRef<str>],
     name: &'static str,
@@ -201,7 +202,7 @@ fn parse_match(words: &[&str], outer: &Match) -> Match {
             "-i" if value == "lo" => found.never_new = true,
             "-i" => found.interface = Some(value.to_owned()),
             "--state" | "--ctstate" => found.never_new |= !value.contains("NEW"),
-            // A negated condition matches nearly everything, so it is skipped.
+            // A negated condition matches nearly everything, so skip its option and value.
             "!" => {
                 words.nth(1);
                 found.has_other = true;

@@ -1,4 +1,5 @@
-//! Kernel and distribution: modules, control groups, memory, processors, os-release.
+//! Parsers for the files that describe the kernel and the distribution: modules, cgroups, memory, CPUs,
+//! os-release.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,8 +43,8 @@ pub fn parse_modules(text: &str) -> BTreeSet<String> {
         .collect()
 }
 
-/// Names of modules from `modules.builtin` (a path a line) or `modules.dep` (a path, a colon, its
-/// dependencies): compressed files count, and a dash in a file name is an underscore in the kernel.
+/// The module names in `modules.builtin` or `modules.dep`, whose lines begin with a module's path. Compressed
+/// modules count too, and dashes become underscores, as in the kernel.
 pub fn parse_module_paths(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter_map(|line| line.split([':', ' ']).next())
@@ -99,6 +100,7 @@ pub fn parse_proc_cgroups(text: &str) -> BTreeSet<String> {
     text.lines()
         .filter(|line| !line.starts_with('#'))
         .filter_map(|line| {
+            // The columns are name, hierarchy, number of cgroups and enabled.
             let fields: Vec<&str> = line.split_whitespace().collect();
             (fields.len() == 4 && fields[3] == "1").then(|| fields[0].to_owned())
         })

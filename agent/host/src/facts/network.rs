@@ -1,4 +1,5 @@
-//! Network: listening sockets, resolver files.
+//! Parses the listening sockets in `/proc/net` and the name servers in resolv.conf, and judges whether pods can
+//! use those.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -20,6 +21,7 @@ pub struct Listener {
 
 /// Parses the listening sockets in `/proc/net/{tcp,tcp6,udp,udp6}`: listening TCP, unconnected UDP.
 pub fn parse_sockets(text: &str, protocol: Protocol) -> anyhow::Result<Vec<Listener>> {
+    // The kernel's socket states in hexadecimal: 0A is LISTEN, and 07 is CLOSE (unconnected).
     let wanted_state = match protocol {
         Protocol::Tcp => "0A",
         Protocol::Udp => "07",
@@ -74,13 +76,14 @@ pub fn parse_name_servers(text: &str) -> Vec<String> {
 /// The name server of several clouds, at the address of their metadata service.
 const OF_CLOUDS: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 
-/// k3s gives CoreDNS the first resolver file that has such servers.
+/// Whether pods can use all name servers of a resolver file. k3s gives CoreDNS the first file for which this
+/// holds.
 pub fn all_reach_pods(servers: &[String], takes_clouds: bool) -> bool {
     !servers.is_empty() && servers.iter().all(|server| reaches_pods(server, takes_clouds))
 }
 
-/// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast
-/// or unspecified. From v1.33.4 on, k3s accepts the name server of the clouds.
+/// Whether a pod could use this name server. By k3s's own rule it must not be loopback, link-local, multicast or
+/// unspecified. `takes_clouds` says that k3s accepts 169.254.169.254, as it does from v1.33.4 on.
 pub fn reaches_pods(server: &str, takes_clouds: bool) -> bool {
     match server.split('%').next().unwrap_or_default().parse::<IpAddr>() {
         Ok(IpAddr::V4(OF_CLOUDS)) => takes_clouds,

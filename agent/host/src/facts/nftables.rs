@@ -1,5 +1,5 @@
-//! Reads an nftables.conf(5), by translating its rules into those of iptables. A rule with a condition that is not
-//! known here is left out, so it neither opens nor closes a chain.
+//! Finds out which traffic an nftables.conf(5) blocks, by translating its rules into those of iptables. A rule
+//! with an unknown condition is left out, so it counts as neither accepting nor blocking anything.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use super::iptables::{ClosedChain, closed_chain, parse_network};
 /// The base chains on input and forward that refuse whatever they have not accepted, once for each of their families.
 pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
     let (mut table, mut chain) = ("ip filter".to_owned(), String::new());
-    let (mut rules, mut hooked, mut dropping) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut rules, mut base_chains, mut with_drop_policy) = (Vec::new(), Vec::new(), Vec::new());
     let (statements, mut defined) = (split_statements(text), BTreeMap::new());
     for statement in &statements {
         let words = statement.split_whitespace();
@@ -19,9 +19,9 @@ pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
             ["table", family, name] => table = format!("{family} {name}"),
             ["chain", name] => chain = format!("{table} {name}"),
             ["add", "chain", family, table, name] => chain = format!("{family} {table} {name}"),
-            ["type", _, "hook", "input", ..] => hooked.push(("INPUT", chain.clone())),
-            ["type", _, "hook", "forward", ..] => hooked.push(("FORWARD", chain.clone())),
-            ["policy", "drop"] => dropping.push(chain.clone()),
+            ["type", _, "hook", "input", ..] => base_chains.push(("INPUT", chain.clone())),
+            ["type", _, "hook", "forward", ..] => base_chains.push(("FORWARD", chain.clone())),
+            ["policy", "drop"] => with_drop_policy.push(chain.clone()),
             [verb @ ("insert" | "add"), "rule", family, table, name, ref rule @ ..] => {
                 let at = if verb == "insert" { 0 } else { rules.len() };
                 rules.splice(at..at, translate(&format!("{family} {table} {name}"), rule));
@@ -31,10 +31,10 @@ pub fn closed_chains(text: &str) -> Vec<ClosedChain> {
     }
 
     let mut closed = Vec::new();
-    for (name, chain) in hooked {
+    for (name, chain) in base_chains {
         for (family, ipv6) in [("ip ", false), ("ip6 ", true)] {
             if chain.starts_with(family) || chain.starts_with("inet ") {
-                closed.extend(closed_chain(&rules, name, &chain, ipv6, dropping.contains(&chain)));
+                closed.extend(closed_chain(&rules, name, &chain, ipv6, with_drop_policy.contains(&chain)));
             }
         }
     }
@@ -70,11 +70,12 @@ fn opens_block(statement: &str) -> bool {
     statement.split_whitespace().take(2).any(|word| matches!(word, "table" | "chain" | "set" | "map"))
 }
 
-/// One rule of iptables for each source of a rule.
+/// Translates one rule into iptables rules, one for each source address. Empty if the rule is not understood.
 fn translate(chain: &str, mut words: &[&str]) -> Vec<String> {
     let chain = chain.replace(' ', "/");
     let (mut rule, mut sources) = (String::new(), None);
     let target = loop {
+        // `length` is the number of words that this condition takes up.
         let (option, length) = match *words {
             [protocol @ ("tcp" | "udp"), "dport", ports, ..] => {
                 (format!(" -p {protocol} --dports {}", ports.replace('-', ":")), 3)

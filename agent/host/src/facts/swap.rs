@@ -1,4 +1,4 @@
-//! Swap: `/proc/swaps`, fstab, unit names, zram generator files.
+//! Parses the places that can turn swap on (fstab, systemd swap units, zram generator files), and `/proc/swaps`.
 
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ pub struct ActiveSwap {
     pub priority: i32,
 }
 
-/// Parses `/proc/swaps`. Columns are right for every kernel since 2.6; an area is never skipped silently.
+/// Parses `/proc/swaps`. A line that does not parse is an error, so that no active swap area is overlooked.
 pub fn parse_swaps(text: &str) -> anyhow::Result<Vec<ActiveSwap>> {
     let area = |line: &str| {
         let [path, kind, size, used, priority] = line.split_whitespace().collect::<Vec<_>>()[..] else {
@@ -62,7 +62,8 @@ pub fn fstab_line(line: &str) -> FstabLine<'_> {
     }
 }
 
-/// The path that systemd makes of the first field of fstab: tags become the links that udev makes of them.
+/// The device path for the first field of an fstab line. As in systemd, `UUID=` and similar tags become udev's
+/// links.
 pub fn device_of(spec: &str) -> String {
     let tags = [
         ("UUID=", "by-uuid"),
@@ -128,11 +129,11 @@ pub fn parse_zram(text: &str) -> Vec<ZramDevice> {
     for line in text.lines().map(str::trim) {
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             let name = name.trim();
-            let number = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
+            let is_device = name.strip_prefix("zram").is_some_and(|digits| digits.parse::<u32>().is_ok());
             // The keys of a section that is not a device are ignored with it.
             devices.push(ZramDevice {
-                name: if number { name.to_owned() } else { String::new() },
-                swap: number,
+                name: if is_device { name.to_owned() } else { String::new() },
+                swap: is_device,
             });
         } else if let (Some(device), Some((key, value))) = (devices.last_mut(), line.split_once('=')) {
             match (key.trim(), value.trim()) {

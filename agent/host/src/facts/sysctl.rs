@@ -1,4 +1,4 @@
-//! sysctl.d files: order, keys and values, by sysctl.d(5).
+//! Parses sysctl.d files, and orders them as they are read at boot. See sysctl.d(5).
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ pub struct SysctlFile {
     pub path: String,
     /// Its name, which orders it among all directories.
     pub name: String,
-    /// The assignments with their line numbers. Keys are paths below `/proc/sys`.
+    /// The assignments as (key, value, line number). Keys are paths below `/proc/sys`.
     pub sets: Vec<(String, String, usize)>,
 }
 
@@ -44,7 +44,7 @@ pub fn parse_file(text: &str) -> Vec<(String, String, usize)> {
     sets
 }
 
-/// Collapses whitespace in a value. The kernel and the files differ in their use of tabs for the same value.
+/// Collapses whitespace in a value, because the kernel and the files may write the same value with tabs or spaces.
 pub fn plain(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }

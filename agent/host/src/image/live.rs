@@ -1,20 +1,22 @@
-//! Finds processes that run from an image, because nothing may write to it while it is sealed.
+//! Finds the processes that run from a machine image's root. They prevent sealing (the removal of secrets and
+//! identities before the image is copied), because they could write such files again.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use muster_sys::edge::fs;
 
+/// A running process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Runner {
     pub pid: u32,
     /// Its name, as the kernel keeps it: at most 15 bytes.
     pub name: String,
-    /// Whether its root is the tree's.
+    /// Whether its root directory is the image's root.
     pub within: bool,
 }
 
-/// Every process of this machine that can be seen.
+/// Lists all visible processes. `root` is the device and inode of the image's root.
 ///
 /// # Errors
 /// When `/proc` cannot be read: it is then unknown whether anything runs.
@@ -36,7 +38,8 @@ pub fn runners(proc: &Path, root: (u64, u64)) -> std::io::Result<Vec<Runner>> {
     Ok(all)
 }
 
-/// Why a tree must not be sealed now; none when it may be.
+/// Why the image must not be sealed now, if anything. `live` says that it is the running machine's root,
+/// `this_machine` that `--this-machine` was given, and `me` is this process's PID.
 pub fn refusal(live: bool, this_machine: bool, me: u32, runners: &[Runner]) -> Option<String> {
     let within: Vec<&Runner> = runners.iter().filter(|runner| runner.within && runner.pid != me).collect();
     if !live {

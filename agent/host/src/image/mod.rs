@@ -1,4 +1,5 @@
-//! Sealing an image, and refusing one that is not sealed.
+//! Seals a machine image, and verifies that it is sealed. Sealing removes the secrets, identities and k3s data
+//! that copies of the image must not share. Each "row" of `ROWS` describes one kind of such files.
 //!
 //! ```text
 //! ROWS (data) --> survey (read only) --> offences --+--> verify: findings, and nothing is changed
@@ -59,7 +60,7 @@ pub enum ImageError {
     /// The tree is in use, or is this machine's. The text has the reason and the advice.
     #[error("{0}")]
     Refused(String),
-    /// A row that cannot be kept, or does not exist.
+    /// `--keep` names a row that cannot be kept, or does not exist.
     #[error("--keep {name}: {reason}")]
     Keep { name: String, reason: String },
     /// The file with the secret to search for contains none.
@@ -79,7 +80,7 @@ pub struct ImageOptions {
     pub this_machine: bool,
 }
 
-/// One line about an image.
+/// One problem in an image. `what` describes it, and `next` is the advice.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ImageFinding {
     pub row: &'static str,
@@ -129,6 +130,7 @@ struct OpenImage {
     mounts: ImageMounts,
     keep: Vec<&'static ImageRow>,
     secret: Option<Vec<u8>>,
+    /// Whether the image is the running machine's root.
     live: bool,
 }
 
@@ -176,7 +178,8 @@ pub fn seal(order: &ImageOptions) -> Result<SealReport, ImageError> {
     sealed(order, ImageTree::sync)
 }
 
-/// One sync at the end is enough: the next scan finds whatever a power cut brings back.
+/// `seal`, with a replaceable sync. One sync at the end is enough, because verifying finds what a power cut
+/// restores.
 fn sealed(
     order: &ImageOptions,
     sync: impl FnOnce(&ImageTree) -> Result<(), TreeError>,
@@ -191,8 +194,8 @@ fn sealed(
         return Err(ImageError::Shared { path: path.clone() });
     }
     let (mut done, mut failed) = (Vec::new(), Vec::new());
-    // One removal, such as a link to a directory, can enable another. Every round but the last removes
-    // something.
+    // Repeat until nothing changes, because one removal, such as that of a link to a directory, can enable
+    // another.
     for _ in 0..SCAN_LIMIT {
         let before = done.len();
         failed.clear();
@@ -220,7 +223,7 @@ fn perform(tree: &ImageTree, offence: &Violation) -> Result<Option<Done>, TreeEr
             "removed"
         }
         SealAction::Put(text) => {
-            // The machine id is world-readable; an initiator's name is not.
+            // The empty file is the machine ID, which is world-readable. The iSCSI initiator name is not.
             tree.put(&offence.path, text, if text.is_empty() { 0o444 } else { 0o600 })?;
             "replaced"
         }
@@ -229,7 +232,8 @@ fn perform(tree: &ImageTree, offence: &Violation) -> Result<Option<Done>, TreeEr
     Ok(Some(Done { row: offence.row.name, path: offence.path.clone(), what }))
 }
 
-/// One line for each row that is not met.
+/// The findings for a scan's violations and unreadable paths. `failed` has the paths that sealing could not
+/// change.
 fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     let mut all: Vec<ImageFinding> = Vec::new();
     for offence in &survey.violations {
@@ -270,8 +274,8 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
         what: uninspected.cause.clone(),
         next: "Muster cannot check this: fix it, and verify again".to_owned(),
     }));
-    let synced = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");
-    all.extend(failed.iter().filter(synced).map(|(path, cause)| ImageFinding {
+    let is_sync_failure = |(path, _): &&(PathBuf, String)| path.as_path() == Path::new("/");
+    all.extend(failed.iter().filter(is_sync_failure).map(|(path, cause)| ImageFinding {
         row: "sync",
         class: Class::Secret,
         path: path.clone(),
@@ -282,6 +286,7 @@ fn findings(survey: &Scan, failed: &[(PathBuf, String)]) -> Vec<ImageFinding> {
     all
 }
 
+/// The row that `--keep` names, if it may be kept.
 fn kept(name: &str) -> Result<&'static ImageRow, ImageError> {
     let fail = |reason: String| ImageError::Keep { name: name.to_owned(), reason };
     let may: Vec<&str> = ROWS.iter().filter(|row| row.class.may_stay()).map(|row| row.name).collect();
@@ -299,7 +304,7 @@ fn secret_of(path: &Path) -> Result<Vec<u8>, ImageError> {
     let bytes = fs::read(path).map_err(|error| fail(&error.io().to_string()))?;
     let bytes = bytes.ok_or_else(|| fail("there is no such file"))?;
     let secret = bytes.trim_ascii();
-    // A short text occurs everywhere by chance.
+    // Refuse a short secret, because it would match many files by chance.
     if secret.len() < 8 {
         return Err(fail("it holds fewer than 8 characters, which may occur anywhere by chance"));
     }

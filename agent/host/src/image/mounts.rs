@@ -1,7 +1,7 @@
-//! The mounts within an image's tree, from the text of `/proc/self/mountinfo`.
+//! Classifies the mounts within a machine image's directory tree, from the text of `/proc/self/mountinfo`.
 //!
-//! Sealing removes by path: a directory of the building machine that is bound into the tree would be emptied
-//! with it.
+//! Sealing (cleaning the image before it is copied) removes files by path. So it must know about bind mounts, or
+//! it would also empty directories of the build machine.
 
 use std::path::{Path, PathBuf};
 
@@ -29,7 +29,8 @@ const VOLATILE: [&str; 13] = [
 pub struct ImageMounts {
     /// Mounts that are not part of the image, and are neither scanned nor touched. Paths within the tree.
     pub volatile: Vec<PathBuf>,
-    /// Also mounted elsewhere: parts of the machine that seals. Paths within the tree.
+    /// Mounts whose device is also mounted outside the tree, so they belong to the build machine. Paths within the
+    /// tree.
     pub shared: Vec<PathBuf>,
 }
 

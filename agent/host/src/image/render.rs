@@ -1,4 +1,4 @@
-//! Renders the findings for people, one line each.
+//! Renders the output of `muster image verify` and `muster image seal`, one line for each finding or change.
 
 use std::fmt::Write;
 
@@ -47,7 +47,7 @@ fn line(finding: &ImageFinding) -> String {
     format!("{} {row}: {}{more}: {}; {next}", class.word(), shown(path), brief(what))
 }
 
-/// A path of an image may hold anything, line ends too.
+/// A path with its control characters replaced, because a file name in an image may contain even newlines.
 fn shown(path: &std::path::Path) -> String {
     path.to_string_lossy().chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }

@@ -1,8 +1,9 @@
-//! The table of things that must not be in an image, each with its reason and the action that sealing takes.
+//! The table of things that must not be in a machine image. Each row has its paths, its reason, and what sealing
+//! (`muster image seal`, which cleans an image before it is copied) does about it.
 
 use std::fmt::Write;
 
-/// How bad it is when a row is not met.
+/// The kind of harm that a row's files do in an image, the worst first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Class {
@@ -37,19 +38,19 @@ impl Class {
 pub enum PathPattern {
     /// Nothing may be here; a file, a link and a directory with all that is in it are removed.
     Gone(&'static str),
-    /// A directory may be here, with nothing in it but these.
+    /// A directory that must be empty, except for the listed paths.
     Bare(&'static str, &'static [&'static str]),
     /// A directory may be here, with directories in it, but no file.
     NoFiles(&'static str),
     /// Absent, empty, or the word `uninitialized`; else replaced by an empty file.
     Blank(&'static str),
-    /// Absent, or a link to that; else removed.
+    /// The first path must be absent, or a link to the second. Anything else is removed.
     LinkTo(&'static str, &'static str),
-    /// Absent, or exactly this text, which makes the distribution generate a new one at boot. Anything else
-    /// is replaced by the text, or removed if the second path exists, whose service generates a missing file.
+    /// (path, text, service). The file must be absent or have exactly the text, which makes the distribution
+    /// regenerate it at boot. Otherwise it gets the text. If the service exists, the file is removed for it to
+    /// recreate.
     Renewed(&'static str, &'static str, &'static str),
-    /// k3s's own directory: it may have settings for every machine, and nothing that one machine or a cluster
-    /// left.
+    /// k3s's configuration directory. Settings for all machines may stay, but nothing from one machine or cluster.
     K3sSettings(&'static str),
     /// Absent, or without a name or password for a registry.
     NoLogin(&'static str),

@@ -1,4 +1,5 @@
-//! Finds the violations of the table in an image. It only reads, and serves both sealing and verifying.
+//! Scans a machine image for files that its copies must not share, as listed in the table `ROWS`. It only reads.
+//! Verifying reports the violations, and sealing (cleaning the image) also performs their actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -14,7 +15,7 @@ use crate::image::{EntryKind, ImageMounts, ImageTree, TreeEntry, TreeError};
 
 /// Largest file that is searched for the text of a token.
 const TOKEN_SEARCH_BYTES: u64 = 4 << 20;
-/// Largest file that is searched for a known secret, and largest file that is expected to be empty.
+/// The most bytes that are read from a file whose whole content is compared, such as the machine ID.
 const SMALL_FILE_BYTES: u64 = 64 << 10;
 /// Top-level directories that are not searched for tokens, except for the paths in the second list.
 const NOT_SEARCHED: [&str; 8] = ["usr", "bin", "sbin", "lib", "lib32", "lib64", "libx32", "lost+found"];
@@ -35,11 +36,11 @@ pub enum SealAction {
     Remove,
     /// A file with this text takes its place.
     Put(&'static str),
-    /// Nothing: a person must act.
+    /// The path is only reported, with this text, because an operator must act.
     Name(&'static str),
 }
 
-/// One path that keeps a row from being met.
+/// One path that violates a row of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub row: &'static ImageRow,
@@ -66,7 +67,7 @@ pub struct Scan {
     pub uninspected: Vec<Skipped>,
 }
 
-/// Secrets to search for, in addition to the table.
+/// The options of a scan.
 #[derive(Debug, Default)]
 pub struct ScanFor<'a> {
     /// Rows that are not scanned, from `--keep`.
@@ -79,7 +80,7 @@ pub struct ScanFor<'a> {
 }
 
 pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan {
-    let mut look = Scanner {
+    let mut scanner = Scanner {
         tree,
         mounts,
         wanted,
@@ -88,17 +89,18 @@ pub fn survey(tree: &ImageTree, mounts: &ImageMounts, wanted: &ScanFor) -> Scan 
         configured: Configured::default(),
         kept: resolve_kept_paths(tree),
     };
-    look.configuration();
+    scanner.configuration();
     for row in ROWS.iter().filter(|row| !wanted.keep.iter().any(|kept| kept.name == row.name)) {
-        look.row = row;
+        scanner.row = row;
         for place in row.places {
-            look.place(place);
+            scanner.place(place);
         }
     }
-    look.found
+    scanner.found
 }
 
-/// The real places of the paths that a row keeps. A link may lead another row to them.
+/// The resolved paths that some row allows to stay. No other row may remove them when it gets there through a
+/// link.
 fn resolve_kept_paths(tree: &ImageTree) -> Vec<PathBuf> {
     let mut kept = Vec::new();
     for place in ROWS.iter().flat_map(|row| row.places) {
@@ -120,6 +122,7 @@ struct Scanner<'a> {
     tree: &'a ImageTree,
     mounts: &'a ImageMounts,
     wanted: &'a ScanFor<'a>,
+    /// The row that is being checked.
     row: &'static ImageRow,
     found: Scan,
     configured: Configured,
@@ -158,7 +161,8 @@ impl Scanner<'_> {
         self.note_failure(path, self.tree.names(path)).unwrap_or_default()
     }
 
-    /// Whether something is mounted there that is not part of the image.
+    /// Whether a volatile mount hides the path. Unless the image is the running machine, that is reported as
+    /// unchecked.
     fn hidden(&mut self, path: &Path) -> bool {
         if !self.mounts.hides(path) {
             return false;
@@ -243,6 +247,7 @@ impl Scanner<'_> {
         paths
     }
 
+    /// Checks a path that must not exist.
     fn gone(&mut self, path: PathBuf) {
         if self.hidden(&path) {
             return;
@@ -284,6 +289,8 @@ impl Scanner<'_> {
             .is_some_and(|real| self.kept.iter().any(|kept| kept.starts_with(&real)))
     }
 
+    /// Checks a directory that may contain only `stays`. `within` is its own path, relative to the same base as
+    /// `stays`.
     fn bare(&mut self, path: &Path, within: &str, stays: &[&str]) {
         if self.hidden(path) {
             return;
@@ -295,10 +302,10 @@ impl Scanner<'_> {
             if stays.contains(&inner.as_str()) || self.is_kept(&at) {
                 continue;
             }
-            let leads = stays
+            let is_parent_of_kept = stays
                 .iter()
                 .any(|stay| stay.strip_prefix(inner.as_str()).is_some_and(|rest| rest.starts_with('/')));
-            if entry.kind == EntryKind::Directory && (leads || self.contains_kept_path(&at)) {
+            if entry.kind == EntryKind::Directory && (is_parent_of_kept || self.contains_kept_path(&at)) {
                 self.bare(&at, &inner, stays);
             } else {
                 self.gone(at);
@@ -306,7 +313,7 @@ impl Scanner<'_> {
         }
     }
 
-    /// Settings that k3s's documentation recommends stay, as long as they hold no secret.
+    /// Checks k3s's configuration directory. An operator's own settings may stay, as long as they hold no secret.
     fn k3s_settings(&mut self, path: &Path) {
         match self.kind(path) {
             None => return,
@@ -324,10 +331,10 @@ impl Scanner<'_> {
                 names.into_iter().map(|inner| (at.join(inner.name), inner.kind == EntryKind::File)).collect()
             } else {
                 let named = self.configured.paths.iter().any(|path| inner(path) == at);
-                let of_a_person = entry.name == "config.user.yaml"
+                let is_operators_file = entry.name == "config.user.yaml"
                     || (entry.name == "config.yaml"
                         && !self.holds(&at, |bytes| bytes.starts_with(MARK.as_bytes())));
-                vec![(at, (named || of_a_person) && entry.kind == EntryKind::File)]
+                vec![(at, (named || is_operators_file) && entry.kind == EntryKind::File)]
             };
             for (file, may_stay) in inner {
                 if !may_stay || self.holds(&file, secrets::k3s_secret_in) {
@@ -361,6 +368,7 @@ impl Scanner<'_> {
         }
     }
 
+    /// Checks a file that must be empty, like the machine ID.
     fn blank(&mut self, path: &Path) {
         // systemd follows a link there, so its target counts.
         let Some(real) = self.note_failure(path, self.tree.real(path)) else { return };
@@ -398,6 +406,7 @@ impl Scanner<'_> {
         })
     }
 
+    /// Checks a path that may only be a link to `target`.
     fn link(&mut self, path: &Path, target: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if kind == EntryKind::Link {
@@ -411,6 +420,7 @@ impl Scanner<'_> {
         self.gone(path.to_owned());
     }
 
+    /// Checks a file that must have exactly `text`, or be absent if the path `unless` exists.
     fn renewed(&mut self, path: &Path, text: &'static str, unless: &Path) {
         let Some(kind) = self.kind(path) else { return };
         if self.kind(unless).is_some() {
@@ -433,7 +443,7 @@ impl Scanner<'_> {
     fn configured_tokens(&mut self) {
         for path in self.configured.tokens.clone() {
             let path = inner(&path);
-            // A directory is not a token, and an image's configuration must not cause other removals.
+            // Skip directories, so that an image's configuration cannot have a whole tree removed as a "token".
             if matches!(self.kind(&path), Some(EntryKind::File | EntryKind::Link | EntryKind::Other)) {
                 self.gone(path);
             }
@@ -463,6 +473,7 @@ impl Scanner<'_> {
         }
     }
 
+    /// Walks the image, and searches its files for tokens and for the secret of `--secret-file`.
     fn token_text(&mut self) {
         let mut todo: BTreeMap<PathBuf, usize> =
             SEARCHED_IN_USR.iter().chain(&["/"]).map(|path| (PathBuf::from(path), 0)).collect();
@@ -495,8 +506,7 @@ impl Scanner<'_> {
     }
 
     fn file(&mut self, at: &Path, size: u64) {
-        // k3s's own programs and images are verified by their checksums. A secret in one could only have been
-        // put there on purpose.
+        // Skip large files, such as k3s's binaries and images, unless a known secret is searched for.
         if self.wanted.secret.is_none() && size > TOKEN_SEARCH_BYTES {
             return;
         }

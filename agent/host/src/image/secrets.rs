@@ -1,8 +1,8 @@
-//! Finds text that can only be a token, and the paths of tokens and state in an image's own Muster
-//! configuration.
+//! Recognises tokens and credentials in the files of a machine image, and reads from the image's Muster
+//! configuration where its tokens and state are.
 //!
-//! A cluster token can be any text without spaces, so it has no pattern to search for. The kinds matched here
-//! have one, and `--secret-file` searches for a known token.
+//! A cluster token can be any text without spaces, so only tokens with a known format are recognised here.
+//! `--secret-file` searches for any other.
 
 use std::io::{self, Read};
 
@@ -27,8 +27,7 @@ pub fn token_in(bytes: &[u8]) -> Option<&'static str> {
     (given("K3S_TOKEN") || given("K3S_AGENT_TOKEN")).then_some("a value of K3S_TOKEN or K3S_AGENT_TOKEN")
 }
 
-/// The text after `muster-` in a token that `muster token new` made: a day, a number of days, 64 hexadecimal
-/// digits.
+/// Whether the text after `muster-` has the format of `muster token new`: `YYYY-MM-DD-<days>d-<64 hex digits>`.
 fn is_cluster_token(rest: &[u8]) -> bool {
     let Some((day, rest)) = rest.split_at_checked(10) else { return false };
     let is_day = day.iter().enumerate().all(|(at, byte)| match at {
@@ -65,6 +64,7 @@ pub fn stream_holds(mut from: impl Read, secret: &[u8]) -> io::Result<bool> {
     }
 }
 
+/// Whether the bytes contain `before`, then exactly `digits` hexadecimal digits, then `after`.
 fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
     find_iter(bytes, before).any(|at| {
         let rest = &bytes[at + before.len()..];
@@ -79,17 +79,17 @@ fn hex_after(bytes: &[u8], before: &[u8], digits: usize, after: &[u8]) -> bool {
 /// another variable nor a placeholder.
 fn assigns(bytes: &[u8], name: &[u8]) -> bool {
     find_iter(bytes, name).any(|at| {
-        let joined = at.checked_sub(1).and_then(|before| bytes.get(before));
-        if joined.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
+        let previous_byte = at.checked_sub(1).and_then(|before| bytes.get(before));
+        if previous_byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_') {
             return false;
         }
         let Some(rest) = bytes[at + name.len()..].strip_prefix(b"=") else { return false };
         let value = rest.strip_prefix(b"\"").or(rest.strip_prefix(b"'")).unwrap_or(rest);
-        let long = value
+        let literal_length = value
             .iter()
             .take_while(|byte| byte.is_ascii_graphic() && !b"\"'<>{}$`%\\".contains(byte))
             .count();
-        long >= 8
+        literal_length >= 8
     })
 }
 
@@ -116,13 +116,13 @@ pub fn login_in(bytes: &[u8]) -> bool {
     LOGINS.iter().any(|key| gives(bytes, key.as_bytes()))
 }
 
-/// `key: value` of YAML on one line, also within braces and with quotes.
+/// Whether a YAML text gives `key` a non-empty value on the same line, also within braces or with a quoted key.
 fn gives(bytes: &[u8], key: &[u8]) -> bool {
     let blank = |byte: &u8| matches!(byte, b' ' | b'\t');
     bytes.split(|byte| *byte == b'\n').filter(|line| !line.trim_ascii_start().starts_with(b"#")).any(|line| {
         find_iter(line, key).any(|at| {
-            let joined = at.checked_sub(1).and_then(|before| line.get(before));
-            if joined.is_some_and(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
+            let previous_byte = at.checked_sub(1).and_then(|before| line.get(before));
+            if previous_byte.is_some_and(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-')) {
                 return false;
             }
             let rest = &line[at + key.len()..];

@@ -1,10 +1,8 @@
-//! The only access to an image's files: every path is resolved as if the image's root were `/`, by the
-//! kernel.
+//! Reads and changes the files of a machine image. The kernel resolves every path as if the image's root were `/`.
 //!
-//! An image is somebody else's data. Its links may point anywhere, absolute ones most of all: `openat2` with
-//! `RESOLVE_IN_ROOT` resolves them within the image, `..` included, so that nothing here can read, write or
-//! remove a file of the machine that seals it. A removal uses an open directory and one name in it, never by
-//! a path.
+//! An image is untrusted, and its links may point anywhere. `openat2` with `RESOLVE_IN_ROOT` resolves links and
+//! `..` within the image, so nothing here can read, write or remove a file of the build machine. A removal uses an
+//! open directory and one name in it, never a path.
 
 use std::ffi::{OsStr, OsString};
 use std::io::Read;
@@ -88,12 +86,12 @@ impl ImageTree {
         Ok(Self { root: fd, path })
     }
 
-    /// The directory, without links on the way.
+    /// The canonical path of the image's root.
     pub fn root(&self) -> &Path {
         &self.path
     }
 
-    /// Device and number of the root: two paths to one directory have the same.
+    /// The device and inode of the root, which identify the directory whatever its path.
     pub fn number(&self) -> Result<(u64, u64), TreeError> {
         let stat = fstat(&self.root).map_err(|errno| error("look at", Path::new("/"), errno))?;
         Ok((stat.st_dev, stat.st_ino))
@@ -118,7 +116,7 @@ impl ImageTree {
         Err(Errno::EAGAIN)
     }
 
-    /// The directory of a path's last component.
+    /// Opens a path's parent directory, and returns it with the path's last component.
     fn parent<'a>(&self, path: &'a Path) -> Result<Option<(OwnedFd, &'a OsStr)>, Errno> {
         let Some(name) = path.file_name() else { return Err(Errno::EINVAL) };
         let parent = path.parent().unwrap_or(Path::new("/"));
@@ -132,7 +130,7 @@ impl ImageTree {
         Ok(stat_in(&parent, name).map_err(fail)?.map(|stat| EntryKind::of(stat.st_mode)))
     }
 
-    /// The names in a directory, in their order; none when there is no such directory.
+    /// The sorted entries of a directory. `None` if there is no such directory.
     pub fn names(&self, path: &Path) -> Result<Option<Vec<TreeEntry>>, TreeError> {
         let fail = |errno| error("list", path, errno);
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY;
@@ -140,8 +138,7 @@ impl ImageTree {
         entries(&directory).map(Some).map_err(fail)
     }
 
-    /// The path that a path ends at within the image once all links are followed; none when they lead to
-    /// nothing.
+    /// The canonical path within the image, with all links followed. `None` if the target does not exist.
     pub fn real(&self, path: &Path) -> Result<Option<PathBuf>, TreeError> {
         let fail = |source| TreeError { doing: "follow", path: path.to_owned(), source };
         let Some(fd) = self.resolve(path, OFlag::O_PATH).map_err(|errno| fail(errno.into()))? else {
@@ -170,7 +167,7 @@ impl ImageTree {
         Ok((EntryKind::of(stat.st_mode) == EntryKind::File).then(|| std::fs::File::from(fd)))
     }
 
-    /// At most `limit` bytes of such a file.
+    /// Reads at most `limit` bytes of a regular file. `None` if the path is missing or is something else.
     pub fn read(&self, path: &Path, limit: u64) -> Result<Option<Vec<u8>>, TreeError> {
         let Some(file) = self.file(path)? else { return Ok(None) };
         let mut bytes = Vec::new();
@@ -270,7 +267,7 @@ fn entries(directory: &OwnedFd) -> Result<Vec<TreeEntry>, Errno> {
 fn remove_in(parent: &OwnedFd, name: &OsStr, depth: usize) -> Result<(), Errno> {
     match unlinkat(parent, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => return Ok(()),
-        // Linux returns EISDIR, POSIX EPERM.
+        // For a directory, Linux returns EISDIR and POSIX specifies EPERM.
         Err(Errno::EISDIR | Errno::EPERM) => {}
         Err(errno) => return Err(errno),
     }
@@ -286,7 +283,7 @@ fn remove_in(parent: &OwnedFd, name: &OsStr, depth: usize) -> Result<(), Errno> 
             }
         }
         Err(Errno::ENOENT) => return Ok(()),
-        // A file that cannot be removed (an immutable one) gives EPERM, too.
+        // It is no directory, so the EPERM above was real, as for an immutable file.
         Err(Errno::ENOTDIR) => return Err(Errno::EPERM),
         Err(errno) => return Err(errno),
     }

@@ -13,7 +13,8 @@ use crate::access::fetch::FetchError;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often an unchanged reason is printed again.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
-/// One refusal is not final: servers behind a balancer get a new token or certificate seconds apart.
+/// How many token or TLS failures end the wait. One is not final, because servers behind a load balancer get a new
+/// token or certificate seconds apart.
 const MAX_REFUSALS: u32 = 4;
 
 /// The API's URL without a final slash. A bare address gets k3s's port.
@@ -33,8 +34,8 @@ pub(super) fn parse_server(text: &str) -> anyhow::Result<String> {
     Ok(origin)
 }
 
-/// Repeats `fetch`, and says what it waits for. `None` if the time is over. `expired_on` is the last day on
-/// which the token could create a cluster.
+/// Retries `fetch`, and prints what it waits for. Returns `None` on timeout. `expired_on` is set if the token can
+/// no longer create a cluster, and is the last day on which it could.
 pub(super) async fn wait_for_authority(
     server: &str,
     timeout: Duration,

@@ -3,7 +3,8 @@
 //! The client certificate is signed here, with the CA that k3s keeps on each server. Nothing is stored, so
 //! it works while the API is down. A workstation fetches that CA with the token.
 //!
-//! An administrator is in a group of the current token, whose binding a rotation deletes.
+//! An administrator is in a group named after the current token. A token rotation deletes that group's role
+//! binding.
 
 pub mod admins;
 mod by_token;
@@ -38,7 +39,7 @@ use crate::access::{Admins, Authority, find_admin_group};
 /// The group that Kubernetes lets do everything. No binding can take that away.
 const MASTERS: &str = "system:masters";
 const DAY: i64 = 86_400;
-/// Clocks of other machines may be behind.
+/// Seconds by which a certificate is backdated, because other machines' clocks may be behind.
 const BACKDATE: i64 = 3_600;
 const WHERE_IT_WORKS: &str = "Run this command on a server of the cluster, as root. Anywhere else, add --server URL and --token-file FILE";
 const NAMED_LATER: &str = "It gets the addresses in api.addresses when k3s restarts: see muster why";
@@ -86,11 +87,12 @@ fn is_own_token_of_server(ctx: &Invocation) -> bool {
     let flags = muster_config::Flags { token_file: None, ..ctx.flags.clone() };
     match ctx.local(flags, ctx.json).settings() {
         Ok(own) => own.token == given.token,
-        // The service gets its token by the same flag.
+        // No token without the flag: if Muster has run here, its service gets the token by the same flag.
         Err(_) => ctx.record().is_ok(),
     }
 }
 
+/// Fetches the CAs from `server` with the cluster token, and prints a kubeconfig.
 fn sign_by_token(
     ctx: &Invocation,
     args: &KubeconfigArgs,
@@ -126,6 +128,7 @@ fn sign_by_token(
     print_kubeconfig(args, &server, &authority)
 }
 
+/// Prints a kubeconfig from this server's own CAs, and warns if its address may not work.
 fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8> {
     let settings = match ctx.settings() {
         Err(_) if fs::known_there(&ctx.state_dir()).is_absent() => {
@@ -139,12 +142,12 @@ fn sign_on_server(ctx: &Invocation, args: &KubeconfigArgs) -> anyhow::Result<u8>
     let serving = serving
         .assume_absent("it only helps to choose an address")
         .and_then(|text| serving_certificate(&text));
-    let is_named = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
+    let is_in_certificate = |url: &str| serving.as_deref().is_none_or(|serving| names(serving, url));
     let configured = &settings.api_addresses;
-    let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_named));
+    let server = args.server.as_ref().or_else(|| address(configured, own.as_ref(), is_in_certificate));
     let server =
         server.context("this server's address is not known yet; name one: --server https://ADDRESS:6443")?;
-    if !is_named(server) {
+    if !is_in_certificate(server) {
         let next = if configured.contains(server) { NAMED_LATER } else { "Add it to api.addresses" };
         eprintln!("muster: the API's certificate does not name {server}, so kubectl will refuse it. {next}");
     } else if let Some(first) = configured.first().filter(|first| args.server.is_none() && *first != server) {
@@ -210,7 +213,8 @@ fn print_kubeconfig(args: &KubeconfigArgs, server: &str, authority: &Authority) 
     Ok(DONE)
 }
 
-/// The first address that works with the API's certificate, or else the first one.
+/// The first configured address, or else this server's own, that the API's certificate covers. Failing that, the
+/// first.
 fn address<'a>(
     configured: &'a [String],
     own: Option<&'a String>,
@@ -253,13 +257,13 @@ impl Authority {
                 "{name:?} cannot be the name of a user or group"
             );
         }
-        let own = pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
-        let (_, parsed) = x509_parser::parse_x509_certificate(&own.contents)
+        let ca_pem = pem(&self.client_ca).context("the client CA's certificate cannot be read")?;
+        let (_, parsed) = x509_parser::parse_x509_certificate(&ca_pem.contents)
             .map_err(|error| anyhow::anyhow!("the client CA's certificate cannot be read: {error}"))?;
         let key = pem(&self.client_ca_key).context("the client CA's key cannot be read")?;
         let key = KeyPair::try_from(pkcs8(&key, parsed.public_key().raw)?)
             .map_err(|_| anyhow::anyhow!("the client CA's key is of a kind that cannot sign here"))?;
-        let issuer = Issuer::from_ca_cert_der(&own.contents.as_slice().into(), key)
+        let issuer = Issuer::from_ca_cert_der(&ca_pem.contents.as_slice().into(), key)
             .context("the client CA's certificate cannot be used")?;
         // A certificate must not outlive its issuer.
         let end = (now + days * DAY).min(parsed.validity().not_after.timestamp());
@@ -278,7 +282,7 @@ impl Authority {
         wanted.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().context("no key can be made")?;
         let signed = wanted.signed_by(&key, &issuer).context("the certificate cannot be signed")?;
-        // After `k3s certificate rotate-ca` the servers may know only the root above this CA.
+        // Append the CA, because after `k3s certificate rotate-ca` the servers may know only the root above it.
         Ok(UserCertificate {
             certificate: signed.pem() + &self.client_ca,
             key: key.serialize_pem(),
@@ -299,8 +303,8 @@ fn pem(text: &str) -> anyhow::Result<Pem> {
     bail!("it is empty")
 }
 
-/// A private key in the form that ring reads. k3s writes `EC PRIVATE KEY`, which does not name its kind; the
-/// certificate's public key does.
+/// Wraps a private key in PKCS #8, which ring needs. k3s writes `EC PRIVATE KEY`, so the algorithm identifier is
+/// taken from the certificate's public key.
 fn pkcs8(key: &Pem, public: &[u8]) -> anyhow::Result<Vec<u8>> {
     if key.label == "PRIVATE KEY" {
         return Ok(key.contents.clone());

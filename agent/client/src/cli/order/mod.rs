@@ -1,4 +1,5 @@
-//! Gives an order, and follows its receipt. The agents do the work, so Ctrl-C stops only the watching.
+//! Submits an order (an operator's request, such as a reboot), and follows its receipt: the progress that the
+//! machines report in their status. The machines do the work, so Ctrl-C stops only the watching.
 
 #[cfg(test)]
 mod tests;
@@ -17,11 +18,12 @@ pub use super::terminal::follow::{Display, Wait};
 use super::terminal::screen;
 use super::{DONE, FAILED, Invocation, PARKED, WAITING, output, print_json, runtime};
 
-/// How long Muster may be without a fresh status. It restarts during some kinds of work.
+/// How long the command waits for a fresh status. Gaps are normal, because Muster restarts during some orders.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
-/// How long a blocker that needs a person must last. Many pass when another machine finishes its step.
+/// How long a blocker that needs an operator must last to end the command. Many clear when another machine
+/// finishes.
 const BLOCKER_TIMEOUT: Duration = Duration::from_secs(15);
-/// An order usually arrives within this time, so the wait for that is not shown earlier.
+/// An order usually reaches the machines within this time, so "undelivered" is shown only afterwards.
 const DELIVERY_PERIOD: Duration = Duration::from_secs(10);
 
 /// How a command follows its order.
@@ -30,7 +32,7 @@ pub struct Follow {
     pub wait: Wait,
     /// After this time the command exits with [`WAITING`].
     pub timeout: Option<Duration>,
-    /// How long the order must have been done.
+    /// How long the receipt must stay `Done` before the command exits.
     pub settle: Duration,
     /// Whether no person watches. Only a final receipt or the timeout ends the command then.
     pub is_unattended: bool,
@@ -61,8 +63,7 @@ impl Answer {
         self.receipt.state == State::Done
     }
 
-    /// Prints one text if the order is done, and the other if the command has not waited for that. Returns the
-    /// exit code.
+    /// Returns the exit code. On success it prints `done`, or `begun` if the command did not wait for the end.
     pub fn conclude(&self, done: &str, begun: &str) -> u8 {
         if self.code == DONE {
             screen::paragraph(if self.is_done() { done } else { begun });
@@ -78,7 +79,7 @@ pub fn reserve_stdout(ctx: &Invocation) {
     }
 }
 
-/// Shows the progress on standard error, and prints the blocker of an order that fails.
+/// Calls `submit`, shows the order's progress on standard error, and prints the blocker if the order fails.
 pub fn submit_and_follow(
     ctx: &Invocation,
     follow: Follow,
@@ -95,7 +96,8 @@ pub fn follow_order(
     follow: Follow,
     read_receipt: &mut dyn FnMut(&Status) -> Receipt,
 ) -> anyhow::Result<Answer> {
-    // Muster need not run yet, and its last status is from before the order. So only the id counts here.
+    // Take only the order's ID from this receipt, because the status is from before the order, or is a
+    // placeholder.
     let before = ctx.status().unwrap_or_else(|_| stuck("", "", Vec::new(), 0));
     let id = read_receipt(&before).id;
 
@@ -160,8 +162,8 @@ impl Watcher {
         }
     }
 
-    /// For a command that runs other tasks meanwhile, and so cannot block. Its readings are requests to other
-    /// machines, so it takes fewer.
+    /// Like `watch`, for a command that runs other tasks meanwhile. It polls half as often, because each reading
+    /// is a request to other machines.
     pub async fn watch_async(
         mut self,
         mut read_state: impl AsyncFnMut() -> anyhow::Result<State>,
@@ -175,6 +177,7 @@ impl Watcher {
         }
     }
 
+    /// Shows one reading, and returns the answer if the command should end now.
     fn take_receipt(&mut self, fresh: anyhow::Result<Receipt>) -> anyhow::Result<Option<Answer>> {
         let follow = self.follow;
         let now = clock::now();
@@ -212,6 +215,7 @@ struct ExitTimer {
 }
 
 impl ExitTimer {
+    /// The exit code, once the state has called for it long enough. A refusal ends the command at once.
     fn choose_code(&mut self, follow: Follow, state: &State, now: Instant) -> Option<u8> {
         let code = match state {
             State::Refused(_) => return Some(FAILED),

@@ -14,7 +14,7 @@ pub(super) struct Kubeconfig {
     pub(super) server: String,
     /// The name in the server's certificate, if it differs from the address.
     pub(super) server_name: Option<String>,
-    /// How an error begins. It names the context if the file has several.
+    /// A prefix for error messages, which names the chosen context. It is empty unless the file has several.
     pub(super) choice: String,
     pub(super) server_ca: String,
     pub(super) certificate: ClientCertificate,
@@ -37,7 +37,7 @@ impl Kubeconfig {
 
     fn parse(text: &str, directory: &Path, context: Option<&str>) -> anyhow::Result<Self> {
         ensure!(!text.trim().is_empty(), "it is empty");
-        // The parser's error would quote the key.
+        // Drop the parser's error, because it would quote the private key.
         let file: Value = serde_saphyr::from_str(text).ok().context("it is not valid YAML")?;
 
         let name = context.map_or_else(|| file["current-context"].clone(), Value::from);
@@ -76,6 +76,7 @@ impl Kubeconfig {
     }
 }
 
+/// Looks up a named entry in the list of `kind`: a context, a cluster or a user.
 fn find_entry<'a>(file: &'a Value, kind: &str, name: &Value) -> anyhow::Result<&'a Value> {
     ensure!(!name.is_null() && name != "", "it selects no {kind}");
     let mut entries = file[format!("{kind}s")].as_array().into_iter().flatten();

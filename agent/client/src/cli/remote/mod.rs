@@ -1,4 +1,5 @@
-//! Commands with `--kubeconfig`. They use only the Kubernetes API, and read what one server publishes there.
+//! Commands with `--kubeconfig`. They use only the Kubernetes API, where one server publishes Muster's status and
+//! log.
 
 mod config_file;
 
@@ -23,11 +24,12 @@ use super::{advice, runtime};
 const FLAG: &str = "kubeconfig";
 const CONTEXT_FLAG: &str = "context";
 const COMMANDS: [&str; 7] = ["status", "why", "health", "log", "remove", "reboot", "user-data"];
-/// Commands that follow their work ask for the status several times a second.
+/// How long a status is reused, because commands that show progress ask for it several times a second.
 const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 /// How long to wait for a new cluster's first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(20);
-/// A smaller difference between this clock and the API's may be the time of the request.
+/// Seconds. A smaller difference between this clock and the API's is ignored, because it may be the request's
+/// latency.
 const MIN_CLOCK_OFFSET: i64 = 5;
 
 /// The values of `--kubeconfig` and `--context`.
@@ -52,11 +54,11 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
 
     let flag = clap::Arg::new(FLAG).long(FLAG).value_name("FILE").value_parser(clap::value_parser!(PathBuf));
     let (command, flag) = if command.get_name() == "health" {
-        let local = ["ready", "wait"]
+        let local_only_flags = ["ready", "wait"]
             .into_iter()
             .filter(|id| command.get_arguments().any(|arg| arg.get_id().as_str() == *id));
-        let local = Vec::from_iter(local);
-        let needs_all = |arg: clap::Arg| arg.requires("all").conflicts_with_all(local.clone());
+        let local_only_flags = Vec::from_iter(local_only_flags);
+        let needs_all = |arg: clap::Arg| arg.requires("all").conflicts_with_all(local_only_flags.clone());
         (command.mut_arg("server", needs_all), needs_all(flag))
     } else {
         (command, flag)
@@ -75,12 +77,13 @@ pub fn add_flags(command: clap::Command) -> clap::Command {
         .arg(context.help("Use this context of the kubeconfig, and not its current one"))
 }
 
+/// The kubeconfig that the command should use, or `None` if it has none.
 pub fn read_flags(matches: &clap::ArgMatches, flags: &Flags) -> Option<Target> {
     choose_target(matches, flags, &Env::of_process(), advice::is_workstation)
 }
 
-/// `KUBECONFIG` may name any cluster, so it counts only for reading, and only with `--context` or where there
-/// is no other cluster.
+/// Takes `--kubeconfig`, or else the variable `KUBECONFIG`. The variable may refer to any cluster, so it is used
+/// only by read-only commands, and only with `--context` or on a workstation that has no Muster of its own.
 fn choose_target(
     matches: &clap::ArgMatches,
     flags: &Flags,
@@ -107,6 +110,7 @@ fn choose_target(
     Some(Target { file: env.kubeconfig.clone()?, context })
 }
 
+/// A cluster that is reached through a kubeconfig.
 pub struct Remote {
     config: Kubeconfig,
     http: Http,
@@ -154,7 +158,8 @@ impl Remote {
         Ok(status)
     }
 
-    /// A status on which an order may be based: a fresh one, from a server that serves.
+    /// The status for a command that changes the cluster. Fails unless it is fresh, and from a server that is
+    /// ready.
     pub fn read_status_for_order(&self) -> anyhow::Result<Status> {
         let status = self.read_status()?;
         ensure!(!is_old(&status), "{} Nothing was changed", describe_staleness(&status));
@@ -167,6 +172,7 @@ impl Remote {
         Ok(status)
     }
 
+    /// Reads a published report. If there is none yet, it waits for the first one.
     pub fn read_report(&self, kind: ReportKind) -> anyhow::Result<PublishedReport> {
         let read = || {
             self.runtime

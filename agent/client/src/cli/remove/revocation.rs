@@ -1,4 +1,5 @@
-//! The part of `muster remove` that revokes a machine's identity, or lets it return.
+//! The part of `muster remove` that revokes a machine's identity (its node ID), or lets it return. Revocations are
+//! recorded in the ConfigMap `muster-removed`, and the servers refuse the machines listed there.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use muster_sys::edge::clock;
 use crate::cli::cluster::Cluster;
 use crate::cli::{DONE, Invocation};
 
-/// The servers read the record every five seconds, and a workstation gets their status with a delay.
+/// How long to wait for the servers to confirm. They read the ConfigMap every 5 s, and their status arrives later
+/// still.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_ATTEMPTS: usize = 5;
@@ -32,7 +34,8 @@ pub struct Revocation {
 }
 
 impl Revocation {
-    /// A machine that has been off since the server's Muster started is only in its ledger.
+    /// Finds the machine's identities in the status, or else in this server's ledger (its state file), which also
+    /// has machines that have been off since Muster started.
     pub fn find(cluster: &Cluster<'_>, name: &str, machine: Option<&StatusPeer>) -> Self {
         let identities = match machine {
             Some(machine) => Vec::from_iter(machine.id.parse().ok()),
@@ -48,7 +51,8 @@ impl Revocation {
         !self.identities.is_empty()
     }
 
-    /// It comes before the machine is told to leave, so that it also holds for one that does not obey.
+    /// Records the revocation. Call this before telling the machine to leave, so that it holds even if the machine
+    /// disobeys.
     pub fn record(&self, cluster: &Cluster<'_>) -> anyhow::Result<()> {
         let revoke = |removals: &mut Removals| {
             for id in &self.identities {
@@ -59,7 +63,8 @@ impl Revocation {
             .context("the removal was not recorded, and the machine was not told to leave")
     }
 
-    /// Waits until the live servers refuse the machine, so that a rotation can follow at once.
+    /// Waits until the live servers refuse the machine, so that a token rotation can follow at once. Prints the
+    /// result.
     pub fn confirm(&self, ctx: &Invocation, cluster: &Cluster<'_>) {
         let name = &self.name;
         let is_refused = |status: &Status| self.identities.iter().all(|id| status.removed.contains(id));
@@ -107,7 +112,7 @@ pub fn cancel(
 ) -> anyhow::Result<u8> {
     let listed = cluster.runtime.block_on(cluster.api.read_removals())?.removals;
     let mut named = Vec::from_iter(listed.list_removed().into_iter().filter(|id| listed.0[*id].name == name));
-    // Names are used again, and an earlier machine of this name must stay revoked.
+    // Names are reused, so match the ID too: an earlier machine of this name must stay revoked.
     if let Some(machine) = machine {
         named.retain(|id| id.as_str() == machine.id);
     }
@@ -120,6 +125,7 @@ pub fn cancel(
     Ok(DONE)
 }
 
+/// Applies a change to the ConfigMap, and retries on a write conflict.
 fn change_record(cluster: &Cluster<'_>, change: impl Fn(&mut Removals)) -> anyhow::Result<()> {
     let Cluster { api, runtime, .. } = cluster;
     for _ in 0..MAX_ATTEMPTS {

@@ -1,4 +1,4 @@
-//! Starts `muster relay` on a machine, through the system's ssh.
+//! Starts `muster relay`, the machine's end of `--ssh`, through the system's ssh client.
 
 use std::io::BufReader;
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use muster_core::types::version::too_old;
 
 use super::protocol::await_greeting;
 
-/// Every login shell reads this in the same way. Without a terminal there, a lost connection sends no signal, so
-/// a change runs to its end. sudo cannot ask for a password then.
+/// The remote command: runs `muster relay`, with sudo if that needs no password. `sh -c` makes it independent of
+/// the login shell. It gets no terminal, so a lost connection sends no signal and a change runs to its end.
 const START_RELAY: &str = r#"sh -c 'PATH=$PATH:/usr/local/bin:/opt/bin; m=$(command -v muster) || exit 127; [ "$(id -u)" != 0 ] && sudo -n "$m" version >/dev/null 2>&1 && exec sudo -n "$m" relay "$SSH_CONNECTION"; exec "$m" relay "$SSH_CONNECTION"'"#;
 
 /// ssh's own exit code. Muster never uses it.
@@ -18,7 +18,7 @@ pub(super) const SSH_FAILED: i32 = 255;
 const NOT_INSTALLED: i32 = 127;
 const UNKNOWN_COMMAND: i32 = 2;
 
-/// A server that is reached through the destination, with the destination's user and keys.
+/// A server that is reached with the `--ssh` destination as its jump host, and with the same user and keys.
 #[derive(Clone, Copy)]
 pub(super) struct Hop {
     pub(super) address: IpAddr,
@@ -31,7 +31,7 @@ pub(super) struct Connection {
     pub(super) output: BufReader<ChildStdout>,
 }
 
-/// The process ends when this is dropped.
+/// The ssh process, which is killed when this is dropped.
 pub(super) struct Ssh(Child);
 
 impl Ssh {
@@ -81,11 +81,12 @@ fn list_options(destination: &str, hop: Option<Hop>) -> Vec<String> {
     let mut options =
         ["RequestTTY=no", "RemoteCommand=none", "ServerAliveInterval=15"].map(str::to_owned).to_vec();
     if let Some(Hop { address, port }) = hop {
-        // ssh's own name for the server in known_hosts. The destination's alias would stand for another key.
+        // Look up the host key under the server's own address, because an alias of the destination has another
+        // key.
         let alias = port
             .filter(|port| *port != 22)
             .map_or_else(|| address.to_string(), |port| format!("[{address}]:{port}"));
-        // A shared connection would lead to the destination itself.
+        // Turn multiplexing off, because a shared connection would lead to the destination itself.
         options.extend([
             format!("HostKeyAlias={alias}"),
             format!("HostName={address}"),

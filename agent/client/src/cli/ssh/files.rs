@@ -1,5 +1,5 @@
-//! Carries a command's input files to the machine, and its result to the workstation. A file that has not
-//! arrived completely is never used.
+//! File transfer for `--ssh`: carries a command's input files to the machine, and its result to the workstation. A
+//! file that has not arrived completely is never used.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,9 +13,11 @@ use muster_sys::edge::{fs, os};
 use super::protocol::{Reply, Upload, receive, send};
 use crate::cli::saved_backup;
 
-/// More than any program or setting has.
+/// The size limit of an input file, well above any binary or settings file.
 const MAX_INPUT_BYTES: u64 = 1 << 30;
 
+/// Sends the file that the user typed. A description (a cluster's settings file) also brings the files that it
+/// lists.
 pub(super) fn send_input(stream: &mut impl Write, typed: &Path, is_description: bool) -> anyhow::Result<()> {
     let mut nearby = BTreeMap::new();
     if is_description {
@@ -34,7 +36,8 @@ pub(super) fn send_input(stream: &mut impl Write, typed: &Path, is_description: 
     Ok(stream.flush()?)
 }
 
-/// Returns where the file is here, and where it is on the workstation. It may be a program.
+/// Saves an uploaded file as an executable, because it may be a binary. Returns its path here and on the
+/// workstation.
 pub fn receive_input(stream: &mut impl BufRead, directory: &Path) -> anyhow::Result<(PathBuf, String)> {
     let upload: Upload = receive(stream)?;
     let path = join_name(directory, &upload.name)?;
@@ -53,13 +56,13 @@ pub fn receive_input(stream: &mut impl BufRead, directory: &Path) -> anyhow::Res
 
 /// Sends a file, or a directory with everything in it.
 pub fn send_result(stream: &mut impl Write, result: &Path) -> anyhow::Result<()> {
-    let mut open = vec![(result.to_owned(), Vec::new())];
+    let mut pending = vec![(result.to_owned(), Vec::new())];
 
-    while let Some((here, path)) = open.pop() {
+    while let Some((here, path)) = pending.pop() {
         let metadata = fs::known_entry(&here).required("the result is missing")?;
         if metadata.is_dir() {
             for name in fs::known_names(&here).required("the result is missing")? {
-                open.push((here.join(&name), [path.clone(), vec![name]].concat()));
+                pending.push((here.join(&name), [path.clone(), vec![name]].concat()));
             }
             send(stream, &Reply::Entry { path, bytes: None })?;
         } else {
@@ -98,7 +101,7 @@ pub(super) fn receive_result(stream: &mut impl BufRead, to: &Path) -> anyhow::Re
     }
 }
 
-/// The same for `muster backup save`, which may replace its earlier file, or add one to a directory.
+/// Like `receive_result`, for `muster backup save`, which may replace an earlier backup or add one to a directory.
 pub(super) fn receive_backup(stream: &mut impl BufRead, to: &Path) -> anyhow::Result<String> {
     let whole = std::path::absolute(to)?;
     let is_directory = fs::known_directory(to).into_result()?.is_some();
@@ -121,9 +124,9 @@ fn receive_file(stream: &mut impl BufRead, path: &Path, bytes: u64) -> anyhow::R
     Ok(file)
 }
 
-/// Refuses a name that leads out of the directory.
+/// Joins a name from the other side to a directory, and refuses one that would lead out of it.
 fn join_name(directory: &Path, name: &str) -> anyhow::Result<PathBuf> {
-    // The directory of a registry has a port in its name.
+    // Windows forbids colons, and a registry's directory has `host:port` as its name.
     let name = if cfg!(windows) { name.replace(':', "_") } else { name.to_owned() };
     let parts: Vec<Component<'_>> = Path::new(&name).components().collect();
     ensure!(matches!(parts[..], [Component::Normal(_)]), "{name:?} is not the name of a file");

@@ -1,4 +1,5 @@
-//! `--ssh DESTINATION`: runs a command on a machine. That machine parses it, so the versions may differ.
+//! `--ssh DESTINATION`: the workstation's side of running a command on a machine. The machine parses the command
+//! line, so the two Muster versions may differ.
 
 mod connection;
 pub mod files;
@@ -19,7 +20,8 @@ use super::terminal::Terminal;
 use super::{FAILED, USAGE, exit_code, output};
 
 const FLAG: &str = "--ssh";
-/// How the name of a result begins if the user has given none.
+/// The prefix of a support archive's default name, the only file name that a machine may choose on the
+/// workstation.
 pub const SUPPORT_ARCHIVE: &str = "muster-support-";
 
 /// Runs this process's command on another machine, if it has `--ssh`. `default` is the value of `MUSTER_SSH`.
@@ -58,7 +60,7 @@ pub fn run_if_asked(default: Option<&str>) -> Option<ExitCode> {
     Some(exit_code(code, false))
 }
 
-/// Whether a command line needs a machine of the cluster, and names no way to one.
+/// Whether `MUSTER_SSH` applies: the command needs a machine of the cluster, and no flag says how to reach one.
 fn needs_machine(all: &[OsString]) -> bool {
     let words: Vec<_> =
         all.iter().map(|word| word.to_string_lossy()).take_while(|word| word != "--").collect();
@@ -67,7 +69,7 @@ fn needs_machine(all: &[OsString]) -> bool {
         return false;
     }
 
-    // Each flag that may precede a command has a value.
+    // Find the subcommand. Every flag that may precede it takes a value, which is skipped.
     let takes_value = |word: &str| word == "-o" || word.starts_with("--") && !word.contains('=');
     let is_value = |at: usize| at > 0 && takes_value(&words[at - 1]);
     let mut command =
@@ -79,7 +81,7 @@ fn needs_machine(all: &[OsString]) -> bool {
     )
 }
 
-/// Separates the flag's value from the other arguments.
+/// Splits the value of `--ssh` from the other arguments. `None` without that flag.
 fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<String>)>> {
     let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some(FLAG);
     let flags = all.iter().take_while(|word| *word != "--").enumerate().filter(|(_, word)| is_flag(word));
@@ -97,7 +99,7 @@ fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<St
         None => String::new(),
     };
 
-    // ssh gives the name of a jump host to a shell.
+    // Allow only harmless characters, because ssh passes the name of a jump host to a shell.
     let is_plain = destination.chars().all(|c| c.is_alphanumeric() || "@.:/_-+[]".contains(c));
     ensure!(
         is_plain && !destination.is_empty() && !destination.starts_with('-'),
@@ -106,6 +108,7 @@ fn take_destination(all: Vec<OsString>) -> anyhow::Result<Option<(String, Vec<St
     Ok(Some((destination, arguments)))
 }
 
+/// Sends the request, and serves the machine's replies until the command has run. Returns its exit code.
 fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
     send(&mut connection.input, &request)?;
 
@@ -139,6 +142,7 @@ fn run(mut connection: Connection, request: Request) -> anyhow::Result<u8> {
     }
 }
 
+/// Runs the command on the first reachable server, with the destination as a jump host.
 fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::Result<u8> {
     for &address in servers {
         eprintln!("{} is not a server, so this runs on {address}.", request.destination);
@@ -153,7 +157,7 @@ fn pass_on(request: Request, servers: &[IpAddr], port: Option<u16>) -> anyhow::R
     )
 }
 
-/// A machine gets only the files that the user has named.
+/// Whether the user named this file on the command line. A machine may ask for no other file.
 fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
     arguments.iter().any(|word| {
         ["", "--from=", "--settings=", "--token-file="]
@@ -162,7 +166,7 @@ fn is_wanted_input(arguments: &[String], typed: &str) -> bool {
     })
 }
 
-/// A machine chooses no place on the workstation.
+/// Whether the machine may write to `to`: the user's `--to`, or a support archive in the current directory.
 fn is_wanted_result(arguments: &[String], to: &str) -> bool {
     let is_typed = arguments.windows(2).any(|pair| pair[0] == "--to" && pair[1] == to)
         || arguments.contains(&format!("--to={to}"));
@@ -172,7 +176,8 @@ fn is_wanted_result(arguments: &[String], to: &str) -> bool {
 /// Shows the output of a command that has started, and gives it the user's answers.
 fn follow(connection: Connection, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
     let Connection { mut ssh, mut input, mut output } = connection;
-    // Only a person is asked, so the input of a script stays unread.
+    // Forward standard input only from a terminal, because only a person is prompted. A script's input stays
+    // unread.
     if request.terminal.stdin {
         std::thread::spawn(move || copy_promptly(&mut io::stdin().lock(), &mut input));
     } else {
@@ -193,7 +198,7 @@ fn follow(connection: Connection, request: &Request, only_shows: bool) -> anyhow
     convert_code(ssh.wait()?, request, only_shows)
 }
 
-/// A question has no line end.
+/// Copies a stream and flushes every chunk, because a prompt does not end in a newline.
 fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()> {
     loop {
         let bytes = from.fill_buf()?;
@@ -208,6 +213,7 @@ fn copy_promptly(from: &mut impl BufRead, to: &mut impl Write) -> io::Result<()>
     }
 }
 
+/// Turns ssh's exit code into the command's, or into an error if the connection was lost.
 fn convert_code(code: i32, request: &Request, only_shows: bool) -> anyhow::Result<u8> {
     let destination = &request.destination;
     let lost = || match only_shows {

@@ -20,19 +20,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::cli::terminal::Terminal;
 
-/// The number is that of the protocol.
+/// The machine's first line. The number is the protocol version.
 pub const GREETING: &str = "muster relay 1";
-/// Enough for the files of a description, with their escapes.
+/// The longest message. It has room for the JSON-escaped files that accompany a settings file.
 const MAX_LINE_BYTES: u64 = 16 << 20;
 
 #[derive(Serialize, Deserialize)]
 pub struct Request {
-    /// As the user has typed them. No shell reads them.
+    /// The command line as the user typed it. No shell interprets it.
     pub arguments: Vec<String>,
     pub destination: String,
     pub terminal: Terminal,
     /// Whether `MUSTER_OUTPUT` asks for JSON.
     pub prefers_json: bool,
+    /// Whether the command was already redirected to a server with `PassOn`.
     pub was_passed_on: bool,
     /// Whether the destination is that of `MUSTER_SSH`.
     #[serde(default)]
@@ -42,11 +43,12 @@ pub struct Request {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Reply {
-    /// The command needs a server. `port` is that of sshd on this machine.
+    /// The command must run on one of these servers instead. `port` is that of sshd on this machine.
     PassOn {
         servers: Vec<IpAddr>,
         port: Option<u16>,
     },
+    /// Asks for a workstation's file, by the path that the user typed.
     NeedFile {
         typed: String,
     },
@@ -74,7 +76,7 @@ pub struct Upload {
     pub path: String,
     pub name: String,
     pub bytes: u64,
-    /// For a description: the files that it names, by their paths in its directory.
+    /// For a description (a cluster's settings file): the content of the files that it lists, by relative path.
     #[serde(default)]
     pub nearby: BTreeMap<String, String>,
 }
@@ -92,7 +94,8 @@ pub fn receive<T: DeserializeOwned>(stream: &mut impl BufRead) -> anyhow::Result
         .context("the other side is not understood. Use the same Muster version on both")
 }
 
-/// Skips what the login shell prints. If the stream ends first, returns the last text in it, which may say why.
+/// Skips what the login shell prints before the greeting. If the stream ends first, the inner `Err` has its last
+/// line.
 pub(super) fn await_greeting(stream: &mut impl BufRead) -> anyhow::Result<Result<(), String>> {
     let mut last = String::new();
     loop {

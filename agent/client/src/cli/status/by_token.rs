@@ -15,9 +15,10 @@ use crate::access::status::{MachineAddress, StatusError, fetch_status};
 use crate::cli::{Invocation, output, runtime, workstation};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// A firewall that drops the question must not slow down a command that waits for something else.
+/// The timeout of `ReasonPrinter`. It is short, so that a firewall that drops requests does not slow the command
+/// down.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A parked agent closes its port while it tries to start.
+/// Delays after a refused connection, because a parked (blocked) Muster closes its port while it tries to start.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_millis(1_500)];
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -29,7 +30,7 @@ pub struct ServerArg {
 }
 
 impl ServerArg {
-    /// `None` without the flag.
+    /// The machine of `--server` with the token for it, or `None` without that flag.
     pub fn open(&self, flags: &Flags) -> anyhow::Result<Option<AskedMachine>> {
         let Some(server) = &self.server else { return Ok(None) };
         let token_file =
@@ -64,7 +65,7 @@ impl AskedMachine {
         fetched.map_err(|error| anyhow!("{}: {error}. {}", self.address, advise(&error)))
     }
 
-    /// A machine's advice names commands as they are typed there.
+    /// Explains how to run the recommended commands from here, because a machine's advice assumes a shell on it.
     pub fn explain_commands(&self, ctx: &Invocation) {
         if !ctx.json && output::has_recommended_command() {
             eprintln!("To run a muster command on that machine, add --ssh USER@{}", self.address.host());
@@ -106,7 +107,8 @@ impl ReasonPrinter {
         Ok(Self { machines, token, printed: BTreeSet::new() })
     }
 
-    /// A machine that does not answer is skipped: it may still be booting.
+    /// Asks all machines, and prints the new reasons. One that does not answer is skipped, because it may be
+    /// booting.
     pub async fn print_news(&mut self) {
         let mut questions = JoinSet::new();
         for machine in self.machines.clone() {

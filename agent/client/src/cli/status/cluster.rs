@@ -20,7 +20,8 @@ use tokio::task::JoinSet;
 use super::by_token::ServerArg;
 use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime, status};
 
-/// The query of a client that only checks, and sends no connections here.
+/// The query string that marks a `/ready` request as a mere check, unlike that of a load balancer that sends
+/// traffic.
 pub const LOOKS_ONLY: &str = "by=health";
 /// How long a server may take to answer.
 const SERVER_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -52,7 +53,7 @@ pub async fn check_cluster(ctx: &Invocation) -> anyhow::Result<ClusterHealth> {
     Ok(ClusterHealth { status, old, found, unsure })
 }
 
-/// A workstation does not reach every server, so it relies on what one machine reports.
+/// The health according to one machine's status alone, because a workstation cannot probe every server.
 fn check_remotely(status: Status) -> ClusterHealth {
     let found =
         findings(&status, &FindingContext { now_unix: clock::wall_seconds(), ..FindingContext::default() });
@@ -91,6 +92,7 @@ pub fn cluster(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
     Ok(code)
 }
 
+/// The exit code for the most serious finding.
 fn code(found: &[Finding]) -> u8 {
     match found.iter().map(|finding| finding.fixed_by).min() {
         None | Some(FixedBy::Nobody) => DONE,
@@ -115,17 +117,17 @@ fn text(found: &[Finding]) -> String {
     text
 }
 
-/// Probes every live server. Those without a clear answer are left out.
+/// Asks every live server whether its API accepts requests. Those without a clear answer are left out.
 async fn asked(status: &Status, port: u16) -> BTreeMap<String, bool> {
     let is_asked = |one: &StatusPeer| one.live && one.role == Role::Server && !one.address.is_unspecified();
     let http = Arc::new(Http::new());
-    let mut looks = JoinSet::new();
+    let mut probes = JoinSet::new();
     for StatusPeer { name, address, .. } in status.machines().into_iter().filter(is_asked) {
         let http = Arc::clone(&http);
-        looks.spawn(async move { (name, takes_requests(&http, address, port).await) });
+        probes.spawn(async move { (name, takes_requests(&http, address, port).await) });
     }
     let mut answers = BTreeMap::new();
-    while let Some(looked) = looks.join_next().await {
+    while let Some(looked) = probes.join_next().await {
         if let Ok((name, Some(takes))) = looked {
             answers.insert(name, takes);
         }

@@ -1,4 +1,5 @@
-//! `muster why --explain`: explains a rule, or lists the rules that need a person.
+//! `muster why --explain`: explains a rule, or lists the rules that need an operator. A rule is a named reason
+//! that Muster reports, such as `joins-serialised`.
 
 use std::path::Path;
 
@@ -9,9 +10,9 @@ use muster_sys::edge::fs;
 use crate::cli::terminal::screen::fitted;
 use crate::cli::{DONE, print_json};
 
-/// The page that has these texts.
+/// The page of the manual that documents the rules.
 const PAGE: &str = "troubleshooting.md";
-/// The label for the text of a host row that has no line of its own on that page.
+/// The label for the explanation of a host check (`host.NAME`) that has no entry on that page.
 const ROW: &str = "why Muster looks at it";
 /// Where packages and the archive put the manual.
 const MANUALS: [&str; 2] = ["/usr/share/doc/muster", "/usr/local/share/doc/muster"];
@@ -89,6 +90,7 @@ fn sections(name: &str) -> Option<Vec<(&'static str, String)>> {
     Some(vec![(ROW, plain(row.reason))])
 }
 
+/// The rule name that is most similar to a misspelt one.
 fn nearest(name: &str) -> &'static str {
     let near = |other: &&str| (strsim::normalized_damerau_levenshtein(other, name) * 1000.0) as u32;
     SECTIONS.iter().flat_map(|section| section.rules).map(|rule| rule.name()).max_by_key(near).unwrap_or("")

@@ -17,12 +17,12 @@ use crate::cli::{DONE, FAILED, Invocation, PARKED, WAITING, print_json, runtime}
 
 /// How often the status is read during a wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Parking for less than this time does not end a wait.
+/// How long the machine may be parked (blocked until an operator acts or the cause is gone) before a wait ends.
 const PARKING_GRACE: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone, Copy)]
 pub struct HealthQuery {
-    /// Whether the node must already serve.
+    /// Whether the node must be ready, and not only alive.
     pub ready: bool,
     /// How long to wait for success; `None` checks once.
     pub wait: Option<Duration>,
@@ -33,9 +33,9 @@ pub struct HealthQuery {
 enum StatusRead {
     /// The status is missing or unreadable.
     Nothing(String),
-    /// There is no status, and no room for one.
+    /// There is no status, and its file system is full.
     Full(String),
-    /// The machine serves, and has not passed its pod test.
+    /// The machine is ready, but its test that pods can start is pending or has failed.
     WithoutPods { line: String, has_failed: bool, age: i64 },
     /// The status, with its age in seconds. The age is negative if the clock was set back since.
     Status { phase: Phase, word: String, name: String, why: String, age: i64 },
@@ -87,12 +87,13 @@ async fn awaited(path: &Path, asked: HealthQuery) -> (StatusRead, Health) {
     }
 }
 
-/// Whether to keep waiting after this time.
+/// Whether the wait goes on: its time is not over, and the machine has not been parked for too long.
 fn keeps_waiting(wait: Option<Duration>, waited: Duration, parked: Option<Duration>) -> bool {
     wait.is_some_and(|wait| waited < wait) && parked.is_none_or(|parked| parked < PARKING_GRACE)
 }
 
-/// Reads the status, and retries once if it is invalid: on a full disk the agent overwrites it in place.
+/// Reads the status, and retries once if it is missing or invalid, because on a full disk it is overwritten in
+/// place.
 async fn seen(path: &Path) -> StatusRead {
     let seen = read_status(path);
     if !matches!(seen, StatusRead::Nothing(_)) {
@@ -134,7 +135,7 @@ fn read_status(path: &Path) -> StatusRead {
     StatusRead::Status { phase: summary.phase, word: summary.phase_name, name: summary.name, why, age }
 }
 
-/// The rule and the text that say that this machine is not well, although it serves.
+/// The rule and detail of a fault that this machine reports about itself although it is ready.
 fn find_own_fault(status: &str, name: &str) -> Option<(String, String)> {
     let status: serde_json::Value = serde_json::from_str(status).ok()?;
     status["why"].as_array()?.iter().find_map(|why| {
@@ -156,7 +157,8 @@ fn find_pod_test(status: &str, name: &str) -> Option<Why> {
     reasons.why.into_iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
-/// A waiting machine counts as healthy, because its replacement would only wait again.
+/// Turns the status into an exit code. Without `ready`, a waiting machine is healthy, because a replacement would
+/// wait too.
 fn judge(seen: &StatusRead, ready: bool) -> Health {
     let (phase, word, name, why, age) = match seen {
         StatusRead::Nothing(line) => return Health { code: FAILED, line: line.clone() },
@@ -164,7 +166,7 @@ fn judge(seen: &StatusRead, ready: bool) -> Health {
         StatusRead::Full(line) => {
             return Health { code: if ready { WAITING } else { DONE }, line: line.clone() };
         }
-        // Every start of Muster repeats the test, which must not take a machine out of a load balancer.
+        // A pending pod test is healthy: every start of Muster repeats it, which must not affect a load balancer.
         StatusRead::WithoutPods { line, has_failed, .. } => {
             return Health { code: if ready && *has_failed { WAITING } else { DONE }, line: line.clone() };
         }

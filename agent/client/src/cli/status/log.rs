@@ -1,4 +1,5 @@
-//! `muster log`: reads the decision log, with or without a running agent.
+//! `muster log`: reads the decision log, with or without a running agent. The log is a hash chain of numbered JSON
+//! lines in two files: the current one, and the older one from before the last rotation.
 
 mod published;
 
@@ -74,6 +75,7 @@ pub fn log(ctx: &Invocation, args: &LogArgs) -> anyhow::Result<u8> {
 }
 
 impl LogArgs {
+    /// Whether only the cluster's events are shown, and not this machine's own decisions.
     fn shows_only_events(&self, json: bool) -> bool {
         self.kind.is_empty() && !json && !self.detail.is_verbose()
     }
@@ -116,7 +118,7 @@ fn print_entries(args: &LogArgs, json: bool, machine: &str, mut shown: Vec<Shown
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     Json,
-    /// Scripts read it, so its columns stay.
+    /// Scripts read this form, so its columns must not change.
     Table,
     Sentences,
 }
@@ -142,16 +144,16 @@ impl ShownDecision {
     }
 }
 
-/// The matching decisions after a sequence number.
+/// The wanted decisions with a sequence number above `after`, and the result of checking the hash chain.
 fn select(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
-    behind: u64,
+    after: u64,
     wanted: impl Fn(&Entry) -> bool,
 ) -> (Vec<ShownDecision>, CheckedLog) {
     let mut shown = Vec::new();
     let walked = walk(older, newer, |line, entry| {
-        if entry.n > behind && wanted(&entry) {
+        if entry.n > after && wanted(&entry) {
             shown.push(ShownDecision {
                 line: String::from_utf8_lossy(line).into_owned(),
                 unix: entry.unix_ms.div_euclid(1_000),
@@ -213,6 +215,7 @@ struct VerifyResult {
     faults: Vec<ChainFault>,
 }
 
+/// `muster log --verify`: prints whether the log is intact.
 fn verify(
     older: Option<ChainFile<'_>>,
     newer: ChainFile<'_>,
@@ -314,7 +317,7 @@ fn utc(unix_ms: i64) -> String {
     clock::utc(unix_ms.div_euclid(1_000)).replace('T', " ")
 }
 
-/// The moment that `--since` names, in milliseconds since 1970. A time of day is the last one that has passed.
+/// Parses `--since` into milliseconds since 1970. A time of day means its most recent occurrence.
 fn start(text: &str, now: i64) -> anyhow::Result<i64> {
     const DAY: i64 = 86_400_000;
     let midnight = now - now.rem_euclid(DAY);

@@ -52,7 +52,7 @@ pub fn metrics(ctx: &Invocation, command: MetricsCommand) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// Wraps the rules in a resource of the Prometheus Operator.
+/// Wraps the alert rules in a `PrometheusRule` for the Prometheus Operator.
 fn resource(rules: &str) -> String {
     let mut text = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata:\n  name: muster\n  namespace: kube-system\nspec:\n"
         .to_owned();

@@ -58,7 +58,7 @@ fn stale_warning(ctx: &Invocation, status: &Status) -> Option<String> {
     })
 }
 
-/// Says which machine "here" is in a status from elsewhere.
+/// With `--kubeconfig`, the footer that says which machine wrote the status, and when.
 fn name_reporter(ctx: &Invocation, status: &Status) -> String {
     if ctx.remote.is_none() {
         return String::new();
@@ -124,7 +124,7 @@ fn watch(json: bool, shown: impl Fn() -> anyhow::Result<String>) -> anyhow::Resu
     let mut screen = Screen::of(Term::buffered_stdout()).filter(|_| !json);
     let (runtime, mut last) = (runtime()?, String::new());
     while super::output::lost().is_none() {
-        // Muster may be restarting. A program gets only statuses.
+        // Keep watching after an error, because Muster may be restarting. JSON output never shows the error.
         let text = shown().unwrap_or_else(|error| if json { last.clone() } else { format!("{error:#}\n") });
         match &mut screen {
             Some(screen) => screen.draw(&text),
@@ -155,7 +155,7 @@ pub fn why(ctx: &Invocation, server: &ServerArg) -> anyhow::Result<u8> {
         machine.explain_commands(ctx);
     }
 
-    // An old status says nothing of now: the agent has ended since, or hangs.
+    // A stale status is a failure, because the agent has stopped or hangs.
     let old = age(&status).abs() > OLD;
     Ok(if old { FAILED } else { code(status.phase) })
 }
@@ -169,7 +169,7 @@ pub fn code(phase: Phase) -> u8 {
     }
 }
 
-/// A running agent's warnings about this machine, and the number of voters that it knows.
+/// The running agent's warnings about this host, and the number of etcd voters that it knows.
 pub fn host_warnings(ctx: &Invocation) -> (Vec<Why>, Option<usize>) {
     let Some(status) = ctx.status().ok().filter(|status| !is_old(status)) else { return (Vec::new(), None) };
     (status.host, Some(status.k3s.voters.len()).filter(|voters| *voters > 0))
@@ -189,6 +189,7 @@ pub fn warn_if_old(status: &Status) -> bool {
     age > OLD
 }
 
+/// The warning that Muster has written no status for `age` seconds.
 fn silent(status: &Status, age: i64) -> String {
     format!(
         "Muster on {} is stopped or hung: it last wrote its status {} ago. Check: systemctl status muster\n\

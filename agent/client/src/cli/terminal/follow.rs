@@ -1,4 +1,4 @@
-//! Shows the steps of an order while a command follows it.
+//! Shows the progress of an order (an operator's request, such as a reboot) while a command waits for it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -36,6 +36,7 @@ impl Wait {
     }
 }
 
+/// How progress is shown: redrawn in place on a terminal, or else as a line for each change.
 pub enum Display {
     Redrawn(Screen),
     Lines(LineLog),
@@ -49,7 +50,7 @@ impl Display {
         Screen::of(Term::buffered_stderr()).map_or_else(|| Self::Lines(LineLog::default()), Self::Redrawn)
     }
 
-    /// `exit_code` is set for the last picture.
+    /// Shows the current state. `exit_code` is set in the last call, when the command ends.
     pub fn show(&mut self, steps: &[Step], note: Option<&str>, elapsed: Duration, exit_code: Option<u8>) {
         let note = if exit_code.is_none() { note } else { None };
         match self {
@@ -73,8 +74,8 @@ fn picture(
     width: usize,
 ) -> String {
     let spinner = ["|", "/", "-", "\\"][(elapsed.as_millis() / POLL_INTERVAL.as_millis() % 4) as usize];
-    let many = steps.len() > MOST_STEPS;
-    let shown = steps.iter().filter(|step| !many || step.stage != Stage::Done).take(MOST_STEPS);
+    let has_too_many = steps.len() > MOST_STEPS;
+    let shown = steps.iter().filter(|step| !has_too_many || step.stage != Stage::Done).take(MOST_STEPS);
     let mut text = String::new();
     for step in shown {
         let sign = match step.stage {
@@ -86,7 +87,7 @@ fn picture(
         };
         text.push_str(&wrap(&step_line(step), &format!("[{sign}] "), "    ", width));
     }
-    if many {
+    if has_too_many {
         let done = steps.iter().filter(|step| step.stage == Stage::Done).count();
         text.push_str(&format!("{done} of {} are done\n", steps.len()));
     }

@@ -6,7 +6,7 @@ use console::{Term, TermTarget};
 
 use super::Terminal;
 
-/// Longer lines are hard to read, also on a wide screen.
+/// The widest text in columns, because longer lines are hard to read even on a wide screen.
 const WIDEST: usize = 100;
 
 /// How much a command prints. Without a flag a terminal gets the short form, and a script the long one.
@@ -67,6 +67,7 @@ pub fn is_confirmed(yes: bool) -> bool {
         return false;
     }
     print!("Continue? [y/N] ");
+    // Called only to flush the prompt.
     crate::cli::output::lost();
     let mut answer = String::new();
     let agreed = io::stdin().read_line(&mut answer).is_ok() && matches!(answer.trim(), "y" | "Y" | "yes");
@@ -99,7 +100,7 @@ impl Screen {
         let lines = text.lines().take(usize::from(rows).saturating_sub(1));
         let cut = |line: &str| line.chars().take(usize::from(columns).saturating_sub(1)).collect();
         let lines: Vec<String> = lines.map(cut).collect();
-        // A closed terminal must not end the work.
+        // Ignore write errors, because a closed terminal must not abort the command.
         let _ = self.term.clear_last_lines(self.drawn);
         let _ = lines.iter().try_for_each(|line| self.term.write_line(line));
         let _ = self.term.flush();

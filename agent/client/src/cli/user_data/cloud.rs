@@ -1,4 +1,5 @@
-//! What differs between the clouds.
+//! The differences between clouds that matter for user-data: size limits, secret stores, private URLs and
+//! discovery.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Cloud {
@@ -32,7 +33,7 @@ impl Cloud {
         }
     }
 
-    /// The shell functions `fetch_token` and `download_private`, where machines have an identity.
+    /// The shell functions `fetch_token` and `download_private`, for clouds that give machines an IAM identity.
     pub(super) fn shell_functions(self) -> Option<&'static str> {
         let script = match self {
             Self::Aws => include_str!("scripts/aws.sh"),
@@ -43,12 +44,12 @@ impl Cloud {
         script.strip_prefix("#!/bin/sh")
     }
 
-    /// Whether a machine that is powered off is replaced by its group, and never comes back.
+    /// Whether the cloud has autoscaling groups, which replace a powered-off machine, so that it never comes back.
     pub(super) fn has_groups(self) -> bool {
         matches!(self, Self::Aws | Self::Gcp | Self::Azure)
     }
 
-    /// Whether machines read this URL with their own identity.
+    /// Whether this is a bucket URL that machines read with their IAM identity.
     pub(super) fn is_private_url(self, url: &str) -> bool {
         match self {
             Self::Aws => url.starts_with("s3://"),

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use zeroize::Zeroizing;
 
-/// Where the scripts find their data. Unlike `/run`, it survives a reboot in the first boot.
+/// Where the scripts find their data. Unlike `/run`, it survives a reboot during the first setup.
 pub(super) const DATA_DIR: &str = "/var/lib/cloud/muster";
 
 pub(super) struct CloudConfig(Zeroizing<String>);
@@ -34,8 +34,8 @@ impl CloudConfig {
         }
     }
 
-    /// Adds a script that runs at every boot until it deletes itself. cloud-init runs them in the order of
-    /// their names, and its status shows the name of one that fails.
+    /// Adds a script that runs at every boot until it deletes itself. cloud-init runs scripts in the order of
+    /// their names. Its status shows only the name of a failed script, so the name describes the failure.
     pub(super) fn add_script(&mut self, name_of_failure: &str, script: &str) {
         self.add_file(&format!("/var/lib/cloud/scripts/per-boot/{name_of_failure}"), 0o755, script);
     }
@@ -50,7 +50,7 @@ pub(super) fn append_ssh_keys(user_data: &mut String, keys: &[String]) {
         user_data.push_str("ssh_authorized_keys:\n");
     }
     for key in keys {
-        // A key's comment may have characters that YAML forbids.
+        // Blank out unusual characters, because a key's comment may have some that YAML forbids.
         let key: String = key.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' }).collect();
         let _ = writeln!(user_data, "  - {}", serde_json::Value::from(key));
     }

@@ -1,4 +1,5 @@
-//! The files and scripts of a first boot. The examples in `cloud-init/` are generated from this, too.
+//! Renders the files and scripts with which cloud-init sets up Muster on a new machine. The examples in
+//! `cloud-init/` are generated from this, too.
 
 use std::path::PathBuf;
 
@@ -13,12 +14,12 @@ use super::program::Download;
 pub(super) struct FirstBoot {
     pub(super) comment: String,
     pub(super) cloud: Option<Cloud>,
-    /// Machines of a cloud's group always do.
+    /// Whether a machine leaves the cluster when it is powered off. Clouds with autoscaling groups imply this.
     pub(super) leaves_on_poweroff: bool,
     pub(super) token: TokenDelivery,
     /// `muster.toml`, and the files that it names.
     pub(super) files: Vec<MachineFile>,
-    /// `None` if the image has Muster.
+    /// Where to download the Muster binary. `None` if the image must have it.
     pub(super) program: Option<Download>,
     pub(super) arm64_program: Option<Download>,
     /// Whether an image that has Muster downloads nothing, whatever its version.
@@ -63,6 +64,7 @@ impl FirstBoot {
         config.finish()
     }
 
+    /// The shell variables that the scripts read.
     fn render_variables(&self) -> String {
         let mut text = String::new();
         let mut set = |name: &str, value: &str| text.push_str(&format!("{name}={}\n", quoted(value)));

@@ -1,4 +1,5 @@
-//! Checks the `config.yaml` and the drop-ins of the user-data by the rules that a new machine applies.
+//! Checks k3s's `config.yaml` and drop-ins in the user-data, so that mistakes show before a machine boots with
+//! them.
 
 use std::path::Path;
 
@@ -15,7 +16,7 @@ use muster_core::types::brief;
 use super::first_boot::MachineFile;
 use super::k3s_files::{CONFIG, DROP_INS};
 
-/// k3s's files as the machine's loader will find them.
+/// The user-data's files, presented to the configuration loader as if they were on a machine's disk.
 pub(super) struct GivenFiles<'a>(pub(super) &'a [MachineFile]);
 
 impl GivenFiles<'_> {
@@ -33,7 +34,7 @@ impl GivenFiles<'_> {
     }
 }
 
-/// `None` for a file from which k3s takes no flags.
+/// Parses k3s's `config.yaml` or a drop-in. `None` for any other file, and for one that does not parse.
 fn read(file: &MachineFile) -> Option<OperatorsFile> {
     let is_yaml = file.path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml");
     let is_drop_in = is_yaml && file.path.parent() == Some(Path::new(DROP_INS));
@@ -44,6 +45,7 @@ fn read(file: &MachineFile) -> Option<OperatorsFile> {
     Some(OperatorsFile { path: file.path.clone(), keys, is_drop_in, text: file.content.to_string() })
 }
 
+/// Refuses a drop-in with a key that decides which cluster k3s creates or joins.
 fn check_drop_in(file: &OperatorsFile) -> anyhow::Result<()> {
     for (key, value) in &file.keys {
         if decides_cluster(key) || deciding_argument(key, value).is_some() {
@@ -53,6 +55,7 @@ fn check_drop_in(file: &OperatorsFile) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Returns warnings about keys that Muster overrides or ignores. Fails if no cluster would be created.
 fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec<String>> {
     let creates_cluster = settings.founding != FoundingMode::Never && settings.role != WantedRole::Agent;
     let mut warnings = Vec::new();
@@ -69,7 +72,7 @@ fn check_config(file: &OperatorsFile, settings: &Settings) -> anyhow::Result<Vec
 
     for (key, reason) in refused_k3s_keys(&file.keys) {
         match key {
-            // A machine takes these over.
+            // No warning, because Muster adopts these keys as its own settings.
             "tls-san" | "node-name" | "node-ip" => {}
             _ if is_for_group(key) => {}
             // Only the machines know whether that server is one of them.

@@ -1,4 +1,5 @@
-//! The files that k3s's flags name, and those of `--file`: where they go, and whether k3s can use them there.
+//! Collects k3s's files for the user-data: those that k3s's flags refer to, those of `--file`, and those that the
+//! description (the `--settings` file) lists. It decides each file's path on the machines, and checks its content.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -24,7 +25,8 @@ pub(super) const CONFIG: &str = "/etc/rancher/k3s/config.yaml";
 pub(super) const DROP_INS: &str = "/etc/rancher/k3s/config.yaml.d/";
 const REGISTRIES: &str = "/etc/rancher/k3s/registries.yaml";
 
-/// The files by their paths on the machines, which have slashes on every workstation.
+/// The files found so far, by their paths on the machines. Paths are strings, so they keep their slashes on
+/// Windows.
 struct Collector<'a> {
     args: &'a UserDataArgs,
     k3s: &'a K3sSettings,
@@ -94,7 +96,7 @@ pub(super) fn collect(
     Ok((collector.files.into_values().collect(), collector.warnings))
 }
 
-/// Whether a text that does not parse was meant to have objects for the API.
+/// Whether a text that does not parse was probably meant as a Kubernetes manifest.
 fn resembles_manifest(text: &str) -> bool {
     let has = |key: &str| {
         text.contains(&format!("\"{key}\":")) || text.lines().any(|line| line.starts_with(&format!("{key}:")))
@@ -116,7 +118,7 @@ impl Collector<'_> {
             let source = description.source_of(file);
             match file.name.as_deref().and_then(FileKind::of) {
                 Some(kind) if self.args.worker && !kind.is_for_agents() => self.note_left_out(&source),
-                // Every machine gets this user-data, and an agent's kubelet would run the pod, too.
+                // Leave out a static pod for servers, because agents get the same user-data and would run it too.
                 Some(FileKind::ServerPod) => self.warnings.push(format!(
                     "Warning: {} is only for servers, so it is left out. Run muster config apply once the cluster exists.",
                     source.display()
@@ -127,7 +129,7 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// `FILE`, or `PATH=FILE`.
+    /// Adds one `--file` value: `FILE`, or `PATH=FILE`.
     fn add_option(&mut self, option: &str) -> anyhow::Result<()> {
         if let Some((path, source)) = option.split_once('=').filter(|(path, _)| path.starts_with('/')) {
             return self.add(path, Path::new(source));
@@ -155,14 +157,15 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// These flags bring only files of `--file`: a `token-file` must not bring the cluster token.
+    /// Adds the files that `config.yaml` and its drop-ins refer to. They come only from `--file`, never from next
+    /// to the settings, because a `token-file` flag could otherwise pull in the cluster token.
     fn add_files_of_config(&mut self) -> anyhow::Result<()> {
         if let Some(source) = self.unplaced.remove(file_name(CONFIG)) {
             self.add(CONFIG, &source)?;
         }
 
         let configs = self.files.iter().filter(|(path, _)| has_flags(path));
-        // A fault of the syntax is reported with the other checks.
+        // Skip files that do not parse, because `check_files` reports them.
         let configs: Vec<_> = configs.filter_map(|(_, file)| yaml::entries(&file.content).ok()).collect();
 
         for flags in configs.into_iter().map(BTreeMap::from_iter) {
@@ -203,6 +206,7 @@ impl Collector<'_> {
         (!fs::known_file(&nearby).is_absent()).then_some(nearby)
     }
 
+    /// Adds the file that a setting refers to, from `--file` or else from `nearby`. Warns if there is none.
     fn add_named(&mut self, setting: &str, path: &str, nearby: Option<PathBuf>) -> anyhow::Result<()> {
         self.named.insert(path.to_owned());
         if setting == "private-registry" {
@@ -222,14 +226,14 @@ impl Collector<'_> {
                 .with_context(|| source.display().to_string());
         }
 
-        // The image may have it, or the user may append it to the user-data.
+        // Only warn, because the image may have the file, or the user may append it to the user-data.
         self.warnings.push(format!(
             "Warning: {setting} names {path}, which the image must have. To include it: --file {path}=FILE"
         ));
         Ok(())
     }
 
-    /// Places a file that no setting names.
+    /// Places a file that no setting refers to: a manifest where k3s applies it, anything else in `K3S_DIRECTORY`.
     fn add_by_content(&mut self, name: &str, source: &Path) -> anyhow::Result<()> {
         let text = read_users_file(source)?;
         let kind = detect_kind(name, &text);
@@ -303,7 +307,8 @@ impl Collector<'_> {
         [AuditPolicy, DropIn, Manifest, StaticPod, Containerd, Kubelet].into_iter().find_map(|kind| {
             let rest = path.strip_prefix(&self.place_of(kind))?;
             let rest = if rest.is_empty() { rest } else { rest.strip_prefix('/')? };
-            // k3s reads manifests in folders, too, where their names follow other rules.
+            // k3s also reads manifests in subdirectories, but their names follow other rules, so they get no name
+            // here.
             (kind != Manifest || !rest.contains('/')).then(|| format!("{}{rest}", kind.prefix()))
         })
     }

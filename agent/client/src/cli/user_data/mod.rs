@@ -1,4 +1,6 @@
-//! `muster user-data`: one checked file with which any number of machines create a cluster and join it.
+//! `muster user-data`: validates the settings, and writes one cloud-init file with which any number of machines
+//! create a cluster or join it. "Program" means the Muster binary, and "founders" are the machines that may
+//! bootstrap.
 
 mod cloud;
 pub mod cloud_config;
@@ -90,7 +92,8 @@ pub struct UserDataArgs {
 }
 
 impl UserDataArgs {
-    /// For a program that is not the one of the machines.
+    /// Requires `--sha256` with `--from`. The workstation client needs this, because its own checksum is not the
+    /// machines'.
     pub(super) fn require_checksum(&self) -> anyhow::Result<()> {
         ensure!(
             self.from.is_none() || self.sha256.is_some(),
@@ -137,7 +140,7 @@ fn write_out(text: &str, to: Option<&Path>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A new token is saved last, so that a refused command leaves nothing behind.
+/// Builds and checks the user-data. A new token is saved last, so that a refused command leaves nothing behind.
 fn make_user_data(
     args: &UserDataArgs,
     flags: &Flags,
@@ -219,7 +222,7 @@ fn choose_programs(
                 notes.push(format!("Unless the image contains Muster, the machines download it from {url}."));
                 return Ok((Some(programs.amd64), Some(programs.arm64)));
             }
-            // An image with Muster needs no release, and its user may have no internet.
+            // Only warn, because the image may have Muster, and this computer may have no internet access.
             Err(error) => notes.push(format!("Warning: {error:#}. The machines will not download Muster.")),
         }
     }
@@ -227,6 +230,7 @@ fn choose_programs(
     Ok((None, None))
 }
 
+/// How the machines get their token: from the cloud's secret store, or inline. Workers get only the worker token.
 fn choose_delivery(args: &UserDataArgs, token: &GroupToken, cluster: &str) -> TokenDelivery {
     if let Some(secret) = &args.secret {
         return TokenDelivery::Stored(secret.clone());
@@ -263,7 +267,7 @@ fn save_token(path: &Path, token: &Secret) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What must be there before the machines boot.
+/// Notes on what the user must set up before the machines boot.
 fn describe_needs(args: &UserDataArgs, settings: &Settings, token_path: &str) -> anyhow::Result<Vec<String>> {
     let cluster = &settings.cluster;
     let mut needs = Vec::new();
@@ -303,7 +307,7 @@ fn names_version(url: &str) -> bool {
     reqwest::Url::parse(url).is_ok_and(|url| url.path().as_bytes().windows(3).any(is_version))
 }
 
-/// Which machines create the cluster, and until when. Fails if they would not create one.
+/// The note on how many machines to boot, and by when. Fails if they would not create exactly one cluster.
 fn describe_boot(settings: &Settings) -> anyhow::Result<String> {
     let last_day = settings.founds.as_ref().map(|days| days.until);
     if let (Some(last_day), Some(today)) = (last_day, today().yes()) {

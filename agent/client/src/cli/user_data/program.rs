@@ -1,4 +1,4 @@
-//! Where machines download Muster, and the checksum that they expect.
+//! The URL from which new machines download the Muster binary, and the checksum that they expect.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,7 +21,8 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// Without a checksum, the URL must have the running program. A sum of whatever it has would prove nothing.
+    /// Validates the URL. Without `sha256`, the running binary's checksum is expected, because hashing whatever
+    /// the URL serves would prove nothing.
     pub(super) fn new(url: &str, sha256: Option<&Sha256>, cloud: Option<Cloud>) -> anyhow::Result<Self> {
         let is_private = cloud.is_some_and(|cloud| cloud.is_private_url(url));
         let parsed = reqwest::Url::parse(url).ok();
@@ -46,9 +47,10 @@ impl Download {
         Ok(download)
     }
 
-    /// Refuses another file. A URL that does not answer here may still work for the machines.
+    /// Fails if the URL serves a file with another checksum. An unreachable URL only warns, as the machines may
+    /// reach it.
     fn check(&self) -> anyhow::Result<()> {
-        // A query may be a signature.
+        // Hide the query, because it may be the signature of a presigned URL.
         let shown = self.url.split('?').next().unwrap_or_default();
         let wanted = &self.sha256;
 
@@ -66,6 +68,7 @@ impl Download {
     }
 }
 
+/// A warning if the URL points to localhost, where the machines will not find the file.
 pub(super) fn doubt_url(url: &str) -> Option<String> {
     let url = reqwest::Url::parse(url).ok()?;
     let host = url.host_str()?.trim_matches(['[', ']']);

@@ -1,4 +1,4 @@
-//! The release that this program belongs to, from which machines can download Muster.
+//! Finds the Linux binaries of this Muster version's published release, so that new machines can download them.
 
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ pub(super) struct ReleasePrograms {
     pub(super) arm64: Download,
 }
 
-/// The URL of the directory with the release's files. Only the build of a release sets it.
+/// The URL of the directory with the release's files. Only release builds have one.
 pub(super) fn own_url() -> Option<&'static str> {
     option_env!("MUSTER_RELEASE_URL").filter(|url| !url.is_empty())
 }
 
-/// Reads the release's list of checksums, because a program cannot contain its own.
+/// The binaries' URLs and checksums. These come from `SHA256SUMS`, because a binary cannot contain its own
+/// checksum.
 pub(super) fn find_programs(release_url: &str) -> anyhow::Result<ReleasePrograms> {
     let list_url = format!("{release_url}/SHA256SUMS");
     let list = runtime()?.block_on(async { tokio::time::timeout(LIST_TIMEOUT, read_list(&list_url)).await? });

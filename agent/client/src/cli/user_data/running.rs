@@ -1,4 +1,5 @@
-//! `--kubeconfig`: says what a refresh with the new file would change in the running cluster, and what it cannot.
+//! `muster user-data --kubeconfig`: previews a refresh, which replaces a running cluster's machines with ones that
+//! boot with the new user-data. It reports which settings would change, and refuses changes that cannot work.
 
 use anyhow::{Context, ensure};
 use muster_config::Loaded;
@@ -14,7 +15,7 @@ use crate::cli::remote::Remote;
 pub(super) struct RunningCluster {
     pub(super) name: String,
     pub(super) release: String,
-    /// Those of one server.
+    /// The settings that one server has published.
     pub(super) settings: PublishedSettings,
 }
 
@@ -30,12 +31,13 @@ impl RunningCluster {
         Ok(Self { name: status.cluster, release: status.k3s.version, settings })
     }
 
-    /// The notes for a person. Fails if no machine with these settings would arrive.
+    /// Notes for the operator on what would change. Fails if machines with these settings could not join.
     pub(super) fn preview(&self, loaded: &Loaded) -> anyhow::Result<Vec<String>> {
         let new = PublishedSettings::of(loaded);
         let is_for_workers = loaded.settings.role == WantedRole::Agent;
 
         let mut conflicts = Vec::from_iter(self.find_stranger(loaded, &new));
+        // A "described" cluster takes all its settings from a file that was applied with `muster config apply`.
         let is_described = self.settings.revised.contains(PRUNE);
         if !is_for_workers {
             let found = self.list_conflicts(loaded, &new);
@@ -58,7 +60,7 @@ impl RunningCluster {
         Ok([self.describe_changes(loaded, &new)].into_iter().chain(self.list_ignored(loaded, &new)).collect())
     }
 
-    /// Why these machines would not even hear the cluster.
+    /// Why the new machines could not even gossip with the cluster: another cluster name, port or token.
     fn find_stranger(&self, loaded: &Loaded, new: &PublishedSettings) -> Option<String> {
         let settings = &loaded.settings;
         if settings.cluster != self.name {
@@ -80,6 +82,8 @@ impl RunningCluster {
         })
     }
 
+    /// The changes that a refresh cannot make. Keys that a revision (the cluster's stored settings) overrides are
+    /// exempt.
     fn list_conflicts(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<Conflict> {
         let k3s = &loaded.settings.k3s;
         let mut conflicts = list_conflicts(new.compared(), self.settings.compared(), &k3s.allow_change);
@@ -106,6 +110,7 @@ impl RunningCluster {
         )
     }
 
+    /// Warnings about values that would have no effect: those that a revision overrides, and an older k3s version.
     fn list_ignored(&self, loaded: &Loaded, new: &PublishedSettings) -> Vec<String> {
         let is_overridden = |name: &&String| {
             new.values.get(*name).is_some_and(|value| self.settings.values.get(*name) != Some(value))

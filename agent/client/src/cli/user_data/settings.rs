@@ -23,7 +23,7 @@ use super::workers::{keep_for_workers, refuse_shared_password};
 
 /// Settings that cannot be the same on two machines.
 const OF_ONE_MACHINE: [&str; 2] = ["node-name", "node-ip"];
-/// Where the options of this command are put, so that they replace the user's file.
+/// The drop-in for this command's options in the temporary root, where they override the user's file.
 const OPTIONS_FILE: &str = "/etc/muster/conf.d/options.toml";
 
 pub(super) struct MachineSettings {
@@ -32,6 +32,7 @@ pub(super) struct MachineSettings {
     pub(super) warnings: Vec<String>,
 }
 
+/// Returns the validated settings, and all files that the machines need for them.
 pub(super) fn build_settings(
     args: &UserDataArgs,
     flags: &Flags,
@@ -80,7 +81,7 @@ pub(super) fn build_settings(
     files.extend(read_named_files(args, &settings, listed)?);
 
     let (of_k3s, mut warnings) = super::k3s_files::collect(args, description.as_ref(), &loaded.settings.k3s)?;
-    // The machines take some of their settings from k3s's files.
+    // Load again with k3s's files, because the machines take some of their settings from those.
     let given = GivenFiles(&of_k3s);
     let on_machine =
         load_with(&given, root, &env, &flags).map_err(|errors| name_sources(args, &errors.to_string()))?;
@@ -97,7 +98,7 @@ pub(super) fn build_settings(
     Ok(MachineSettings { loaded, files, warnings })
 }
 
-/// Only a machine can try the keys, so this finds no more than a wrong file.
+/// Warns if the backup credentials file seems to have no keys. Only a machine can test whether keys are valid.
 fn doubt_credentials(settings: &[ExplicitSetting], files: &[MachineFile]) -> Option<String> {
     let path = settings.iter().find(|setting| setting.key == "backup.credentials-file")?.file()?;
     let content = &files.iter().find(|file| file.path == path)?.content;
@@ -122,7 +123,8 @@ fn render_options(args: &UserDataArgs, given: &[ExplicitSetting]) -> anyhow::Res
         text += &format!("api.floating-address = \"{address}\"\n");
     }
 
-    // Not api.addresses: a balancer without targets would keep the machines from creating the cluster.
+    // Use `tls-san`, because in `api.addresses` a load balancer without targets would block the cluster's
+    // creation.
     if !args.api_name.is_empty() {
         let mut names = value_of("k3s.tls-san").and_then(Json::as_array).cloned().unwrap_or_default();
         names.extend(args.api_name.iter().map(|name| json!(name)));
@@ -177,7 +179,7 @@ fn render_config(settings: &[ExplicitSetting]) -> anyhow::Result<MachineFile> {
         *setting.key.split('.').fold(&mut document, |table, name| &mut table[name]) = setting.value.clone();
     }
 
-    // The error could quote a secret.
+    // Drop the error, because it could quote a secret.
     let text = toml::to_string(&document).ok().context("the settings cannot be written as TOML")?;
     Ok(MachineFile {
         path: CONFIG_FILE.into(),
@@ -227,7 +229,7 @@ fn name_sources(args: &UserDataArgs, errors: &str) -> anyhow::Error {
     let users_file = args.settings.as_deref().unwrap_or(Path::new(CONFIG_FILE));
     let errors = errors.replace(CONFIG_FILE, &users_file.to_string_lossy());
 
-    // A line number in that file means nothing to the user.
+    // Drop the line numbers of `OPTIONS_FILE`, because the user never sees that file.
     let options_place = format!("{OPTIONS_FILE}:");
     let parts =
         errors.split(&options_place).map(|part| part.trim_start_matches(|c: char| c.is_ascii_digit()));

@@ -1,4 +1,4 @@
-//! The public keys with which people log in to the machines.
+//! Reads and validates the public keys of `--ssh-key`, with which operators log in to the new machines.
 
 use std::path::PathBuf;
 
@@ -38,6 +38,7 @@ pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::R
         }
     }
 
+    // Damaged keys are an error only if no good key is left.
     if let Some(first) = cut_off.first() {
         ensure!(cut_off.len() < keys.len(), "{first}. Copy the whole line again");
     }
@@ -45,13 +46,14 @@ pub(super) fn read_keys(files: &[PathBuf], notes: &mut Vec<String>) -> anyhow::R
     Ok(keys)
 }
 
-/// The type and the key of a line, which may begin with options. A key begins with the zeros of a length.
+/// The type and the base64 key of a line, which may begin with options. `AAAA` encodes the zeros of a key's first
+/// length.
 fn find_key(line: &str) -> Option<(&str, &str)> {
     let words: Vec<&str> = line.split_whitespace().collect();
     words.windows(2).map(|pair| (pair[0], pair[1])).find(|(_, key)| key.starts_with("AAAA"))
 }
 
-/// A key consists of fields, each after its length. The first one is the type (RFC 4253, section 6.6).
+/// Whether a key is complete. It consists of length-prefixed fields, and the first is its type (RFC 4253, 6.6).
 fn is_whole(kind: &str, key: &str) -> bool {
     let bytes = STANDARD.decode(key).unwrap_or_default();
     let mut rest = &bytes[..];

@@ -1,4 +1,5 @@
-//! What a worker gets of the servers' settings and of k3s's flags, in user-data and in an invitation.
+//! Filters the servers' settings and k3s's flags for a worker: a less trusted agent that never becomes a server.
+//! Both `muster user-data` and `muster invite` use this.
 
 use anyhow::ensure;
 use muster_config::ExplicitSetting;
@@ -9,7 +10,7 @@ use muster_core::config::k3s_flags::{FlagOwner, plain_key, whose};
 use serde_json::Value as Json;
 use zeroize::Zeroizing;
 
-/// A worker gets the same settings here as from a revision.
+/// Keeps the settings that a worker may have, by the same rule as for revisions (later changes of the settings).
 pub fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetting> {
     let all: Vec<&str> = settings.iter().map(|setting| setting.key).collect();
     let is_kept = |name: &str| is_for_workers(name, all.iter().copied());
@@ -25,7 +26,7 @@ pub fn keep_for_workers(mut settings: Vec<ExplicitSetting>) -> Vec<ExplicitSetti
     settings
 }
 
-/// k3s gives agents the servers' password unless it was started with an `agent-token`.
+/// Fails if k3s's agents share the servers' password, because a worker could then act as a server.
 pub fn refuse_shared_password(k3s: &K3sSettings) -> anyhow::Result<()> {
     ensure!(
         k3s.token.is_none() || k3s.token != k3s.agent_token,
@@ -47,7 +48,8 @@ pub(super) fn filter_flags(text: &str) -> Result<Zeroizing<String>, YamlError> {
     Ok(kept)
 }
 
-/// Muster on a worker also reads the flags that all machines share. An unknown flag may be a secret.
+/// Whether a worker gets this flag. That includes cluster-wide flags, which Muster reads there. Unknown flags are
+/// left out, because they may be secrets.
 fn is_flag_for_workers(flag: &str) -> bool {
     matches!(whose(flag), Some(FlagOwner::Free | FlagOwner::AllServers | FlagOwner::Group(_)))
         || matches!(flag, "data-dir" | "d" | "node-name" | "node-ip" | "tls-san")

@@ -1,4 +1,5 @@
-//! `muster log --kubeconfig`: the end of one server's log, as it has published it.
+//! `muster log --kubeconfig`: shows the tail of one server's decision log, which it publishes in the Kubernetes
+//! API.
 
 use std::time::Duration;
 
@@ -36,7 +37,7 @@ pub(super) fn show_log(ctx: &Invocation, args: &LogArgs, remote: &Remote) -> any
     Ok(DONE)
 }
 
-/// Keeps following through an outage of the API, and when another server takes over.
+/// Prints new entries as they appear, also through an outage of the API and when another server starts to publish.
 fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: PublishedReport) {
     let mut last_warning = String::new();
 
@@ -60,7 +61,7 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: Pu
             eprintln!("The following entries are from {}.", log.server);
         }
 
-        // Each server numbers its own entries.
+        // Sequence numbers are per server, so entries of different servers are compared only by time.
         let last = parse_entries(&printed).next_back();
         let is_new = |entry: &Entry| {
             last.as_ref()
@@ -73,7 +74,8 @@ fn follow_log(ctx: &Invocation, args: &LogArgs, remote: &Remote, mut printed: Pu
     }
 }
 
-/// A quiet log has no age of its own. It is published together with the status.
+/// Fails if the published status is stale. It stands in for the log, whose last entry may be old on a quiet
+/// cluster.
 fn check_freshness(remote: &Remote) -> anyhow::Result<()> {
     let status = remote.read_status()?;
     ensure!(!status::is_old(&status), describe_staleness(&status));
