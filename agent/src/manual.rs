@@ -8,8 +8,8 @@ use muster_core::types::SECTIONS;
 use muster_sys::edge::fs;
 use muster_sys::manual::{assert_section, sources};
 
-/// The sections whose rules affect a cluster or its data. The page has those of their rules that need a
-/// person.
+/// The sections of rules (the named reasons in `muster why`) that affect a cluster or its data. `docs/rules.md`
+/// lists those of their rules that need an operator.
 const ON_THE_PAGE: [&str; 5] =
     ["Creating the cluster", "Eras and two clusters", "Joining", "Healing", "Recovery and two clusters"];
 
@@ -30,7 +30,7 @@ fn the_page_holds_the_generated_tables() {
 #[test]
 fn the_page_holds_the_admission_table() {
     use muster_core::decide::admission::Operation::*;
-    // The first that fits counts.
+    // Names that abbreviate several operations in a cell. The first group whose members are all present is used.
     let groups: [(&str, &[Operation]); 6] = [
         ("restarts", &[Restart, Reboot, UpgradeK3s, UpgradeMuster]),
         ("upgrades", &[UpgradeK3s, UpgradeMuster]),

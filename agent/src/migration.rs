@@ -1,5 +1,5 @@
-//! Converts what earlier releases have left on a machine. A step changes nothing if it was done before. [`run`]
-//! is skipped during a trial, because the previous release may come back.
+//! Converts what earlier releases have left on a machine. Every step is idempotent. [`run`] is skipped while a new
+//! Muster is on trial during an upgrade, because the previous release may come back.
 //!
 //! Data that an old backup or a bucket can bring back at any time is converted where it is read. The list is in
 //! `docs/development/formats.md`.
@@ -16,7 +16,7 @@ use ring::digest::{SHA256, digest};
 use crate::engine::report::UNIT;
 use crate::engine::report::console::is_systemd_service;
 
-/// The SHA-256 of every released `muster.service`. Any other content is the owner's, and stays.
+/// The SHA-256 of every released `muster.service`. A unit with other content was edited by an operator, and stays.
 const RELEASED_UNITS: [&str; 4] = [
     "c55de44ad2db18f6912f860b70e27f8eca40a6bd3b8717b0ba1cf3bb0ec22159",
     "1501a11d608e954c5ea9f09341eb54245f76a86a5b06b413cd3858be8865b3bd",
@@ -31,7 +31,7 @@ pub(crate) enum Migrated {
     NeedsRestart,
 }
 
-/// A step that fails is logged, and the next start repeats it. Muster works without any of them.
+/// Runs all steps. A failure is only logged, because Muster works without them, and the next start tries again.
 pub(crate) async fn run() -> Migrated {
     if let Err(error) = remove_settings_copy(Path::new("/etc/muster/conf.d")) {
         tracing::warn!("{RETIRED_DROP_IN} is no longer used, and could not be deleted: {error:#}");
@@ -46,7 +46,7 @@ pub(crate) async fn run() -> Migrated {
     })
 }
 
-/// Releases up to 0.7.0 kept a copy of the cluster's settings for a downgrade. It may contain secrets.
+/// Deletes the copy of the cluster's settings that releases up to 0.7.0 kept, because it may contain secrets.
 fn remove_settings_copy(drop_ins: &Path) -> anyhow::Result<()> {
     let path = drop_ins.join(RETIRED_DROP_IN);
     if fs::known_there(&path).into_result()?.is_some() {
@@ -55,7 +55,7 @@ fn remove_settings_copy(drop_ins: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `muster upgrade muster` replaces only the binary, so a machine may still have the unit of its first release.
+/// Updates the unit of an earlier release, because `muster upgrade muster` replaces only the binary.
 async fn renew_unit(path: &Path, init: &dyn Init) -> anyhow::Result<Migrated> {
     let Some(found) = fs::read(path)? else { return Ok(Migrated::Done) };
     if !is_outdated(&found) {

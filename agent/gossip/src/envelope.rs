@@ -1,19 +1,21 @@
-//! The bytes of a sealed datagram, as [`seal`](super::seal) describes them.
+//! The wire format of a sealed (encrypted) gossip datagram. [`seal`](super::seal) describes the protocol. A
+//! session is one run of a sender, and a cookie is the value that the sender echoes to answer a challenge.
 
 use ring::aead::{Aad, LessSafeKey, Nonce};
 
 use super::keys::RingKeyId;
 use super::window::SessionId;
 
-/// The largest datagram that is sent or accepted, in bytes of UDP payload. No path fragments it.
+/// The largest datagram that is sent or accepted, in bytes of UDP payload. It avoids IP fragmentation.
 pub const MAX_DATAGRAM: usize = 1_200;
 
 pub(super) const VERSION: u8 = 1;
+/// The length of the cleartext header: version, key ID, session and counter.
 pub(super) const HEADER: usize = 1 + 4 + 16 + 8;
 pub(super) const TAG: usize = 16;
 pub(super) const COOKIE: usize = 16;
-/// Room for a message or a piece of one. A cookie always fits next to it, so that a resend splits the same
-/// way as the first send.
+/// Room for a message or a fragment, after the kind (1 byte) and a fragment's header (6). Space for a cookie is
+/// always reserved, so that a resend with a cookie splits the same way as the first send.
 pub(super) const PIECE: usize = MAX_DATAGRAM - HEADER - TAG - 1 - COOKIE - 6;
 
 /// The low bits of a counter are a keyed hash of the plaintext, and the high ones count the session's datagrams.
@@ -30,6 +32,7 @@ pub(super) const KIND_PING: u8 = 7;
 pub(super) const KIND_PONG: u8 = 8;
 pub(super) const KIND_ALARM: u8 = 9;
 pub(super) const KIND_RETIRED: u8 = 10;
+/// The bit in the kind byte that says that a cookie follows.
 pub(super) const WITH_COOKIE: u8 = 0x80;
 
 /// A sender's session under one key of the ring.
@@ -64,6 +67,7 @@ pub(super) fn unseal<'a>(
     key.open_in_place(nonce(counter), Aad::from(header), sealed).ok().map(|plain| &*plain)
 }
 
+/// Parses the cleartext header into the sender's session and the counter. `None` for a wrong size or version.
 pub(super) fn read_header(datagram: &[u8]) -> Option<(SessionRef, u64)> {
     if datagram.len() < HEADER + TAG + 1 || datagram.len() > MAX_DATAGRAM || datagram[0] != VERSION {
         return None;

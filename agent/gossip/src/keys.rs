@@ -1,4 +1,5 @@
-//! The key ring of gossip: one key seals, several open, so that a token can be rotated without a split.
+//! The key ring of gossip. One key seals (encrypts) and several open (decrypt), so that the token can be rotated
+//! without splitting the group.
 
 use std::fmt;
 
@@ -52,7 +53,7 @@ impl RingKey {
         Self { id, prk }
     }
 
-    /// The key of one session: no two sessions share one, so a counter is a sound nonce.
+    /// Derives the key of a session (one run of a sender). Each has its own key, so a counter is a safe nonce.
     pub(super) fn session(&self, cluster: &str, session: &SessionId) -> Option<LessSafeKey> {
         let info = [b"session".as_slice(), session.as_slice(), cluster.as_bytes()];
         let okm = self.prk.expand(&info, &AES_256_GCM).ok()?;

@@ -1,4 +1,6 @@
-//! The known state of other nodes: the latest claim that each owner signed, whatever the gossip state holds.
+//! What this node knows about its peers: each one's latest claim (the signed state that it gossips) and its
+//! parameters (the settings that all machines must share). Only values that their owner signed are accepted.
+//!
 //! It uses no socket or clock: values go in, and verdicts and a [`PeerView`] come out.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
@@ -25,11 +27,11 @@ const MAX_PEERS: usize = 5_000;
 /// Silent nodes to remember. This is the largest group size, so no node is forgotten while gossip still
 /// mentions it.
 const MAX_SILENT: usize = MOST_MEMBERS as usize;
-/// The silent voters that are forgotten last: several generations of the largest set of servers.
+/// How many unreachable etcd voters are protected from being forgotten: several generations of servers.
 const MAX_SILENT_VOTERS: usize = 32;
 /// Maximum number of one node's parameter values that wait for the claim with their hash.
 const MAX_CANDIDATES: usize = 3;
-/// Number of own claims to remember, to distinguish an echo from a twin.
+/// How many of its own claims this node remembers, to recognise them when gossip brings them back.
 const MAX_PUBLISHED: usize = 256;
 
 /// The result of offering a value.
@@ -48,6 +50,7 @@ pub(super) struct SignedMember {
     pub(super) claim: Arc<Claim>,
     pub(super) value: Arc<str>,
     pub(super) at: SocketAddr,
+    /// Whether the machine polls the servers instead of gossiping.
     pub(super) quiet: bool,
 }
 
@@ -61,15 +64,17 @@ impl SignedMember {
 #[derive(Default)]
 struct KnownPeer {
     claim: Option<Arc<Claim>>,
+    /// The claim as its owner signed it, for forwarding.
     value: Arc<str>,
     quiet: bool,
     text: [u8; 32],
+    /// Recent parameters of this peer. Those whose hash the claim names are the valid ones.
     candidates: VecDeque<Parameters>,
     live: bool,
     address: Option<SocketAddr>,
-    /// The order in which it fell silent. The earliest are forgotten first.
+    /// The value of `silenced` when the peer last became unreachable. The lowest are forgotten first.
     silent: u64,
-    /// The same order, for its first value. A newcomer's claim arrives before it counts as live.
+    /// The value of `silenced` when first heard. It protects a newcomer, whose claim arrives before it is live.
     first_heard: u64,
 }
 
@@ -77,9 +82,13 @@ pub(super) struct Knowledge {
     cluster: String,
     own: NodeId,
     entries: BTreeMap<NodeId, KnownPeer>,
+    /// The newest claim in this node's name that this process does not remember publishing.
     echo: Option<Echo>,
+    /// Whether another process is known to use this node's identity, as a cloned machine does.
     twin: bool,
+    /// The hashes of this node's own claims, by generation and counter.
     published: BTreeMap<(u64, u64), [u8; 32]>,
+    /// A logical clock that advances whenever a peer is first heard or becomes unreachable.
     silenced: u64,
 }
 
@@ -136,7 +145,7 @@ impl Knowledge {
         self.offer_signed(owner, key, text, value) == OfferResult::New
     }
 
-    /// Adopts a member's list of live machines, and returns whether anything changed.
+    /// Adopts the list of live machines from a member that this node has polled. Returns whether anything changed.
     pub(super) fn list(&mut self, listed: &[Listed]) -> bool {
         let mut changed = false;
         for entry in self.entries.values_mut() {
@@ -210,6 +219,7 @@ impl Knowledge {
         OfferResult::New
     }
 
+    /// Handles a claim in this node's own name. One that this process did not publish may reveal a twin.
     fn hear_own(&mut self, claim: &Claim, text: &str) -> OfferResult {
         if self.published.get(&(claim.generation, claim.counter)) == Some(&hash(text)) {
             return OfferResult::Known;
@@ -220,11 +230,12 @@ impl Knowledge {
             self.echo = Some(echo);
             verdict = OfferResult::New;
         }
-        // A claim older than all remembered ones may also have come from this process.
-        let is_remembered = self.published.first_key_value().is_some_and(|((generation, counter), _)| {
-            *generation == claim.generation && *counter <= claim.counter
-        });
-        if is_remembered && !self.twin {
+        // Only a claim within the remembered range proves a twin, because an older one may be this process's own.
+        let is_in_remembered_range =
+            self.published.first_key_value().is_some_and(|((generation, counter), _)| {
+                *generation == claim.generation && *counter <= claim.counter
+            });
+        if is_in_remembered_range && !self.twin {
             self.twin = true;
             verdict = OfferResult::New;
         }
@@ -252,6 +263,7 @@ impl Knowledge {
         })
     }
 
+    /// Whether `owner` can be stored. If the table is full, this evicts one peer that is not live.
     fn has_room_for(&mut self, owner: &NodeId) -> bool {
         if self.entries.len() < MAX_PEERS || self.entries.contains_key(owner) {
             return true;
@@ -282,8 +294,8 @@ impl Knowledge {
         changed | self.forget()
     }
 
-    /// Forgets the nodes that have been silent longest, if there are too many. The last servers that voted are
-    /// kept until other machines have their names, because they are needed without a quorum.
+    /// Forgets the nodes that have been unreachable longest, if there are too many. Recent etcd voters are kept
+    /// until a live machine has their name, because they are needed when the quorum is lost.
     fn forget(&mut self) -> bool {
         let silent = self.entries.values().filter(|entry| !entry.live).count();
         let Some(surplus) = silent.checked_sub(MAX_SILENT).filter(|surplus| *surplus > 0) else {
@@ -292,22 +304,22 @@ impl Knowledge {
         let named = |entry: &KnownPeer| entry.claim.as_ref().map(|claim| claim.name.clone());
         let live: HashSet<String> =
             self.entries.values().filter(|entry| entry.live).filter_map(named).collect();
-        let counts = |entry: &KnownPeer| {
+        let is_needed_voter = |entry: &KnownPeer| {
             entry.claim.as_ref().is_some_and(|claim| claim.votes() && !live.contains(&claim.name))
         };
-        let going = self.entries.iter().filter(|(_, entry)| !entry.live);
-        let mut going: Vec<(u64, NodeId)> =
-            going.map(|(id, entry)| (entry.silent.max(entry.first_heard), id.clone())).collect();
-        going.sort();
+        let evicted = self.entries.iter().filter(|(_, entry)| !entry.live);
+        let mut evicted: Vec<(u64, NodeId)> =
+            evicted.map(|(id, entry)| (entry.silent.max(entry.first_heard), id.clone())).collect();
+        evicted.sort();
 
-        let voters = going.iter().rev().map(|(_, id)| id).filter(|id| counts(&self.entries[*id]));
+        let voters = evicted.iter().rev().map(|(_, id)| id).filter(|id| is_needed_voter(&self.entries[*id]));
         let kept: HashSet<NodeId> = voters.take(MAX_SILENT_VOTERS).cloned().collect();
-        going.retain(|(_, id)| !kept.contains(id));
-        going.truncate(surplus);
-        for (_, id) in &going {
+        evicted.retain(|(_, id)| !kept.contains(id));
+        evicted.truncate(surplus);
+        for (_, id) in &evicted {
             self.entries.remove(id);
         }
-        !going.is_empty()
+        !evicted.is_empty()
     }
 
     /// The remembered nodes' addresses, with the order in which they fell silent. The latest has the highest
@@ -316,7 +328,7 @@ impl Knowledge {
         self.entries.values().filter_map(|entry| Some((entry.silent, entry.address?))).collect()
     }
 
-    /// The view, without counters.
+    /// The peers that have both a claim and an address. The view's traffic counters are left at zero.
     pub(super) fn view(&self) -> PeerView {
         let mut view = PeerView { echo: self.echo, twin: self.twin, ..PeerView::default() };
         for (id, entry) in &self.entries {

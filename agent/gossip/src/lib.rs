@@ -1,5 +1,5 @@
-//! Gossip between server-eligible nodes: claims in, a `PeerView` out, over datagrams sealed with a key from
-//! the token.
+//! Gossip between the nodes that can become servers. Each node publishes a claim (its signed state), and gets a
+//! `PeerView` with the claims of the others. Datagrams are sealed (encrypted) with a key from the cluster token.
 //!
 //! ```text
 //! Gossip (handle) -> supervisor -> run: chitchat + driver

@@ -1,4 +1,4 @@
-//! The network under the sealed transport: real UDP, or an in-memory network for tests and the simulator.
+//! The network under gossip's encrypted transport: real UDP, or an in-memory network for tests and the simulator.
 
 mod udp;
 

@@ -1,5 +1,5 @@
-//! A sealed note with an address, which a node may publish where anyone can read it. Its key is derived
-//! separately from the ring's, so that it cannot be confused with a datagram.
+//! A note is a node's address, sealed (encrypted) so that the node may publish it where anyone can read it. Its
+//! key is derived from the gossip keys with a salt of its own, so a note cannot be confused with a datagram.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -35,7 +35,7 @@ impl Purpose {
         Some([nonce.as_slice(), &sealed].concat())
     }
 
-    /// Opens exactly `N` bytes with any key of the ring.
+    /// Decrypts a plaintext of exactly `N` bytes, trying the sealing key and then the other keys of a rotation.
     pub(crate) fn open<const N: usize>(
         &self,
         keys: &GossipKeys,
@@ -72,6 +72,7 @@ pub fn seal_note(
 
 /// Opens a note with any key of the ring.
 pub fn open_note(keys: &GossipKeys, cluster: &str, note: &[u8]) -> Option<SocketAddr> {
+    // 16 bytes of IPv6 address (IPv4 is mapped), and 2 bytes of port.
     let [ip @ .., high, low] = NOTE.open::<18>(keys, cluster, note)?;
     Some(SocketAddr::new(Ipv6Addr::from(ip).to_canonical(), u16::from_be_bytes([high, low])))
 }

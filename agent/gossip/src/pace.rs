@@ -1,4 +1,5 @@
-//! When to gossip between regular rounds, and with whom. Time and randomness are arguments.
+//! Decides when to gossip between chitchat's regular rounds, and with whom. To "greet" a peer is to start an
+//! exchange with it. Time and randomness are arguments.
 
 use std::collections::HashSet;
 use std::net::SocketAddr;
@@ -9,16 +10,16 @@ use tokio::time::Instant;
 
 /// Peers contacted in one round.
 pub(super) const FANOUT: usize = 5;
-/// Rounds in a burst. This is enough for a whole founding without waiting for an interval.
+/// The capacity of the token bucket, in rounds. It is enough to create a cluster without waiting for an interval.
 const BURST: f64 = 40.0;
-/// Rounds earned per interval after a burst.
+/// The bucket's refill rate, in rounds per gossip interval.
 const EARNED: f64 = 4.0;
 /// Shortest time between two rounds, so that news that arrives together is sent together.
 const MIN_ROUND_GAP: Duration = Duration::from_millis(10);
-/// Suspects pinged at a time. A ping and its answer are one small datagram each.
+/// How many unresponsive peers are pinged at a time. A ping and its answer are one small datagram each.
 pub(super) const QUESTIONS: usize = 16;
 
-/// Decides when an extra round is due. News makes one due; a bucket of tokens bounds them.
+/// Schedules extra rounds. News makes a round due, and a token bucket limits their rate.
 pub(super) struct Rounds {
     interval: Duration,
     tokens: f64,
@@ -69,11 +70,11 @@ pub(super) fn successor(own: SocketAddr, live: &HashSet<SocketAddr>) -> Option<S
 /// How far the wall clock may jump between two checks, in milliseconds. Slewing stays far below this, and a
 /// false alarm does no harm.
 const MAX_CLOCK_JUMP_MS: i64 = 1_000;
-/// The longest session. After a restore, a clock that nothing corrects shows no jump.
+/// The longest session, because a restored snapshot shows no jump if nothing corrects its clock.
 const SESSION_LIFETIME: Duration = Duration::from_secs(4 * 3_600);
 
-/// Decides when this node starts a new session. A virtual machine that was restored with its memory repeats
-/// counters, which its peers drop as replays.
+/// Decides when this node starts a new encryption session: after a jump of the wall clock, or at the session's age
+/// limit. A virtual machine that was restored with its memory repeats counters, which its peers drop as replays.
 pub(super) struct Renewal {
     clock_offset: i64,
     since: types::Instant,
@@ -97,6 +98,7 @@ impl Renewal {
     }
 }
 
+/// The wall clock minus the monotonic clock, in milliseconds. It changes when the wall clock jumps.
 fn clock_offset(now: types::Instant, wall: i64) -> i64 {
     wall.saturating_sub(i64::try_from(now.since_origin().as_millis()).unwrap_or(i64::MAX))
 }
@@ -104,8 +106,8 @@ fn clock_offset(now: types::Instant, wall: i64) -> i64 {
 /// How many of the most recently silent peers are greeted more often than the others.
 const RECENTLY_SILENT_PEERS: usize = 8;
 
-/// The silent members from which to pick one to greet. Every other time these are the most recent ones, which
-/// include the other side of a partition; otherwise all.
+/// The unreachable members from which to pick one to greet. On even turns these are the most recently lost (the
+/// highest numbers), which include the other side of a partition. On odd turns they are all.
 pub(super) fn worth_greeting(mut silent: Vec<(u64, SocketAddr)>, turn: u64) -> Vec<SocketAddr> {
     if turn.is_multiple_of(2) {
         silent.sort_by_key(|(place, _)| std::cmp::Reverse(*place));

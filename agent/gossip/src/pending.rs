@@ -1,4 +1,5 @@
-//! Keeps the last message for each address briefly, because its receiver may answer with a challenge.
+//! Keeps the last message to each address for a moment, so that it can be resent. A receiver that does not know
+//! the sender's session drops the message and answers with a challenge, which names the datagram's counter.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -9,7 +10,7 @@ use muster_core::types::Instant;
 
 /// How long to wait for an answer.
 const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often one message is resent.
+/// The maximum number of times that one message is resent.
 const MAX_RESENDS: u8 = 3;
 /// Maximum number of addresses to remember.
 const MAX_ADDRESSES: usize = 1_024;
@@ -17,6 +18,7 @@ const MAX_ADDRESSES: usize = 1_024;
 const MAX_BYTES: usize = 2 * 1024 * 1024;
 
 struct SentMessage {
+    /// The datagram counters that a valid challenge may name.
     counters: RangeInclusive<u64>,
     message: Vec<u8>,
     at: Instant,
@@ -30,8 +32,8 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    /// Remembers a message that was just sent. A challenge counts if it names anything sent to the address
-    /// since the first unanswered message, and requests the latest message.
+    /// Remembers a message that was just sent. It replaces a pending one but extends its range of counters, so a
+    /// challenge to either message gets the latest one resent.
     pub(super) fn sent(
         &mut self,
         now: Instant,
@@ -72,6 +74,7 @@ impl Pending {
         self.insert(now, to, SentMessage { counters, message, at: now, repeats });
     }
 
+    /// Stores a message. Beyond the limits, expired messages are evicted first, and then the oldest.
     fn insert(&mut self, now: Instant, to: SocketAddr, last: SentMessage) {
         self.bytes += last.message.len();
         self.by_address.insert(to, last);

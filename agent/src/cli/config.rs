@@ -49,9 +49,10 @@ pub(super) fn show(ctx: &Invocation, verbose: bool) -> anyhow::Result<u8> {
     Ok(FAILED)
 }
 
-/// Prints each fault of the configuration on one line. A first boot runs this before or while the agent
-/// starts.
+/// `muster config check`: prints each fault of the configuration or the host on one line, and fails if there is
+/// any. Remarks are only advice. A machine's first boot runs this before or while Muster's service starts.
 pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
+    // Load the settings. The JSON key `holds` below says whether the check passed; this `holds` is a summary line.
     let root = std::path::Path::new("/");
     let env = Env::of_command();
     let mut remarks = Vec::new();
@@ -68,9 +69,9 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
             remarks.extend(loaded.kept.map(|why| format!("{}; {}", why.detail, why.next)));
             remarks.extend(loaded.notes);
             remarks.extend(loaded.overridden.into_iter().map(|line| line.text));
-            let open = loaded.unprotected.iter();
-            remarks.extend(open.map(|(what, command)| format!("{what}. Run: {command}")));
-            remarks.extend(undated(&settings));
+            let unprotected = loaded.unprotected.iter();
+            remarks.extend(unprotected.map(|(what, command)| format!("{what}. Run: {command}")));
+            remarks.extend(warn_of_undated_token(&settings));
             remarks.extend(one_of_many(&settings));
             remarks.extend(self_verified(&settings));
             (Vec::new(), holds, Some(settings))
@@ -81,35 +82,42 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
         }
         Err(errors) => (errors.lines(), String::new(), None),
     };
-    // A configuration in another directory belongs to another machine.
-    let here = settings.filter(|_| ctx.flags.config_dir.is_none());
-    let unreadable: Vec<Why> = here.iter().flat_map(|here| unreadable::reasons(&Paths::of(here))).collect();
-    // Another user may not read the files, and that is no fault of theirs.
+    // Check this machine against the settings, unless `--config-dir` points to another machine's configuration.
+    let local_settings = settings.filter(|_| ctx.flags.config_dir.is_none());
+    let unreadable: Vec<Why> = local_settings
+        .iter()
+        .flat_map(|local_settings| unreadable::reasons(&Paths::of(local_settings)))
+        .collect();
+    // Unreadable files are a fault only for root, because an ordinary user may simply lack the permission.
     let unreadable = if is_root() { unreadable } else { Vec::new() };
-    let conflicts = here.iter().filter_map(|here| check_floating_address(here, &Paths::of(here), None).err());
-    let conflicts: Vec<String> = conflicts.map(|cause| cause.to_string()).collect();
-    let conflict = here.as_ref().and_then(find_conflict);
-    if conflict.is_none() {
-        remarks.extend(here.iter().flat_map(without_effect));
+    let address_errors = local_settings.iter().filter_map(|local_settings| {
+        check_floating_address(local_settings, &Paths::of(local_settings), None).err()
+    });
+    let address_errors: Vec<String> = address_errors.map(|cause| cause.to_string()).collect();
+    let k3s_conflict = local_settings.as_ref().and_then(find_conflict);
+    if k3s_conflict.is_none() {
+        remarks.extend(local_settings.iter().flat_map(without_effect));
     }
-    let found = here.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
-    let Obstacles { permanent: mut host, others } = found.unwrap_or_default();
+    // Permanent obstacles on the host fail the check. The other obstacles are only remarks.
+    let obstacles = local_settings.map(|settings| before_start(&super::host::wanted_here(ctx, &settings)));
+    let Obstacles { permanent: mut host, others } = obstacles.unwrap_or_default();
     remarks.extend(others.iter().map(|why| format!("k3s cannot start yet: {}; {}", why.detail, why.next)));
-    host.extend(conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
+    // A file that cannot be read may also be reported as the conflict, so the duplicate is dropped.
+    host.extend(k3s_conflict.filter(|why| unreadable.iter().all(|other| other.detail != why.detail)));
     host.extend(unreadable);
     let host: Vec<String> =
         host.iter().map(|why| format!("{}: {}; {}", why.rule, why.detail, why.next)).collect();
-    let problems = [problems, conflicts].concat();
-    let well = problems.is_empty() && host.is_empty();
+    let problems = [problems, address_errors].concat();
+    let is_valid = problems.is_empty() && host.is_empty();
     if ctx.json {
         let all: Vec<&String> = problems.iter().chain(&host).collect();
-        let mut document = serde_json::json!({ "holds": well, "problems": all });
+        let mut document = serde_json::json!({ "holds": is_valid, "problems": all });
         if !remarks.is_empty() {
             document["remarks"] = remarks.clone().into();
         }
         print_json(&document)?;
     } else {
-        if well {
+        if is_valid {
             println!("the configuration is right: {holds}");
         }
         for remark in &remarks {
@@ -122,13 +130,14 @@ pub(super) fn check(ctx: &Invocation) -> anyhow::Result<u8> {
     for problem in &host {
         eprintln!("muster: {problem}");
     }
-    Ok(if well { DONE } else { FAILED })
+    Ok(if is_valid { DONE } else { FAILED })
 }
 
-/// Warns that the token never stops being able to create a cluster.
-fn undated(settings: &Settings) -> Option<String> {
-    let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
-    (founds && settings.founds.is_none() && settings.looks_for_peers()).then(|| {
+/// Warns if no date limits the creation of a cluster, so that new machines could create an empty one at any time.
+fn warn_of_undated_token(settings: &Settings) -> Option<String> {
+    // `settings.founds` is the limit on when a cluster may be created, from the token or `founding-until`.
+    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
+    (may_create_cluster && settings.founds.is_none() && settings.looks_for_peers()).then(|| {
         "The token has no date, and founding-until is not set: if all machines are replaced at once, even in years, the new ones create an \
          empty cluster. When the cluster exists, set founding-until to a day, such as \"2026-12-31\". Tokens of muster token new \
          have a date."
@@ -136,18 +145,19 @@ fn undated(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Warns if a machine that has no cluster yet would wait with these settings.
+/// Warns if a single founder (a machine that may create the cluster) is enough, but none is named although the
+/// machine looks for peers. A new machine then waits, because each peer could create its own cluster.
 fn one_of_many(settings: &Settings) -> Option<String> {
     let alone = settings.founders == 1 && settings.listed_founders.is_empty();
-    let founds = settings.founding == FoundingMode::Auto && settings.role == WantedRole::Auto;
-    (alone && founds && settings.looks_for_peers()).then(|| {
+    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role == WantedRole::Auto;
+    (alone && may_create_cluster && settings.looks_for_peers()).then(|| {
         "A new machine waits with these settings (one-founder-many-machines), because each machine that has them could create a cluster of its \
          own. Name the one that creates it, on all machines: founders = [\"ADDRESS\"]."
             .to_owned()
     })
 }
 
-/// Warns of sources that supply their own checksum.
+/// Warns of download sources for k3s that also supply the checksum, which therefore proves nothing.
 fn self_verified(settings: &Settings) -> Option<String> {
     let sources = release::self_verified(&settings.k3s);
     (!sources.is_empty()).then(|| {
@@ -159,17 +169,17 @@ fn self_verified(settings: &Settings) -> Option<String> {
     })
 }
 
-/// Reports a value in k3s's own files that the settings lack, while a cluster could still be created without
-/// it.
+/// Finds a value in k3s's own files that Muster's settings lack. It is reported only while this machine could
+/// still create a cluster, which would not have that value.
 fn find_conflict(settings: &Settings) -> Option<Why> {
-    let founds = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
+    let may_create_cluster = settings.founding == FoundingMode::Auto && settings.role != WantedRole::Agent;
     let record = muster_sys::ledger::peek(&settings.state_dir).ok()?;
     let paths = Paths::of(settings);
     blocks_founding(record.as_ref(), &settings.k3s, &paths, &|host| settings.names_host(host))
-        .filter(|_| founds)
+        .filter(|_| may_create_cluster)
 }
 
-/// Keys that Muster overrides, and changes that it holds back.
+/// Remarks on settings that have no effect: keys that Muster overrides, changes that it holds back, and typos.
 fn without_effect(settings: &Settings) -> Vec<String> {
     let paths = Paths::of(settings);
     let mut k3s = settings.k3s.clone();
@@ -187,7 +197,7 @@ fn without_effect(settings: &Settings) -> Vec<String> {
     ignored.iter().map(|why| format!("{}; {}", why.detail, why.next)).chain(misspelt_flags(&paths)).collect()
 }
 
-/// Misspelt flags in the operator's `config.yaml`. A file that cannot be read is a problem of its own.
+/// Remarks on misspelt flags in the operator's `config.yaml`. An unreadable file is reported elsewhere.
 fn misspelt_flags(paths: &Paths) -> Vec<String> {
     let Some(file) = read_users_file(paths) else { return Vec::new() };
     let remark = |(key, meant)| {

@@ -1,5 +1,5 @@
-//! `muster plan`, `apply`, `revert`, `doctor`: the host alone, for a person at a machine and for image
-//! builds.
+//! `muster plan`, `apply`, `revert` and `doctor`: the commands that inspect and prepare only the host, either the
+//! running machine or an image that is mounted at `root`.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ fn failed(prepared: &Prepared, live: bool) -> usize {
 
 pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result<u8> {
     let root = &image(root)?;
-    // What is on disk is undone whatever the configuration says now.
+    // The changes on disk must be undone even if the configuration is invalid now, so a load error is ignored.
     let state_dir = match load_without_token(root, &Env::of_process(), &ctx.flags) {
         Ok(settings) => settings.state_dir,
         Err(_) => ctx.state_dir(),
@@ -77,12 +77,12 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
         let tree = Tree::new(root);
         let enabled = muster_host::probe_as(&tree, Scope::Image).files.enabled;
         let starts = |unit: &str| enabled.yes().is_none_or(|enabled| enabled.contains(unit));
-        let depends = K3sState {
+        let k3s = K3sState {
             runs: muster_host::k3s_process(&tree),
             has_data: has_data(&state_dir),
             starts: starts("k3s.service") || starts("k3s-agent.service"),
         };
-        if let Some(refused) = depends.refuses(yes) {
+        if let Some(refused) = k3s.refuses(yes) {
             eprintln!("muster: {refused}");
             return Ok(FAILED);
         }
@@ -99,9 +99,9 @@ pub(super) fn revert(ctx: &Invocation, root: &Path, yes: bool) -> anyhow::Result
     Ok(if reports.iter().all(StepReport::succeeded) { DONE } else { FAILED })
 }
 
-/// The state of k3s, which depends on the host's settings.
+/// The facts about k3s that decide whether a revert is safe, because k3s needs the host settings that it undoes.
 struct K3sState {
-    /// A process of k3s.
+    /// A running process of k3s, if there is one.
     runs: Known<String>,
     /// Whether k3s has data of Muster's cluster here.
     has_data: bool,
@@ -143,10 +143,10 @@ const NO_ADDRESS_ADVICE: &str = "set interface or node-ip in the configuration, 
 pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> anyhow::Result<u8> {
     let root = Path::new(LIVE_ROOT);
     let env = Env::of_process();
-    // A single machine makes a token of its own.
+    // A missing token is no error on a single machine (`lone_token`), because that machine makes its own.
     let loaded = load(root, &env, &ctx.flags);
     let shown = loaded.as_ref().map_or_else(|errors| &errors.shown, |loaded| &loaded.shown).clone();
-    // A machine without any settings gets its token from `muster up --servers 1`, or from an invitation.
+    // Nor is it one on a machine without any settings, which gets its token from `muster up` or an invitation.
     let is_fresh = loaded.as_ref().is_err_and(|errors| errors.lacks_only_token()) && ctx.is_on_workstation();
     let errors = loaded.err().filter(|errors| errors.lone_token().is_none() && !is_fresh);
     let (mut wanted, data_dir, state_dir, address) = match load_without_token(root, &env, &ctx.flags) {
@@ -167,7 +167,7 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
                     description
                 }
                 Err(error) => {
-                    // A missing default route has a row of its own.
+                    // A missing default route is left out, because the diagnosis reports it in a row of its own.
                     wanted.no_address = (error != AddressError::NoRoute)
                         .then(|| (with_origins(&error.to_string(), &shown), NO_ADDRESS_ADVICE));
                     format!("none: {error}")
@@ -195,30 +195,33 @@ pub(super) fn doctor(ctx: &Invocation, peers: &[ProbeTarget], verbose: bool) -> 
     let aside = discarded::sum(&data_dir).ok().filter(muster_core::status::Discarded::is_large);
     wanted.aside = aside.map(|aside| discarded::words(aside.count, aside.bytes));
     let mut facts = read_facts(root, &wanted);
+    // Find the processes that use the ports of k3s, its local API (6444) and the ingress.
     let ports: Vec<u16> = muster_host::PEER_PORTS.into_iter().chain([6444, 80, 443]).collect();
     muster_host::name_owners(&Tree::new(root), &mut facts, &ports);
     let mut examined = muster_host::examine(&data_dir);
     muster_host::measure_space(&mut examined, &data_dir, &wanted.limits);
-    let ways = path_peers(peers, &state_dir);
-    if !peers.is_empty() || !ways.is_empty() {
-        (examined.peers, examined.paths) = runtime()?
-            .block_on(async { tokio::join!(muster_host::check_ports(peers), muster_host::paths(&ways)) });
+    let measured_peers = path_peers(peers, &state_dir);
+    if !peers.is_empty() || !measured_peers.is_empty() {
+        (examined.peers, examined.paths) = runtime()?.block_on(async {
+            tokio::join!(muster_host::check_ports(peers), muster_host::paths(&measured_peers))
+        });
     }
     facts.examined = Some(examined);
     let diagnosis = muster_host::diagnose(&facts, &wanted, address);
     ctx.print(&diagnosis, || muster_host::render_diagnosis(&diagnosis, verbose))?;
-    // No verdict on what could not be seen.
+    // The diagnosis is open if it depends on facts that only root can read. The exit code then gives no verdict.
     Ok(if diagnosis.is_open() { FAILED } else { code(diagnosis.fit, diagnosis.suffices()) })
 }
 
-/// The holder of the floating address, if it is not a cluster's server. `None` without the privilege to
-/// probe.
+/// Describes a machine that uses the floating address, but is not a server of any cluster. Also `None` if this
+/// user lacks the privilege to probe.
 fn foreign_holder(settings: &Settings, node: IpAddr) -> Option<(String, &'static str)> {
     let occupant = find_occupant(settings, node).filter(|occupant| occupant.ca_hash.is_none())?;
     Some(address_in_use(settings.floating_address?, occupant.mac))
 }
 
-/// A machine may be checked before it has a token, and an ordinary user may not read one.
+/// Whether the problem is only a missing token. That is harmless, because a machine may be checked before it has a
+/// token, and an ordinary user may not read the token.
 fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
     match problem {
         ConfigError::NoToken { .. } | ConfigError::TokenAbsent { .. } => true,
@@ -227,7 +230,7 @@ fn lacks_token(problem: &ConfigError, unprivileged: bool) -> bool {
     }
 }
 
-/// The doctor's exit code: what the machine can be, and whether that is what its configuration asks for.
+/// The doctor's exit code: success if the machine `suffices` for its configured role, otherwise the role it fits.
 fn code(fit: SuitableRole, suffices: bool) -> u8 {
     match fit {
         _ if suffices => DONE,
@@ -236,24 +239,24 @@ fn code(fit: SuitableRole, suffices: bool) -> u8 {
     }
 }
 
-/// The most peers from the ledger whose path is measured.
+/// The maximum number of peers from the ledger to which the network path is measured.
 const PATH_PEER_LIMIT: usize = 8;
 
-/// The peers whose path is measured: the given ones, or else those in the ledger.
+/// The hosts to which the network path is measured: the given peers, or else those in this machine's ledger.
 fn path_peers(peers: &[ProbeTarget], state_dir: &Path) -> Vec<String> {
-    let mut ways: Vec<String> = peers.iter().map(|peer| peer.host.clone()).collect();
-    if ways.is_empty()
+    let mut hosts: Vec<String> = peers.iter().map(|peer| peer.host.clone()).collect();
+    if hosts.is_empty()
         && let Ok(Some(record)) = ledger::peek(state_dir)
     {
-        ways =
+        hosts =
             record.peers.values().map(|peer| peer.address.ip().to_string()).take(PATH_PEER_LIMIT).collect();
     }
-    ways.sort();
-    ways.dedup();
-    ways
+    hosts.sort();
+    hosts.dedup();
+    hosts
 }
 
-/// Prints the kernel's clock state for the agent.
+/// Prints the synchronisation state of the Linux clock as JSON, for Muster's service to read.
 pub(super) fn clock() -> anyhow::Result<u8> {
     print_json(&muster_sys::edge::clock::read_sync_state()?)?;
     Ok(DONE)
@@ -270,7 +273,7 @@ fn has_data(state_dir: &Path) -> bool {
     ledger::peek(state_dir).map_or(true, |record| record.is_some_and(|record| record.data != Data::None))
 }
 
-/// Resolves the root. An empty mount point is refused, because the image would not be prepared.
+/// Canonicalises `--root`. A directory without a system is refused, because the image is probably not mounted.
 fn image(root: &Path) -> anyhow::Result<PathBuf> {
     let real = root
         .canonicalize()
@@ -289,8 +292,8 @@ fn read_facts(root: &Path, wanted: &HostWanted) -> HostFacts {
     muster_host::probe_with(&Tree::new(root), scope, wanted.data_dir.as_deref())
 }
 
-/// The wanted state of the host. A machine and an image are prepared before they have a token; a configuration with an error
-/// is never replaced by the defaults.
+/// The wanted state of the host, and the state directory. No token is needed, because machines and images are
+/// prepared before they have one. An invalid configuration is an error, and never replaced by the defaults.
 fn wanted(ctx: &Invocation, root: &Path) -> anyhow::Result<(HostWanted, PathBuf)> {
     let settings = load_without_token(root, &Env::of_process(), &ctx.flags).map_err(|errors| {
         anyhow!("the configuration has an error. Nothing was changed.\n{}", errors.lines().join("\n"))

@@ -1,5 +1,5 @@
-//! `muster invite`: a script that makes a bare machine a member, with the program, the group's settings and
-//! the token.
+//! `muster invite`: prints a script that makes a bare machine join this cluster. The script downloads Muster's
+//! binary from this server, and installs the settings and the token.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +40,7 @@ pub(super) struct InviteArgs {
 
 struct Invitation<'a> {
     cluster: &'a str,
-    /// Where the program is served, and its SHA-256.
+    /// The address from which the new machine downloads the binary. `sum` is the binary's SHA-256.
     server: SocketAddr,
     sum: String,
     files: Vec<(PathBuf, Zeroizing<String>)>,
@@ -50,7 +50,7 @@ struct Invitation<'a> {
 
 pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     print_invitation(ctx, args).inspect_err(|_| {
-        // A pipeline has the exit code of its last command, and an empty script succeeds.
+        // If the output is piped into a shell, an empty script would hide the error, so print one that fails.
         if !args.cloud_init && !Terminal::current().stdout {
             println!("echo 'muster: the server made no invitation. Nothing was changed' >&2; exit 1");
         }
@@ -59,6 +59,7 @@ pub(super) fn invite(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
     let ServingServer { settings: own, status, record, .. } = ServingServer::here(ctx, "muster invite")?;
+    // `kept` is set if this machine's files differ from the values that the cluster keeps for life.
     if let Some(why) = ctx.load()?.kept {
         bail!("{}, so a new machine would get wrong settings. First: {}", why.detail, why.next);
     }
@@ -115,7 +116,7 @@ fn print_invitation(ctx: &Invocation, args: InviteArgs) -> anyhow::Result<u8> {
 
 /// The settings that the new machine gets. A worker gets no secret of the servers or of a cloud.
 fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetting> {
-    // A machine without that interface stops, instead of joining through another network.
+    // `interface` is copied, so that a machine without that interface stops instead of using another network.
     settings.retain(|setting| !setting.is_of_one_machine() || setting.key == "interface");
     for table in settings.iter_mut().filter(|setting| setting.key.ends_with("-config")) {
         [&mut table.value, &mut table.masked].into_iter().for_each(without_own_flags);
@@ -123,6 +124,7 @@ fn copied(mut settings: Vec<ExplicitSetting>, worker: bool) -> Vec<ExplicitSetti
     if worker { keep_for_workers(settings) } else { settings }
 }
 
+/// Removes the flags that describe only this machine, such as `provider-id`, from a table of k3s flags.
 pub(super) fn without_own_flags(table: &mut Json) {
     let Json::Object(flags) = table else { return };
     let is_own =
@@ -131,8 +133,8 @@ pub(super) fn without_own_flags(table: &mut Json) {
     flags.values_mut().filter_map(Json::as_array_mut).for_each(|list| list.retain(|one| !is_own(one)));
 }
 
-/// `muster.toml` for the new machine, and the files that its settings name. It fetches the cluster's settings
-/// itself: a copy in its own file would stay after `muster config unset`.
+/// The new machine's `muster.toml`, and the files that the settings refer to. Settings made with `muster config`
+/// are left out: the machine fetches those itself, and a copy in its file would survive `muster config unset`.
 fn files(
     root: &Path,
     env: &Env,
@@ -148,6 +150,7 @@ fn files(
     if let Some(pool) = &flags.pool {
         document["pool"] = pool.as_str().into();
     }
+    // `own` has only this machine's local settings. `all` also has those of `muster config`.
     let [own, all] =
         [&env.clone().without_cluster(), env].map(|env| copied(explicit_settings(root, env, flags), worker));
     for setting in &own {
@@ -171,13 +174,13 @@ fn files(
             servers.iter().map(|at| at.to_string().into()).filter(|seed| !seeds.contains(seed)).collect();
         seeds.extend(new);
     }
-    // The error could quote a secret.
+    // The error is dropped, because it could quote a secret.
     let text = toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
     files.push((CONFIG_FILE.into(), Zeroizing::new(format!("# Written by muster invite.\n{text}"))));
     Ok(files)
 }
 
-/// The files are passed as here-documents, so they appear on no command line.
+/// Fills in the script's template. Files are here-documents, so that no secret appears on a command line.
 fn script(invitation: &Invitation<'_>) -> Zeroizing<String> {
     let Invitation { cluster, server, sum, files, adopts } = invitation;
     let token =

@@ -1,6 +1,7 @@
 //! The commands that operators and unit files run.
 
-// Exported macros of these names would replace those of the standard library in the whole crate.
+// The client's macros are included by path, because importing them would replace the standard library's macros of
+// the same names in the whole crate.
 #[macro_use]
 #[path = "../../client/src/cli/macros.rs"]
 mod macros;
@@ -52,7 +53,7 @@ use self::args::{Cli, Command, ConfigCommand, FoundingCommand, ImageCommand, Tok
 
 /// The whole command line, for the generator of manual pages and completions.
 pub fn command() -> clap::Command {
-    // The key's help text shows the syntax for a file, which the flag does not accept.
+    // `--founders` gets its own help, because the setting's help shows a syntax that only files accept.
     let founders = |arg: clap::Arg| {
         const HELP: &str = "The machines that create the cluster, such as 10.0.0.11,10.0.0.12,10.0.0.13";
         if arg.get_long() != Some("founders") {
@@ -71,8 +72,8 @@ pub fn command() -> clap::Command {
     command.mut_subcommands(|inner| with_settings(remote::add_flags(inner), &settings))
 }
 
-/// Every command takes the settings, and only muster up shows all: the help of the others would be three
-/// times as long.
+/// Adds the settings' flags to a subcommand. Only `muster up` shows all of them in its help, because the help of
+/// the other commands would become three times as long.
 fn with_settings(command: clap::Command, settings: &[clap::Arg]) -> clap::Command {
     let shown = command.get_name() == "up";
     let needed: &[&str] = match command.get_name() {
@@ -137,8 +138,7 @@ fn execute(mut cli: Cli) -> ExitCode {
     };
     let ctx = &Invocation { flags: cli.settings, json, remote, k3s_files: &K3sOnDisk };
     let only_shows = cli.command.only_shows();
-    // ring is the one provider; reqwest takes the process's default. A second install is refused, and
-    // harmless.
+    // reqwest uses the process's default TLS provider, so install ring. A second install fails harmlessly.
     let _ = rustls::crypto::ring::default_provider().install_default();
     if only_shows {
         // Exit quietly when piped into `head`. Commands that change something run to completion instead.
@@ -147,6 +147,7 @@ fn execute(mut cli: Cli) -> ExitCode {
     if let Err(error) = on_workstation::refuse_history(ctx, &cli.command) {
         return exit_code(Err(error), only_shows);
     }
+    // Some commands are refused while Muster only watches a k3s that another installer still manages.
     if cli.command.needs_own_k3s()
         && ctx.remote.is_none()
         && let Err(error) = watched::refuse_if_watched(ctx)

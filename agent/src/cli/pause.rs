@@ -1,4 +1,4 @@
-//! `muster pause` and `muster resume`.
+//! `muster pause` and `muster resume`. During a pause, Muster begins no replacement, planned restart or reboot.
 
 use std::time::Duration;
 
@@ -18,9 +18,9 @@ use muster_sys::edge::clock;
 
 use crate::engine::requests;
 
-/// A forgotten pause must end.
+/// The longest pause, so that a forgotten one still ends.
 const LONGEST_DAYS: u64 = 30;
-/// Every server publishes the reason.
+/// The reason's length is limited, because every server gossips it.
 const MAX_REASON_CHARS: usize = 200;
 /// How long the servers may take to receive an order.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +49,8 @@ fn reason_text(text: &str) -> anyhow::Result<String> {
 
 pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster pause")?;
-    let Some(after) = give(ctx, &before, args.reason.as_deref().unwrap_or_default(), args.seconds)? else {
+    let Some(after) = order_pause(ctx, &before, args.reason.as_deref().unwrap_or_default(), args.seconds)?
+    else {
         return Ok(FAILED);
     };
     finish(ctx, &after, || {
@@ -72,8 +73,8 @@ pub(super) fn pause(ctx: &Invocation, args: &PauseArgs) -> anyhow::Result<u8> {
 
 pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     let before = server_status(ctx, "muster resume")?;
-    // Also without a pause: a silent server may have one that no other machine has received.
-    let Some(after) = give(ctx, &before, "", 0)? else { return Ok(FAILED) };
+    // Send the order even if no pause is known here, because an unreachable server may be the only one with one.
+    let Some(after) = order_pause(ctx, &before, "", 0)? else { return Ok(FAILED) };
     finish(ctx, &after, || {
         let Some(old) = before.paused() else { return vec!["The cluster is not paused.".to_owned()] };
         let silent = before.machines().into_iter().filter(|one| one.role == Role::Server && !one.live);
@@ -83,6 +84,7 @@ pub(super) fn resume(ctx: &Invocation) -> anyhow::Result<u8> {
     })
 }
 
+/// This machine's status, or an error if the command cannot pause or resume the cluster from here.
 fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
     require_root(&format!("{command} changes the cluster"))?;
     let status = ctx.status()?;
@@ -90,8 +92,8 @@ fn server_status(ctx: &Invocation, command: &str) -> anyhow::Result<Status> {
     Ok(status)
 }
 
-/// Leaves the order, and waits until the live servers have it. `None` if it was refused.
-fn give(
+/// Orders a pause of `seconds` (0 resumes), and waits until the live servers have the order. `None` if refused.
+fn order_pause(
     ctx: &Invocation,
     status: &Status,
     reason: &str,
@@ -99,6 +101,7 @@ fn give(
 ) -> anyhow::Result<Option<StatusPause>> {
     let cluster = status.certificate.as_ref().context("this machine knows no cluster")?.cluster_id.clone();
     let (state_dir, own) = (ctx.state_dir(), &status.node.name);
+    // Orders are numbered, and the new one must outrank both the one in force and one that is still pending.
     let waiting = requests::read::<Pause>(&state_dir)
         .assume_absent("a damaged request is replaced")
         .map(|order| order.number);
@@ -122,6 +125,7 @@ fn give(
         .map(Some)
 }
 
+/// Prints the result. The exit code is `WAITING` if a server has not received the order yet.
 fn finish(ctx: &Invocation, pause: &StatusPause, lines: impl Fn() -> Vec<String>) -> anyhow::Result<u8> {
     if ctx.json {
         print_json(pause)?;

@@ -1,4 +1,4 @@
-//! `muster rebind`: binds a claim to the copy of its local volume on this machine.
+//! `muster rebind`: binds a persistent volume claim to a copy of its local volume's data on this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -53,7 +53,7 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
     require_root("muster rebind looks for the volume's directory on this machine")?;
     let (http, runtime) = (Http::new(), runtime()?);
     let own = ctx.status()?;
-    // An agent does not hear every other machine, so it asks a server's status.
+    // An agent does not see every machine in gossip, so with a kubeconfig the live members come from a server.
     let (api, live) = match &args.kubeconfig {
         Some(file) => {
             let remote = Remote::open(&Target::of_file(file.clone()))?;
@@ -86,12 +86,13 @@ pub(super) fn rebind(ctx: &Invocation, args: &RebindArgs) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// A machine that has left the cluster has stopped its pods.
+/// The machines that may still run pods. A machine without a role has left the cluster, and has stopped its pods.
 fn list_live_members(status: &Status) -> Vec<String> {
     let members = status.peers.iter().filter(|peer| peer.live && peer.role != Role::Undecided);
     members.map(|peer| peer.name.clone()).chain([status.node.name.clone()]).collect()
 }
 
+/// Plans the rebind to the Node `here`, and checks that the data is present and that no pod may still write it.
 async fn check(
     api: &KubeApi<'_>,
     claim: &ClaimName,
@@ -107,7 +108,7 @@ async fn check(
     Ok((plan, target))
 }
 
-/// An empty directory is usually a mount point without its disk.
+/// Fails if the directory is missing or empty, because an empty one is usually a mount point without its disk.
 fn require_data(directory: &Path) -> anyhow::Result<()> {
     let shown = brief(&directory.to_string_lossy());
     let names = fs::known_names(directory).into_result()?;

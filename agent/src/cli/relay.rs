@@ -23,7 +23,7 @@ use super::secrets::SecretsCommand;
 use super::upgrade::UpgradeCommand;
 use super::{execute, parse, report_usage, support};
 
-/// `connection` is ssh's `SSH_CONNECTION`, which ends with the port of sshd.
+/// Serves one request on stdin and stdout. `connection` is `SSH_CONNECTION`, whose last word is the port of sshd.
 pub(super) fn relay(connection: &str) -> ExitCode {
     serve(connection).unwrap_or_else(|error| exit_code(Err(error), false))
 }
@@ -87,8 +87,8 @@ fn check_fit(cli: &Cli) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether any server can run the command, and no other machine. A command that acts on the machine itself, such
-/// as a recovery or a drill, never goes to another one.
+/// Whether the command needs a server, and any server will do, so that an agent can redirect the client to one. A
+/// command that acts on the machine itself, such as a recovery or a drill, is never redirected.
 fn needs_server(command: &Command) -> bool {
     match command {
         Command::Config(ConfigCommand::Cluster(command)) => !matches!(command, RevisionCommand::Get { .. }),
@@ -110,20 +110,21 @@ fn prints_secret(command: &Command) -> bool {
     matches!(command, Command::Token(_) | Command::Kubeconfig(_) | Command::Invite(_))
 }
 
-/// The live servers, unless this machine is one or knows none. Those that serve come first.
+/// The live servers to redirect the client to, ready ones first. `None` if the command should run here instead.
 fn find_other_servers(ctx: &Invocation, command: &Command) -> Option<Vec<IpAddr>> {
     let status = ctx.status().ok().filter(|status| status.node.role != Role::Server)?;
     let mut servers: Vec<_> =
         status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).collect();
     servers.sort_by_key(|server| (!server.serves(), server.unhealthy));
 
-    // In an outage, this machine may have the only copy of a backup.
+    // In an outage, commands that read backups stay here, because this machine may have the only copy of a backup.
     let reads_backups = matches!(command, Command::Backup(backup) if !matches!(backup, BackupCommand::Now | BackupCommand::Note));
     let is_useful = servers.first()?.serves() || !reads_backups;
     is_useful.then(|| servers.iter().map(|server| server.address).collect())
 }
 
-/// Gives the command local files in place of the workstation's. Its messages name those of the workstation.
+/// Runs the command on temporary copies of the workstation's input files, and sends its result file back. The
+/// command's messages still show the workstation's paths.
 fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
     let mut staged = Vec::new();
     let mut fetch = |typed: String| -> anyhow::Result<PathBuf> {
@@ -164,13 +165,14 @@ fn run_with_files(mut cli: Cli, state_dir: &Path) -> anyhow::Result<ExitCode> {
     Ok(code)
 }
 
-/// `/tmp` may be small, or forbid programs.
+/// Makes a temporary directory, preferably in the state directory, because `/tmp` may be small or `noexec`.
 fn make_staging(state_dir: &Path) -> anyhow::Result<TempDir> {
     let staging =
         tempfile::Builder::new().prefix("ssh-").tempdir_in(state_dir).or_else(|_| tempfile::tempdir());
     staging.context("cannot make a directory for the command's files")
 }
 
+/// The command's arguments that are paths of input files on the workstation.
 fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
     match command {
         Command::Config(ConfigCommand::Cluster(RevisionCommand::Apply { file, .. })) => vec![file],
@@ -185,7 +187,7 @@ fn list_inputs(command: &mut Command) -> Vec<&mut PathBuf> {
     }
 }
 
-/// A saved backup, and the token that a person keeps with it.
+/// The arguments that are paths of a saved backup and of its token file on the workstation.
 fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
     let backup = match &mut cli.command {
         Command::Recover(args) => args.from.as_mut(),
@@ -200,6 +202,7 @@ fn list_backup_inputs(cli: &mut Cli) -> Vec<&mut String> {
     }
 }
 
+/// The argument that names the command's output file or directory, if it has one.
 fn find_result(command: &mut Command) -> Option<&mut PathBuf> {
     match command {
         Command::Backup(BackupCommand::Get { to, .. } | BackupCommand::Save { to, .. }) => Some(to),

@@ -1,5 +1,5 @@
-//! `muster retry`: makes this machine forget a failure that it would not try again by itself. The agent then
-//! decides as before the failure, and waits for its turn.
+//! `muster retry`: makes this machine forget a failure after which it would not try again by itself. Muster's
+//! service then decides as before the failure. A restart still waits its turn, as machines restart one at a time.
 
 use std::path::Path;
 
@@ -44,7 +44,7 @@ pub(super) fn retry(ctx: &Invocation, args: RetryArgs) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
-/// Deletes the records that hold something back, and returns what follows from each.
+/// Deletes the records of failures that block an action, and returns a message for each on what happens next.
 fn forget(state: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'static str>> {
     let records = [
         (
@@ -65,8 +65,8 @@ fn forget(state: &Path, args: RetryArgs, now_unix: i64) -> anyhow::Result<Vec<&'
         (args.forget_repairs, REPAIRS.path(state), "This machine's earlier repairs no longer count."),
     ];
     let mut done = Vec::new();
-    for (holds, path, effect) in records {
-        if holds && !fs::known_there(&path).is_absent() {
+    for (should_forget, path, effect) in records {
+        if should_forget && !fs::known_there(&path).is_absent() {
             fs::remove(&path)?;
             done.push(effect);
         }

@@ -22,6 +22,7 @@ use muster_sys::edge::http::Http;
 use super::backup;
 use super::recover::destroyed::ready_api;
 
+/// This machine, verified to be a ready server of its cluster.
 pub(super) struct ServingServer<'a> {
     ctx: &'a Invocation,
     pub(super) settings: Settings,
@@ -31,7 +32,7 @@ pub(super) struct ServingServer<'a> {
 }
 
 impl<'a> ServingServer<'a> {
-    /// Refuses the command anywhere else.
+    /// Reads this machine's state. Fails unless the command runs as root on a ready server.
     pub(super) fn here(ctx: &'a Invocation, command: &str) -> anyhow::Result<Self> {
         require_root(&format!("{command} changes the cluster"))?;
         let settings = ctx.settings()?;
@@ -48,12 +49,13 @@ impl<'a> ServingServer<'a> {
         Ok(Cluster { status: self.status, record: self.record, api, runtime })
     }
 
+    /// Whether there are so few live servers that restarting k3s on one interrupts the API.
     pub(super) fn restart_stops_api(&self) -> bool {
         let others = self.status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
         quorum::restart_stops_api(others.count() + 1)
     }
 
-    /// Asks for `--yes` where a restart of k3s takes the API down.
+    /// Whether the restarts may begin. If they take the API down, that needs `--yes`, and a hint is printed.
     pub(super) fn may_restart(&self, yes: bool, command: &str) -> bool {
         let may = yes || !self.restart_stops_api();
         if !may {
@@ -65,6 +67,7 @@ impl<'a> ServingServer<'a> {
         may
     }
 
+    /// Takes a backup, unless the cluster is in an external database.
     pub(super) fn back_up(&self) -> anyhow::Result<()> {
         match backup::outside(&self.settings) {
             None => println!("Backup {} is made and checked.", backup::taken(self.ctx, &self.settings)?.id),
@@ -73,7 +76,8 @@ impl<'a> ServingServer<'a> {
         Ok(())
     }
 
-    /// Follows a part of `muster token rotate`, whose output is the token. Returns false on timeout.
+    /// Waits for one phase of `muster token rotate`. Returns false if it has not finished. No receipt is printed,
+    /// because that command's output is the token.
     pub(super) fn follow(
         &self,
         rotation: Rotation,
@@ -87,7 +91,7 @@ impl<'a> ServingServer<'a> {
     }
 }
 
-/// Passes on the agent's refusal of a request.
+/// Fails if, judging by its status, Muster's service would not allow this operation now.
 pub(super) fn ask_agent(status: &Status, operation: Operation) -> anyhow::Result<()> {
     admit_by_status(operation, status)
         .map_err(|why| anyhow!("{}. Nothing was changed. Next: {}", why.detail, why.next))

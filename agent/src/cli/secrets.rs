@@ -1,4 +1,4 @@
-//! `muster secrets rotate` and `muster secrets repair`.
+//! `muster secrets rotate` and `muster secrets repair`: manage the key with which k3s encrypts Secrets at rest.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -102,6 +102,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
     let (settings, state_dir) = (&server.settings, &server.settings.state_dir);
     let paths = Paths::of(settings);
     let state = || key_file::state(&paths).assume_absent("the command then fails");
+    // `from` is the key state before the rotation. If a request is pending already, only follow that rotation.
     let from = match requests::read::<KeysRequest>(state_dir) {
         Known::Yes(begun) => begun.from,
         Known::Absent | Known::Unknown(_) => {
@@ -137,7 +138,7 @@ fn rotate(ctx: &Invocation, yes: bool) -> anyhow::Result<u8> {
 fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     require_root("muster secrets rotate changes the cluster")?;
     let settings = ctx.settings_here()?;
-    // Nothing would keep other operations away from the rewrite.
+    // Refuse to cancel now, because only the request keeps other operations from disturbing the rewrite.
     if key_file::state(&Paths::of(&settings)).yes().is_some_and(KeyState::is_rewriting) {
         bail!("k3s is rewriting the Secrets, which is the last step. Nothing was changed");
     }
@@ -150,6 +151,7 @@ fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
+/// Fails if the key cannot be rotated now, given k3s's state of encryption and the servers' versions.
 fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     let ServingServer { settings, status, .. } = server;
     let (http, password) = (&Http::new(), &Passwords::of(settings).server);
@@ -162,7 +164,7 @@ fn check(server: &ServingServer<'_>, paths: &Paths) -> anyhow::Result<()> {
     }
     let encryption = runtime()?.block_on(api.status());
     let encryption = encryption.map_err(|cause| anyhow::anyhow!("{cause}. Nothing was changed"))?;
-    // A cluster's first key is disabled until every server has it.
+    // A cluster's first key is disabled until every server has it, so a first rotation has begun.
     let is_begun = key_file::count(paths) == Known::Yes(1) && encryption.stage == "prepare";
     let others = status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server);
     let others = others.map(|peer| (&*peer.name, peer.k3s_version.as_deref()));

@@ -1,4 +1,5 @@
-//! Commands on a machine whose k3s belongs to another tool, so that Muster only watches it.
+//! Commands on a machine whose k3s belongs to another installer. In this first stage of adopting a cluster, Muster
+//! only watches k3s and backs it up. The gate is Muster's check before every start of k3s.
 
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ use crate::adopt::{service, sqlite};
 use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
 
-/// A k3s that has just moved to etcd may be ready for a moment before it stays so.
+/// How long k3s must stay ready after it has migrated from SQLite to etcd, because it may flap at first.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Whether this machine has a k3s that Muster watches, or is about to. The gate's drop-in shows it even if the
-/// ledger is damaged.
+/// Whether Muster watches this machine's k3s, or was asked to. The systemd drop-in that installs the gate shows
+/// this even if the ledger (Muster's record of this machine) is damaged.
 pub(super) fn watched(paths: &Paths) -> Known<()> {
     let is_asked = matches!(requests::read(&paths.state_dir), Known::Yes(AdoptRequest::Watch { .. }));
     let in_ledger = matches!(ledger::peek(&paths.state_dir), Ok(Some(record)) if record.adopting().is_some());
@@ -38,7 +39,7 @@ pub(super) fn is_watched(ctx: &Invocation) -> bool {
     watched(&ctx.local_k3s().0).assume_absent("it only chooses a screen").is_some()
 }
 
-/// For the commands that need a k3s that Muster runs.
+/// Fails on a watched machine. It guards the commands that need a k3s that Muster manages.
 pub(super) fn refuse_if_watched(ctx: &Invocation) -> anyhow::Result<()> {
     let admitted = admission::admit_command(&watched(&ctx.local_k3s().0));
     admitted.map_err(|refusal| anyhow!("nothing was changed: {refusal}"))

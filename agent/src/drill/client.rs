@@ -1,5 +1,5 @@
-//! A client that repeatedly reads and writes through the API, as the cluster's users do. It writes the Lease
-//! that allows only one drill at a time.
+//! The client that measures a drill (a deliberate outage): it keeps reading and writing through the API, as the
+//! cluster's users do. The object that it writes is the Lease that allows only one drill at a time.
 
 use std::convert::Infallible;
 use std::fmt::Write;
@@ -23,7 +23,7 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// A holder that has not renewed its Lease for this long is gone. It is longer than an election in etcd
 /// takes.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often every address is tried before a drill begins.
+/// How many times `read_lease` tries each address.
 const FIRST_ATTEMPTS: usize = 3;
 
 /// The results of one kind of request.
@@ -86,11 +86,12 @@ pub struct DrillClient {
     endpoint: usize,
     /// The holder that this client writes into the Lease.
     pub holder: String,
+    /// The Lease as it was last read, which the next write replaces.
     last: Option<lease::LeaseSeen>,
 }
 
 impl DrillClient {
-    /// A client of this server, with its certificate.
+    /// A client that authenticates with this server's admin certificate.
     pub fn new(paths: &Paths, endpoints: Vec<String>, holder: String) -> Self {
         Self { paths: paths.clone(), endpoints, endpoint: 0, holder, last: None }
     }
@@ -117,7 +118,7 @@ impl DrillClient {
         }
     }
 
-    /// Overwrites the Lease that was read. Returns false if another client was faster.
+    /// Replaces the Lease `over`. An empty `holder` releases it. Returns false if another client was faster.
     pub async fn write(&mut self, over: Option<&lease::LeaseSeen>, holder: &str) -> anyhow::Result<bool> {
         let http = Http::new();
         let written =
@@ -131,8 +132,8 @@ impl DrillClient {
 
     /// Takes the Lease for this drill.
     pub async fn begin(&mut self) -> anyhow::Result<()> {
-        let (seen, lives) = self.holder_now().await?;
-        if lives {
+        let (seen, is_holder_alive) = self.holder_now().await?;
+        if is_holder_alive {
             let by = seen.and_then(|seen| seen.holder).unwrap_or_default();
             bail!("another drill runs now: {by}");
         }
@@ -141,12 +142,12 @@ impl DrillClient {
         Ok(())
     }
 
-    /// Joins the machines that wait for a drill of this size, or starts waiting as the first.
+    /// Adds `node` to the servers that wait for a quorum drill, which begins once `needed` servers have joined.
     pub async fn join(&mut self, node: &str, needed: usize) -> anyhow::Result<()> {
         loop {
-            let (seen, lives) = self.holder_now().await?;
+            let (seen, is_holder_alive) = self.holder_now().await?;
             let holder = seen.as_ref().and_then(|seen| seen.holder.as_deref());
-            let waiting = match holder.filter(|_| lives) {
+            let waiting = match holder.filter(|_| is_holder_alive) {
                 Some(holder) => match DrillParticipants::read(holder).filter(|found| !found.begins) {
                     Some(found) => found,
                     None => bail!("another drill runs now: {holder}"),
@@ -159,8 +160,8 @@ impl DrillClient {
         }
     }
 
-    /// The Lease, and whether its holder is alive, which shows in its constant writes. No clocks are compared
-    /// between machines.
+    /// Returns the Lease, and whether its holder is alive. A live holder writes constantly, so this watches for a
+    /// change for up to `HOLDER_TIMEOUT` instead of comparing clocks between machines.
     async fn holder_now(&mut self) -> anyhow::Result<(Option<lease::LeaseSeen>, bool)> {
         let first = self.read_lease().await?;
         let Some(before) = first.as_ref().filter(|seen| seen.holder.is_some()) else {
@@ -207,25 +208,26 @@ impl DrillClient {
         let Ok(api) = self.api(&http) else { return false };
         let sent = clock::now();
         let read = api.lease(LEASE).await;
-        let answers = !matches!(read, Known::Unknown(_));
-        seen.reads.record(sent, clock::now(), answers);
+        let was_read = !matches!(read, Known::Unknown(_));
+        seen.reads.record(sent, clock::now(), was_read);
         if let Known::Yes(lease) = read {
             self.last = Some(lease);
         }
         let Some(over) = self.last.as_ref().filter(|last| last.is_held_by(&self.holder)) else {
-            return answers;
+            return was_read;
         };
-        // A failed read has held this write up. Without that time, an outage would seem seconds shorter.
-        let sent = if answers { clock::now() } else { sent };
+        // Count a failed read's time towards this write, which it delayed. Otherwise an outage would seem shorter.
+        let sent = if was_read { clock::now() } else { sent };
         let written =
             api.write_lease(LEASE, Some(over), &self.holder, &clock::wall_text(), HOLDER_TIMEOUT).await;
-        // An earlier, unanswered write succeeded after all. The next round reads it.
+        // A conflict is not counted, because it means that an earlier, unanswered write succeeded after all.
         if !matches!(written, Err(KubeError::Status { status: 409, .. })) {
             seen.writes.record(sent, clock::now(), written.is_ok());
         }
-        answers && written.is_ok()
+        was_read && written.is_ok()
     }
 
+    /// Switches to the next endpoint.
     fn next(&mut self) {
         self.endpoint = (self.endpoint + 1) % self.endpoints.len().max(1);
     }

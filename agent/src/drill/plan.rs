@@ -1,4 +1,5 @@
-//! Decides which drills a cluster can tolerate, and which machines take part in a drill of several.
+//! Coordinates a quorum drill, a deliberate outage in which several servers stop k3s at once. The servers that
+//! take part list themselves in the holder field of the drill's Lease.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ pub fn shortfall(voters: usize) -> usize {
 pub struct DrillParticipants {
     /// Their names.
     pub nodes: BTreeSet<String>,
-    /// Whether there are enough, and they begin.
+    /// Whether enough servers have joined, so that the drill begins.
     pub begins: bool,
 }
 
@@ -32,7 +33,7 @@ impl DrillParticipants {
         Some(Self { nodes: names.split_whitespace().map(str::to_owned).collect(), begins })
     }
 
-    /// Formats the gathering as the Lease's holder.
+    /// Formats the participants as the Lease's holder.
     pub fn text(&self) -> String {
         let nodes: Vec<&str> = self.nodes.iter().map(String::as_str).collect();
         format!("{} {}", if self.begins { BEGINS } else { WAITS }, nodes.join(" "))

@@ -1,4 +1,4 @@
-//! The stored record of a drill.
+//! The stored record of the last drill, a deliberate outage that tests the cluster. `muster drill last` prints it.
 
 use std::fmt::Write;
 use std::path::Path;

@@ -1,4 +1,6 @@
-//! Muster's writes to the Kubernetes API.
+//! The table of Muster's writes to the Kubernetes API, from which `docs/footprint.md` is generated. Each entry
+//! says why Muster writes, what stops it, and how to undo it. `whole` affects whole objects, and `patch` only the
+//! listed fields.
 
 use muster_core::footprint::Field::{Annotation, Condition, Finalizers, Label, Spec};
 use muster_core::footprint::Verb::{Create, Delete, Patch, Update};

@@ -1,4 +1,5 @@
-//! Muster's changes to a machine, to the datastore and to other services.
+//! The tables of Muster's changes to a machine, to the datastore and to other services, from which
+//! `docs/footprint.md` is generated.
 
 use std::path::{Path, PathBuf};
 
@@ -21,6 +22,7 @@ fn quote<P: AsRef<Path>>(paths: impl IntoIterator<Item = P>) -> String {
     quoted.join(", ")
 }
 
+/// One row: what changes, why, which setting stops it, and how it is undone. An empty text is an empty cell.
 fn row(what: impl Into<String>, [why, stopped_by, undone]: [&'static str; 3]) -> (String, Purpose) {
     (what.into(), Purpose { why, stopped_by, undone })
 }

@@ -1,4 +1,5 @@
-//! Checks `docs/footprint.md` against the tables, and the tables against the code.
+//! Checks that `docs/footprint.md`, which lists everything that Muster changes, matches the tables in this module,
+//! and that the tables cover the code.
 
 use std::fmt::Write as _;
 
@@ -55,7 +56,7 @@ fn the_page_holds_the_generated_tables() {
     assert_section("footprint.md", "elsewhere", &render_table(host::list_other_changes()));
 }
 
-/// The lab sees only the writes that a scenario causes.
+/// Searches the source for labels and annotations, because end-to-end tests see only the writes that they trigger.
 #[test]
 fn the_page_names_every_label_and_annotation_of_the_code() {
     const PREFIX: &str = "= \"muster.internal/";

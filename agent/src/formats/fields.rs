@@ -1,5 +1,5 @@
-//! No field of a released format is removed, renamed, made mandatory or given another meaning, and no closed
-//! list of words grows.
+//! Compatibility tests against samples of the JSON that released versions wrote. No field may be removed, renamed,
+//! made mandatory or given another meaning. No closed list (an enum that rejects unknown values) may grow.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,14 +16,14 @@ use serde_json::Value;
 
 use super::{FIRST, SECOND, sample};
 
-/// Reads a value as its format's type, and writes it again.
+/// A round trip: deserialises a value as its format's type, and serialises it again.
 type Through = fn(&Value) -> Result<Value, serde_json::Error>;
 
 fn through<T: Serialize + DeserializeOwned>(value: &Value) -> Result<Value, serde_json::Error> {
     serde_json::to_value(serde_json::from_value::<T>(value.clone())?)
 }
 
-/// The formats whose lists may grow: an unknown line of the journal or of the log is kept and skipped.
+/// The formats whose enums may grow, because a reader keeps and skips an unknown line of the journal or the log.
 const OPEN: [&str; 2] = ["decision", "host-journal"];
 
 const FORMATS: [(&str, Through); 10] = [
@@ -39,10 +39,10 @@ const FORMATS: [(&str, Through); 10] = [
     ("status", through::<Status>),
 ];
 
-/// Collects the fields of a sample that are missing after a round trip.
+/// Adds to `found` each field of `sample` that is missing or changed in `written`, the result of a round trip.
 pub(super) fn missing(path: &str, sample: &Value, written: &Value, found: &mut Vec<String>) {
     match (sample, written) {
-        // The same as a field that is left out.
+        // A null is equivalent to a field that is left out.
         (Value::Null, _) => {}
         (Value::Object(sample), Value::Object(written)) => {
             for (name, value) in sample {
@@ -91,8 +91,8 @@ fn everything_released_is_read_and_written_again_with_every_field() {
     assert!(found.is_empty(), "a released format was broken:\n{}", found.join("\n"));
 }
 
-/// Collects every place with a word, as a pointer into the value and as a name that is the same for all
-/// entries of a list.
+/// Collects the position of every string in `value` in two forms: a dotted path, which is the same for all entries
+/// of a list, and a JSON pointer.
 fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, String)>) {
     match value {
         Value::String(_) => found.push((path.to_owned(), pointer.to_owned())),
@@ -111,7 +111,8 @@ fn words(path: &str, pointer: &str, value: &Value, found: &mut Vec<(String, Stri
     }
 }
 
-/// The lists of words that refuse an unknown word, by place.
+/// The variants of each closed enum, by path. They are found by putting an unknown word in place of each string,
+/// and reading the expected variants from serde's error.
 fn closed() -> BTreeMap<String, BTreeSet<String>> {
     let mut closed: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (name, through, samples) in formats().into_iter().filter(|(name, ..)| !OPEN.contains(name)) {
@@ -137,7 +138,7 @@ fn closed() -> BTreeMap<String, BTreeSet<String>> {
     closed
 }
 
-/// A check that cannot fail proves nothing.
+/// Tests the checks themselves, because a check that cannot fail proves nothing.
 #[test]
 fn a_format_that_was_broken_is_noticed() {
     #[derive(Serialize, serde::Deserialize)]

@@ -1,4 +1,6 @@
-//! Files that released programs wrote must open completely and keep their meaning.
+//! Compatibility tests: files that released versions of Muster wrote must load completely and keep their meaning.
+//! `FIRST`, `SECOND` and so on name those releases. The ledger is a machine's record of its identity and
+//! membership, and its certificate records the cluster's creation.
 
 use std::path::Path;
 
@@ -25,6 +27,7 @@ fn put(directory: &Path, name: &str, text: &str, mode: u32) {
     fs::write_atomic(&directory.join(name), text.as_bytes(), mode).unwrap();
 }
 
+/// The ledger's JSON, which the file stores as a string inside an outer object.
 fn content(state: &Path) -> serde_json::Value {
     let outer: serde_json::Value =
         serde_json::from_str(&fs::read_text(&state.join("ledger.json")).unwrap().unwrap()).unwrap();
@@ -85,8 +88,8 @@ fn a_released_ledger_opens_means_the_same_and_can_be_given_back() {
     }
 }
 
-/// The configuration must give the parameters on the certificate of its time. Otherwise no machine could
-/// create a cluster or vote together with the old version.
+/// An old configuration must still yield the hash of the shared settings (parameters) that its certificate
+/// records. Otherwise a new and an old version could not vote together to create a cluster.
 #[test]
 fn a_released_configuration_gives_the_parameters_of_its_certificate() {
     for release in [FIRST, SECOND, SEVENTH, EIGHTH, NINTH] {
@@ -117,7 +120,7 @@ fn settings_of(release: &str) -> Settings {
     loaded.unwrap_or_else(|errors| panic!("{errors}")).settings
 }
 
-/// A cluster depends on its backup after the loss of all machines.
+/// Old backups must stay readable, because a cluster depends on them after the loss of all machines.
 #[test]
 fn a_released_backup_opens_whole() {
     for release in [SECOND, SEVENTH, EIGHTH, NINTH] {
@@ -185,6 +188,7 @@ fn released_revisions_keep_every_field() {
     }
 }
 
+/// Checks that a sample of the host journal still lists the changes to undo, also after it is rewritten.
 fn undoes(text: &str) {
     let mut journal = muster_host::Journal::parse(text).unwrap();
     let changes: Vec<String> = journal.entries().map(|entry| entry.change.to_string()).collect();
@@ -242,7 +246,7 @@ fn a_released_status_is_read() {
     }
 }
 
-/// A unit is written by one version and calls the next one: a changed argument would keep k3s down.
+/// An old unit calls the new binary, so its arguments must still parse, or k3s would stay down.
 #[test]
 fn the_command_lines_of_released_units_hold() {
     for (file, begin, command) in [

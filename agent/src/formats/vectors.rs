@@ -17,7 +17,7 @@ fn token() -> Secret {
     Secret::new("correct-horse-battery-staple".into())
 }
 
-/// From the token to the bytes on the wire: key id, key of the session, nonce, header, kind.
+/// Covers the path from the token to a gossip datagram: key ID, session key, nonce, header and kind.
 #[test]
 fn a_datagram_is_sealed_as_it_was() {
     let keys = ClusterKeys::derive("lab", &token());
@@ -35,7 +35,8 @@ fn a_datagram_is_sealed_as_it_was() {
         "91296a4860502dd223e56064321aec6aaaf799194c918f29bd03a2253f26d06ae967cc68"
     ))
     .unwrap();
-    // Only the counter, and so the ciphertext, differ. One receiver opens both.
+    // The first 21 bytes (version, key ID, session) match. Only the counter, and so the ciphertext, differ.
+    // `Challenged` shows that the receiver could decrypt the datagram.
     assert_eq!((&out[0].bytes[..21], out[0].bytes.len()), (&released[..21], released.len()));
     for datagram in [&released, &out[0].bytes] {
         let mut receiver = Sealer::new(&GossipKeys::single(*keys.gossip.expose()), "lab", [9; 16], [9; 32]);

@@ -1,4 +1,5 @@
-//! One machine's check of a revision.
+//! Checks whether this machine can run with a revision: a proposed version of the cluster's settings and files.
+//! Every machine runs this check before a change is rolled out.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -31,11 +32,12 @@ pub(crate) struct Checker<'a> {
 }
 
 impl Checker<'_> {
+    /// Loads the settings that this machine would have if `revision` were in force.
     pub(crate) fn load_with(&self, revision: &Revision) -> anyhow::Result<Loaded> {
         Ok(load(&self.paths.root, &self.env.clone().with_revision(revision.clone()), self.flags)?)
     }
 
-    /// The settings that this machine would have with a revision, unless it could not run with them.
+    /// Like `load_with`, but fails if this machine could not run with the revision's floating address or files.
     pub(crate) fn check_usable(&self, revision: &Revision) -> anyhow::Result<Loaded> {
         let loaded = self.load_with(revision)?;
         check_floating_address(&loaded.settings, self.paths, self.address)?;
@@ -56,21 +58,23 @@ impl Checker<'_> {
         Ok(loaded)
     }
 
-    /// Also objects to each probable mistake that the revision adds.
+    /// Like `check_usable`, but also rejects each probable mistake that the revision adds.
     pub(crate) fn check_proposal(&self, revision: &Revision, record: &Record) -> anyhow::Result<Loaded> {
         let after = self.check_usable(revision)?;
         if !record.is_member() {
             return Ok(after);
         }
-        // The revision may be the correction of settings that do not load.
+        // If the present settings do not load, there is nothing to compare with, and the revision may be the fix.
         let Ok(before) = load(&self.paths.root, &self.env, self.flags) else { return Ok(after) };
 
+        // Reject a suspicious value, unless it was suspicious before and this revision leaves it alone.
         let changed = before.revision.differences(revision);
         for doubt in &after.doubted {
             let was_doubted = before.doubted.iter().any(|earlier| earlier.key == doubt.key);
             ensure!(was_doubted && !changed.contains(&*doubt.key), "{}", doubt.text);
         }
 
+        // Reject a new change to a value that is fixed for life, or to a flag that needs more than a restart.
         if let Some(kept) = after.kept.as_ref().filter(|kept| before.kept.as_ref() != Some(kept)) {
             bail!(describe(kept));
         }
@@ -107,7 +111,7 @@ impl Checker<'_> {
         Ok(after)
     }
 
-    /// Refuses a new floating address that a stranger uses. This cluster may answer there already, as with kube-vip.
+    /// Refuses a new floating address that is in use, unless this cluster answers there, as with kube-vip.
     pub(crate) fn check_address_is_free(
         &self,
         settings: &Settings,
@@ -115,7 +119,8 @@ impl Checker<'_> {
         mut peers: impl Iterator<Item = IpAddr>,
     ) -> anyhow::Result<()> {
         let Some((floating, node)) = settings.floating_address.zip(self.address) else { return Ok(()) };
-        // Another root has no network, and a machine of the cluster objects by itself.
+        // Skip the probe under a root other than `/`, which has no network, and if a peer has the address, because
+        // that peer rejects the change itself.
         if self.paths.root != Path::new("/") || peers.any(|peer| peer == floating) {
             return Ok(());
         }
@@ -132,7 +137,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// The flags of k3s that would not change, because they need more than a restart.
+    /// The changes of k3s's flags that Muster would hold back, because they need more than a restart.
     fn list_held(&self, loaded: &Loaded, record: &Record) -> Vec<HeldChange> {
         let Some(certificate) = &record.certificate else { return Vec::new() };
         let Some(role) = record.role().and_then(K3sRole::of) else { return Vec::new() };
@@ -147,7 +152,7 @@ fn describe(why: &Why) -> String {
     format!("{}; {}", why.detail, why.next)
 }
 
-/// Refuses a floating address that is the node's, or with which k3s is set up here.
+/// Refuses a floating address that is this node's `own` address, or the `node-ip` in k3s's configuration here.
 pub(crate) fn check_floating_address(
     settings: &Settings,
     paths: &Paths,

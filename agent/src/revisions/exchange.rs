@@ -1,5 +1,6 @@
-//! Hands the cluster's settings from machine to machine. A copy is encrypted with a key of the cluster token, or
-//! for workers with theirs. It is signed with the members' key, which no worker has.
+//! Transfers the cluster's settings (`Revisions`) between machines over HTTP. The answer is encrypted with a key
+//! from the cluster token, or from the worker token for workers (agents that never become servers). It is signed
+//! with a key that workers lack, so they cannot forge it.
 //!
 //! ```text
 //! GET /revisions           everything
@@ -31,9 +32,11 @@ use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hkdf::{HKDF_SHA256, Salt};
 use ring::signature::Ed25519KeyPair;
 
+/// The path for members and the one for workers. A parameter `at` is an index into this array.
 const PATHS: [&str; 2] = ["/revisions", "/revisions/workers"];
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The copy for workers, without older revisions and without the values, files and history that only servers need.
 fn for_workers(revisions: &Revisions) -> Revisions {
     let mut copy = Revisions { earlier: None, older: Vec::new(), is_partial: true, ..revisions.clone() };
     for revision in [&mut copy.before, &mut copy.after] {
@@ -50,7 +53,7 @@ fn for_workers(revisions: &Revisions) -> Revisions {
     for change in &mut copy.history {
         change.lines.clear();
         change.names.clear();
-        // k3s's error may quote a server's flag.
+        // The cause is hidden, because k3s's error may quote a server's flag.
         if let Some(failure) = &mut change.undone {
             failure.cause = "a server has the cause".to_owned();
         }
@@ -70,9 +73,11 @@ pub(crate) struct Exchange {
     cluster: String,
     /// The keys for [`PATHS`]. A worker has only the second.
     keys: [Option<SealingKey>; 2],
+    /// The identity of the members' signing key. Only answers with its signature are accepted.
     members: NodeId,
     signer: Option<Signer>,
     state_dir: PathBuf,
+    /// The cached answer for each path, and the version of the file from which they were made.
     offers: Mutex<(FileVersion, [Option<Bytes>; 2])>,
 }
 
@@ -97,7 +102,7 @@ impl Exchange {
         }
     }
 
-    /// The sealed copy on this disk. Anybody may ask, so all answers share one that is sealed once.
+    /// The encrypted answer for a path. It is cached until the file changes, because anybody may ask for it.
     fn offer(&self, at: usize) -> Option<Bytes> {
         let file = fs::known_metadata(&FILE.path(&self.state_dir)).assume_absent("nothing is offered")?;
         let (version, mut offers) = ((file.ino(), file.mtime(), file.mtime_nsec()), lock(&self.offers));
@@ -117,6 +122,7 @@ impl Exchange {
         Some(signer.sign(&self.cluster, PATHS[at], &(hex::encode(nonce) + &hex::encode(bytes))).into())
     }
 
+    /// Verifies, decrypts and parses an answer that `seal` made.
     fn open(&self, at: usize, answer: &[u8]) -> Option<Revisions> {
         let text = std::str::from_utf8(answer).ok()?;
         let (_, text) =
@@ -128,7 +134,7 @@ impl Exchange {
         serde_json::from_slice(plain).ok()
     }
 
-    /// `None` for any other request, and while there is no revision.
+    /// Serves a request for one of the two paths. `None` for any other request, and while there is no revision.
     pub(crate) fn answer<T>(&self, request: &Request<T>) -> Option<Response<Body>> {
         let at = PATHS.iter().position(|path| *path == request.uri().path())?;
         Some(Response::new(Body::from(self.offer(at)?)))
@@ -137,7 +143,7 @@ impl Exchange {
     pub(crate) async fn fetch(&self, http: &Http, from: SocketAddr) -> anyhow::Result<Revisions> {
         let at = usize::from(self.keys[0].is_none());
         let url = format!("http://{from}{}", PATHS[at]);
-        // A copy has at most four times the size of a revision, and is sent in hexadecimal.
+        // The answer is at most 4 times the size of a revision, and hexadecimal doubles that.
         let answer = http.get(&HttpRequest::anonymous(&url, TIMEOUT, 8 * MAX_BYTES)).await?;
         ensure!(answer.status == 200, "{url} answers {}", answer.status);
         self.open(at, &answer.body).context("the answer is not from a member")

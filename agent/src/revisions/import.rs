@@ -1,4 +1,6 @@
-//! Imports the servers' files, and finds the lines of this machine's files that the cluster's settings override.
+//! Imports the settings in the servers' own files into the cluster's stored settings (`Revisions`), so that all
+//! machines follow them. It also finds lines in this machine's files that have no effect, because the cluster's
+//! settings override them. A machine's claim is the state that it gossips.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -12,10 +14,11 @@ use muster_features::revisions::{RevisionKeeper, import};
 use muster_k3s::Paths;
 use muster_sys::edge::{clock, fs};
 
-/// A claim is small.
+/// How many ignored keys a machine reports, because its claim must stay small.
 const MOST_IGNORED_KEYS: usize = 4;
 
-/// The copy with this server's files, if it is time to import them.
+/// The cluster's settings with this server's files imported, if an import is due: right after this server has
+/// created the cluster, or when the servers agree on files that differ from the last import.
 pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded) -> Option<Revisions> {
     let read = |at_unix| Imported { values: loaded.sources.list_importable(), at_unix };
     let Some(stored) = keeper.stored() else {
@@ -24,7 +27,7 @@ pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded
             .then(|| Revisions::of_new_cluster(ca, &seen.node.name, read(0)));
     };
 
-    // The claim may be from before the last import.
+    // Compare the values, too, because the claim may be from before the last import.
     let is_due = import::is_agreed(seen, &keeper.claim)
         && stored.imported.as_ref()?.values != loaded.sources.list_importable();
     is_due.then(|| stored.clone().import(read(clock::wall_seconds())))
@@ -34,7 +37,7 @@ pub(crate) fn find_copy(seen: View<'_>, keeper: &RevisionKeeper, loaded: &Loaded
 pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisions) -> Vec<String> {
     let mut keys = Vec::new();
     for line in &loaded.overridden {
-        // Invitations and restores write seeds, and those lead a machine to the cluster before it has the revision.
+        // `seeds` is exempt, because a new machine needs that line to find the cluster in the first place.
         if !matches!(line.winner, SetBy::Revision(_)) || line.key == "seeds" || keys.contains(&line.key) {
             continue;
         }
@@ -50,7 +53,8 @@ pub(crate) fn list_ignored_keys(paths: &Paths, loaded: &Loaded, stored: &Revisio
     keys
 }
 
-/// Reports a worker's line that was written after the last import. An older one is only out of date.
+/// Warns of a line in a worker's file that the imported settings override. Only a file written after the last
+/// import counts, because an older one is merely out of date.
 pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why> {
     let at_unix = loaded.sources.imported.as_ref()?.at_unix;
     let line = loaded.overridden.iter().find(|line| {

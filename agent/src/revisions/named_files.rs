@@ -1,4 +1,5 @@
-//! The files that this machine's settings name, and those of them that it lacks.
+//! Finds the files that this machine's settings refer to, and those of them that it lacks. A revision is a version
+//! of the cluster's settings. It can "carry" files to the machines, and "prune" the machines' own.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,7 +16,7 @@ use muster_k3s::config::own;
 use muster_sys::edge::fs;
 use serde_json::Value;
 
-/// The flags of each drop-in that k3s has with a revision.
+/// The flags in each of k3s's configuration drop-ins, as they would be with this revision in force.
 pub(super) fn read_drop_ins(paths: &Paths, revision: &Revision) -> Vec<BTreeMap<String, Value>> {
     let pruned: Vec<PathBuf> =
         revision.pruned_files().iter().filter_map(|name| path_of(paths, name).ok()).collect();
@@ -25,6 +26,7 @@ pub(super) fn read_drop_ins(paths: &Paths, revision: &Revision) -> Vec<BTreeMap<
     own.map(|file| file.keys).chain(carried.filter_map(|(_, text)| read_mapping(text).ok())).collect()
 }
 
+/// The files that Muster's settings, k3s's flags and `registries.yaml` refer to.
 pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
     let mut collector = NamedFiles::new(paths);
     for row in &loaded.shown {
@@ -42,6 +44,7 @@ pub(crate) fn list_named(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
     collector.finish()
 }
 
+/// Whether the revision has a file for this path.
 pub(crate) fn is_carried(paths: &Paths, revision: &Revision, path: &Path) -> bool {
     revision.files.keys().any(|name| path_of(paths, name).is_ok_and(|place| place == path))
 }
@@ -55,7 +58,7 @@ pub(crate) fn list_missing(paths: &Paths, loaded: &Loaded) -> Vec<NamedFile> {
         return files;
     }
 
-    // A file that only an earlier revision has brought goes with that revision.
+    // A file that exists only because an earlier revision installed it will be removed, so it counts as missing.
     let placed = REPLACED.read(&paths.state_dir).assume_absent("no file is removed while it is damaged");
     let brought = placed.iter().flatten().filter(|(_, original)| original.is_none());
     let leaving: Vec<PathBuf> = brought.filter_map(|(name, _)| path_of(paths, name).ok()).collect();

@@ -1,4 +1,5 @@
-//! What a change does to the cluster, found by rendering k3s's configuration before and after it.
+//! Predicts what a change of the cluster's settings does, by rendering k3s's configuration before and after it. A
+//! revision is one version of those settings and their files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,13 +27,13 @@ use super::named_files::read_drop_ins;
 pub(crate) struct Effects {
     /// The values and files in force that change, wherever they come from.
     pub(crate) changes: Vec<Difference>,
-    /// The machines that differ from this server now, and get the same values and files.
+    /// The machines that differ from this server now, and that the change brings in line with it.
     pub(crate) aligned: Vec<String>,
     pub(crate) restarts_servers: bool,
     pub(crate) restarts_agents: bool,
     /// The pools whose flags change.
     pub(crate) restarts_pools: BTreeSet<String>,
-    /// Muster restarts for most values, and it carries the connections to the API at the floating address.
+    /// Whether Muster itself restarts, which closes the API connections that it proxies at the floating address.
     pub(crate) closes_api_connections: bool,
     /// The new number of servers, if it changes.
     pub(crate) servers: Option<usize>,
@@ -42,11 +43,11 @@ pub(crate) struct Effects {
     pub(crate) orphaned: BTreeSet<String>,
 }
 
-/// Everything that k3s reads only when it starts.
+/// Everything that k3s reads only when it starts. k3s must restart if this differs before and after a change.
 #[derive(PartialEq)]
 struct Rendered {
     flags: BTreeMap<String, Vec<Value>>,
-    /// All of it goes into the endpoint. Its password file may not be in place yet.
+    /// The settings behind the datastore's endpoint. They stand in for it, as its password file may not exist yet.
     database: Option<DatastoreSettings>,
     files: BTreeMap<String, String>,
 }
@@ -77,7 +78,7 @@ impl Effects {
             after.settings.k3s.disable.iter().filter(|name| !before.settings.k3s.disable.contains(name));
         effects.deleted.extend(disabled.map(|name| format!("the add-on {name}")));
 
-        // An older Muster has accepted manifests that do not parse. k3s has made no objects from them.
+        // Older releases accepted invalid manifests. Those count as empty, because k3s made no objects from them.
         let objects_in = |text: &String| list_objects(text).unwrap_or_default();
         for name in was.differences(&will_be) {
             let kind = FileKind::of(name);
@@ -95,7 +96,7 @@ impl Effects {
     }
 }
 
-/// `state` has all files that are in force.
+/// Renders what k3s reads at its start in this role. `state` has all files in force, also the machine's own.
 fn render(
     paths: &Paths,
     ca: &CaHash,
@@ -126,7 +127,8 @@ fn render(
         text.extend(rows.map(|row| row.value.to_string()));
     }
 
-    // As in k3s's start record, a file of another kind counts only if a revision carries or prunes it.
+    // Registries and drop-ins always count. Any other file counts only if the revision delivers or removes it, as
+    // in the record that Muster makes at each start of k3s.
     let is_always_recorded =
         |name: &str| matches!(FileKind::of(name), Some(FileKind::Registries | FileKind::DropIn));
     let mut files = state.files.clone();

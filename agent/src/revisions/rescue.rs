@@ -1,5 +1,6 @@
-//! Keeps the cluster's settings up to date on a machine whose agent cannot start. The settings may be the cause,
-//! so an undo must reach it. A damaged copy is replaced in the same way.
+//! Keeps the cluster's settings up to date on a machine where Muster's control loop cannot start. The settings may
+//! be the cause, so `muster config undo` must still reach this machine. A damaged settings file is replaced in the
+//! same way. A "copy" is one machine's stored settings; its stamp orders it among the others.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,13 +22,14 @@ use tokio::task::JoinSet;
 use super::REQUEST;
 use super::exchange::Exchange;
 
+/// How many peers are asked in one round, voting servers first.
 const MOST_ASKED: usize = 7;
 const FETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(crate) struct Rescue {
     asked_at: Option<Instant>,
-    /// They run in the background, so that a silent machine delays neither the status nor the next start.
+    /// Requests to peers. They run in the background, so that an unreachable peer delays nothing.
     fetches: JoinSet<anyhow::Result<Revisions>>,
     fetched: Vec<Revisions>,
 }
@@ -53,12 +55,12 @@ impl Rescue {
         };
 
         self.poll_peers(&settings, &record);
-        // Nothing tells whether the replacement of a damaged copy is outdated, so all answers are awaited.
+        // A damaged file has no stamp to compare with, so wait for all answers and take the newest.
         if saved.is_none() && !self.fetches.is_empty() {
             return Ok(false);
         }
 
-        // A change needs admission, which only a running agent gives.
+        // A local request is taken only if it is an undo, because only a running loop can admit a change.
         let request = REQUEST.read(state).assume_absent("the command reports that it gets no answer");
         let copies = self.fetched.drain(..).chain(request.filter(|copy| !copy.is_on_trial()));
         let newer =
@@ -70,6 +72,7 @@ impl Rescue {
         Ok(true)
     }
 
+    /// Collects the answers that have arrived, and starts the next round of requests when it is due.
     fn poll_peers(&mut self, settings: &Settings, record: &Record) {
         while let Some(answer) = self.fetches.try_join_next() {
             self.fetched.extend(answer.into_iter().flatten());

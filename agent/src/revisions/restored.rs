@@ -1,8 +1,8 @@
-//! The part of a backup's settings that is in force while k3s restores it: k3s's flags and files, and the API's
-//! addresses, which k3s's certificate must name.
+//! Applies the part of a backup's settings that k3s needs while it restores that backup: k3s's flags and files,
+//! and the API's addresses, which must be in k3s's certificate.
 //!
-//! Muster's own settings follow once the cluster is chosen. They may name another store or other peers than those
-//! with which this machine restores.
+//! Muster's own settings follow only once the machines have approved the restored cluster, because they may refer
+//! to another bucket or other peers than this machine uses for the restore.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ use super::REQUEST;
 use super::check::Checker;
 use super::named_files::{list_missing, list_named};
 
-/// Saves the settings of a backup and places its files, instead of those of an earlier attempt.
+/// Saves the settings of a backup and installs its files, replacing those of an earlier attempt.
 pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> anyhow::Result<()> {
     let state_dir = &checker.paths.state_dir;
     match revisions {
@@ -35,17 +35,18 @@ pub(crate) fn apply(checker: &Checker<'_>, revisions: Option<&Revisions>) -> any
     cluster_files::put(checker.paths, &loaded.map(|loaded| loaded.revision).unwrap_or_default())
 }
 
-/// k3s's settings after [`apply`]; `None` if this machine's own ones count.
+/// k3s's settings after [`apply`]. `None` if the backup has no usable settings, so this machine's own apply.
 pub(crate) fn read_k3s_settings(checker: &Checker<'_>) -> anyhow::Result<Option<K3sSettings>> {
     let Some(revisions) = REQUEST.read(&checker.paths.state_dir).into_result()? else { return Ok(None) };
     let Ok(Loaded { settings, .. }) = load_for_k3s(checker, revisions.in_force()) else { return Ok(None) };
 
-    // In the order in which Muster writes them later, so that no restart is due then.
+    // Use the order in which Muster writes these names later, because a difference would cause a restart.
     let api_names = settings.api_addresses.iter().map(|url| url_host(url).to_owned());
     let tls_san = api_names.chain(settings.k3s.tls_san.iter().cloned()).collect();
     Ok(Some(K3sSettings { tls_san, ..settings.k3s }))
 }
 
+/// Loads this machine's settings with only the k3s and API part of the backup's revision (its settings and files).
 fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loaded> {
     let paths = checker.paths;
     let mut part = whole.clone();
@@ -53,13 +54,13 @@ fn load_for_k3s(checker: &Checker<'_>, whole: &Revision) -> anyhow::Result<Loade
     part.files.retain(|name, text| cluster_files::check(paths, name, text).is_ok());
     let loaded = checker.load_with(&part)?;
 
-    // Such as the key of the store, which may have been replaced since the backup.
+    // Leave out the files of Muster's own settings, such as the bucket's key, which may have changed since.
     let mut musters = list_named(paths, &loaded);
     musters.retain(|file| check_key(&file.setting).is_ok() && !file.setting.starts_with("k3s."));
     let is_musters = |path: &Path| musters.iter().any(|file| file.path == path);
     part.files.retain(|name, _| path_of(paths, name).is_ok_and(|path| !is_musters(&path)));
 
-    // k3s would never start with a flag whose file was lost with the machines.
+    // Drop each setting whose file was lost with the machines, because k3s would never start with it.
     for lost in list_missing(paths, &loaded) {
         let path = lost.path.strip_prefix(&paths.root)?.to_string_lossy();
         tracing::warn!(

@@ -1,8 +1,9 @@
-//! Decides which members are live. Time is an argument.
+//! Decides which gossip members are live. It reads no clock: the caller passes the time. An "interval" is the
+//! gossip interval, and to "greet" a member is to start a gossip exchange with it.
 //!
 //! A member is live while its heartbeat advances or it answers pings. As in SWIM, a silent member becomes a
-//! suspect, is pinged, and counts as dead if it does not answer. In an idle group two members watch each one;
-//! the others ping only after an alarm.
+//! suspect, is pinged, and counts as dead if it does not answer. In an idle group (one without news) only two
+//! members watch each member, and the others ping it only after a watcher has raised an alarm.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ const MAX_GREETINGS: u8 = 3;
 /// Intervals without a sign of life after which a node is pinged directly. In a group of forty, a heartbeat
 /// takes two rounds to spread, and at 10% loss one of them is often lost.
 const SUSPECT: f64 = 1.5;
-/// The same for a node that others watch, in case both of its watchers fail.
+/// Like `SUSPECT`, for a node that this member leaves to other watchers. It matters only if both of those fail.
 const SUSPECT_UNWATCHED: u32 = 60;
 /// Intervals in which a suspect must answer. This is a fixed time, not chitchat's estimate: after a burst of
 /// rounds that estimate expects heartbeats every few milliseconds, and would treat the following silence as
@@ -30,13 +31,15 @@ const PINGS_PER_INTERVAL: u32 = 8;
 /// Pings to a node that may be back, each time its heartbeat advances.
 const RETURN_PINGS: u8 = 6;
 
+/// What the detector knows about one member.
 struct Heartbeat {
     heartbeat: u64,
     advances: u8,
     greetings: u8,
     /// Pings since its last sign of life.
     asked: u8,
-    /// It was dead, and may be back.
+    /// The member counted as dead, but its heartbeat has advanced since, so it is pinged to see whether it is
+    /// back.
     returns: bool,
     /// How long it may be silent before it is pinged.
     timeout: Duration,
@@ -55,6 +58,7 @@ impl Heartbeat {
         self.returns && self.asked < RETURN_PINGS
     }
 
+    /// Records a sign of life.
     fn lives(&mut self, now: Instant) {
         self.suspect = now + self.timeout;
         (self.returns, self.asked) = (false, 0);
@@ -64,6 +68,7 @@ impl Heartbeat {
 /// Tracks heartbeats as this node sees them advance.
 pub(super) struct FailureDetector {
     interval: Duration,
+    /// How long a suspect has to answer.
     answer: Duration,
     beats: HashMap<ChitchatId, Heartbeat>,
 }
@@ -73,8 +78,8 @@ impl FailureDetector {
         Self { interval, answer: interval.mul_f64(ANSWER), beats: HashMap::new() }
     }
 
-    /// Records a heartbeat. In an idle group it may be many intervals old, so the node must also answer a
-    /// ping.
+    /// Records a heartbeat. With `may_be_old`, as in an idle group, an advance is no sign of life, because it may
+    /// be many intervals old. The node must then answer a ping.
     pub(super) fn beat(&mut self, now: Instant, id: &ChitchatId, heartbeat: u64, may_be_old: bool) {
         let answer = self.answer;
         match self.beats.get_mut(id) {
@@ -107,7 +112,7 @@ impl FailureDetector {
         }
     }
 
-    /// Whether a node showed a sign of life recently, or does not need to.
+    /// Whether a node counts as live.
     pub(super) fn is_beating(&self, now: Instant, id: &ChitchatId) -> bool {
         self.beats.get(id).is_some_and(|beat| beat.is_live(now, self.answer))
     }
@@ -115,15 +120,15 @@ impl FailureDetector {
     /// Live members that will soon count as dead unless they answer a ping, and dead members that may be
     /// back.
     pub(super) fn suspects(&self, now: Instant) -> Vec<ChitchatId> {
-        let asked = |beat: &Heartbeat| match beat.is_live(now, self.answer) {
+        let needs_ping = |beat: &Heartbeat| match beat.is_live(now, self.answer) {
             true => beat.suspect <= now,
             false => beat.may_return(),
         };
-        let asked = |beat: &Heartbeat| beat.next <= now && asked(beat);
-        self.beats.iter().filter(|(_, beat)| asked(beat)).map(|(id, _)| id.clone()).collect()
+        let needs_ping = |beat: &Heartbeat| beat.next <= now && needs_ping(beat);
+        self.beats.iter().filter(|(_, beat)| needs_ping(beat)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Leaves these members to other watchers. A member that drops out of the set is pinged soon.
+    /// Gives the long timeout to the members that are `left` to other watchers, and the short one to the rest.
     pub(super) fn leave(&mut self, now: Instant, left: impl Fn(&ChitchatId) -> bool) {
         let (short, long) = (self.interval.mul_f64(SUSPECT), self.interval * SUSPECT_UNWATCHED);
         for (id, beat) in &mut self.beats {
@@ -134,7 +139,7 @@ impl FailureDetector {
         }
     }
 
-    /// Pings every member, because another one raised the alarm.
+    /// Makes every member a suspect, so that it is pinged. Called when another member has raised the alarm.
     pub(super) fn alarm(&mut self, now: Instant) {
         for beat in self.beats.values_mut() {
             beat.suspect = beat.suspect.min(now);
@@ -159,8 +164,8 @@ impl FailureDetector {
         })
     }
 
-    /// Records answers to pings. They keep a live member live; a dead one must also have advanced its
-    /// heartbeat.
+    /// Records that the members matching `named` answered a ping. That keeps a live member live. It revives a dead
+    /// one only if its heartbeat has also advanced.
     pub(super) fn answered(&mut self, now: Instant, named: impl Fn(&ChitchatId) -> bool) {
         let answer = self.answer;
         let counts = |beat: &Heartbeat| beat.is_live(now, answer) || beat.returns;

@@ -1,4 +1,6 @@
-//! When a group is idle, and which members each one then watches. No socket, no clock.
+//! Decides when a gossip group is idle (it has had no news for a while), and which members each member then
+//! watches. An idle group saves traffic, because each member pings only two others. This file uses no socket or
+//! clock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +21,9 @@ const STALE_INTERVALS: u32 = 10;
 /// Whether this member is idle.
 pub(super) struct Idle {
     interval: Duration,
+    /// When there was last news, or a member that did not answer.
     disturbed: Instant,
+    /// When this member was last found to be idle.
     rested: Option<Instant>,
 }
 
@@ -33,7 +37,7 @@ impl Idle {
         self.disturbed = now;
     }
 
-    /// Whether this member is idle from now on, if its group supports that.
+    /// Decides and records whether this member is idle now. `group_can` says whether the group may be idle.
     pub(super) fn is_idle(&mut self, now: Instant, group_can: bool) -> bool {
         let is_idle = group_can && now.duration_since(self.disturbed) >= self.interval * IDLE_AFTER;
         if is_idle {
@@ -42,12 +46,12 @@ impl Idle {
         is_idle
     }
 
-    /// Whether it was idle a moment ago.
+    /// Whether this member was idle so recently that the heartbeats that it holds may still be stale.
     pub(super) fn was_idle_recently(&self, now: Instant) -> bool {
         self.rested.is_some_and(|rested| now.duration_since(rested) <= self.interval * STALE_INTERVALS)
     }
 
-    /// Records unanswered pings, and returns whether to raise the alarm.
+    /// Records that a member has left `times` pings unanswered, and returns whether to alert all other members.
     pub(super) fn unanswered(&mut self, now: Instant, times: u8) -> bool {
         if times >= ALARM_THRESHOLD {
             self.disturb(now);
@@ -61,7 +65,7 @@ impl Idle {
 /// whichever others fail.
 pub(super) fn followers(own: Incarnation, live: &BTreeSet<Incarnation>) -> BTreeSet<Incarnation> {
     let after = live.range(own..).chain(live.range(..own));
-    after.filter(|mark| **mark != own).take(WATCHERS).copied().collect()
+    after.filter(|member| **member != own).take(WATCHERS).copied().collect()
 }
 
 #[cfg(test)]

@@ -1,4 +1,8 @@
-//! One run of chitchat: from the spawn of its task to its end.
+//! Drives one run of the gossip library chitchat, from the spawn of its task to its end.
+//!
+//! The driver publishes this node's claim (the signed state that it gossips), reads the peers' claims, tracks who
+//! is live, and starts extra rounds so that news spreads quickly. To "greet" a node is to start a gossip exchange
+//! with it. "Clients" are machines that poll a member instead of gossiping.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -57,6 +61,7 @@ const MAX_VERSION: u64 = u64::MAX / 2;
 struct ChitchatSnapshot {
     heartbeats: Vec<(ChitchatId, u64)>,
     values: Vec<(Arc<str>, &'static str, String)>,
+    /// Whether this node's own state has a version above `MAX_VERSION`, which ends the run.
     poisoned: bool,
 }
 
@@ -70,11 +75,12 @@ struct Driver {
     idle: Idle,
     /// The failure detector's next deadline.
     silence: Option<Instant>,
-    /// When the next batch of suspects is pinged.
+    /// The earliest time at which the next batch of suspects may be pinged.
     asks: Instant,
+    /// When `refresh` last ran. A long gap shows that this process was suspended.
     looked: Instant,
     dice: Dice,
-    /// The version of each value that was read.
+    /// For each member, the versions of its claim and its parameters (shared settings) that were last read.
     read: HashMap<ChitchatId, [u64; 2]>,
     known: HashSet<ChitchatId>,
     live: HashSet<SocketAddr>,
@@ -172,6 +178,7 @@ pub(crate) async fn run(
     }
 }
 
+/// The short identifier of one run of a node, by which pings address it.
 fn named(id: &ChitchatId) -> Incarnation {
     mark(&id.node_id, id.generation_id, id.gossip_advertise_addr)
 }
@@ -229,14 +236,14 @@ impl Driver {
         if now.duration_since(last) > self.run.shared.interval * 2 {
             self.detector.resume(last, now);
         }
-        let look = self.peek().await;
-        if look.poisoned {
+        let snapshot = self.peek().await;
+        if snapshot.poisoned {
             return Err(Ended::Poisoned);
         }
         let shared = Arc::clone(&self.run.shared);
         let mut knowledge = shared.knowledge();
         let mut news = false;
-        for (node, key, value) in &look.values {
+        for (node, key, value) in &snapshot.values {
             match knowledge.offer(node, key, value) {
                 OfferResult::New => news = true,
                 OfferResult::Known => {}
@@ -244,7 +251,7 @@ impl Driver {
             }
         }
         let may_be_old = self.is_small() && self.idle.was_idle_recently(now);
-        for (id, heartbeat) in &look.heartbeats {
+        for (id, heartbeat) in &snapshot.heartbeats {
             let may_be_old = may_be_old && knowledge.has_claim(&id.node_id);
             self.detector.beat(now, id, *heartbeat, may_be_old);
         }
@@ -254,12 +261,12 @@ impl Driver {
         }
         if shared.link.take_alarm() && self.is_small() {
             self.detector.alarm(now);
-            // If only one member's path to a peer is broken, it still gets that peer's heartbeat through the
-            // others.
+            // Leave the idle state, so that a member whose own path to a peer is broken still gets that peer's
+            // heartbeat through the others.
             self.idle.disturb(now);
         }
         self.silence = self.detector.due(now).map(|due| due.max(self.asks));
-        let (live, addresses) = self.judge(now, &look, &knowledge);
+        let (live, addresses) = self.judge(now, &snapshot, &knowledge);
         let changed = knowledge.set_live(&live, &addresses);
         drop(knowledge);
         if news {
@@ -281,7 +288,7 @@ impl Driver {
         self.live.len() <= QUESTIONS
     }
 
-    /// In an idle group, this member watches only a few others.
+    /// Decides whether the group is idle. If so, this member watches only a few others, and gossips less.
     fn rest(&mut self) {
         let now = Instant::now();
         let live = self.known.iter().filter(|id| self.detector.is_beating(now, id));
@@ -291,15 +298,15 @@ impl Driver {
             && !self.detector.has_strangers()
             && self.run.shared.knowledge().has_all_claims();
         let is_idle = self.idle.is_idle(now, group_can);
-        let own = followers(named(&self.own), &live);
-        self.detector.leave(now, |id| is_idle && !own.contains(&named(id)));
+        let watched = followers(named(&self.own), &live);
+        self.detector.leave(now, |id| is_idle && !watched.contains(&named(id)));
         self.run.shared.link.set_idle(is_idle);
     }
 
     /// Copies the changes out of chitchat's state, so that its lock is held as briefly as possible.
     async fn peek(&mut self) -> ChitchatSnapshot {
         let chitchat = self.chitchat.lock().await;
-        let mut look = ChitchatSnapshot::default();
+        let mut snapshot = ChitchatSnapshot::default();
         let states = chitchat.node_states();
         if self.known.len() != states.len() || !states.keys().all(|id| self.known.contains(id)) {
             self.known = states.keys().cloned().collect();
@@ -308,20 +315,20 @@ impl Driver {
         }
         for (id, state) in states {
             if *id == self.own {
-                look.poisoned = state.max_version() > MAX_VERSION;
+                snapshot.poisoned = state.max_version() > MAX_VERSION;
             } else {
-                look.heartbeats.push((id.clone(), state.heartbeat().into()));
+                snapshot.heartbeats.push((id.clone(), state.heartbeat().into()));
             }
             let read = self.read.entry(id.clone()).or_insert([0; 2]);
             for (seen, key) in read.iter_mut().zip([CLAIM, PARAMETERS]) {
                 let Some(value) = state.get_versioned(key) else { continue };
                 if value.version != *seen && !value.is_deleted() {
                     *seen = value.version;
-                    look.values.push((Arc::clone(&id.node_id), key, value.value.clone()));
+                    snapshot.values.push((Arc::clone(&id.node_id), key, value.value.clone()));
                 }
             }
         }
-        look
+        snapshot
     }
 
     /// Determines each node's liveness and address. The address is that of its latest live incarnation, or
@@ -329,19 +336,19 @@ impl Driver {
     fn judge(
         &mut self,
         now: Instant,
-        look: &ChitchatSnapshot,
+        snapshot: &ChitchatSnapshot,
         knowledge: &Knowledge,
     ) -> (HashSet<NodeId>, BTreeMap<NodeId, SocketAddr>) {
         let mut best: BTreeMap<&str, (bool, u64, SocketAddr)> = BTreeMap::new();
         let mut live_addresses = HashSet::new();
-        for (id, _) in &look.heartbeats {
+        for (id, _) in &snapshot.heartbeats {
             let is_beating = self.detector.is_beating(now, id);
             let is_own = *id.node_id == *self.own.node_id;
             if is_beating && id.gossip_advertise_addr != self.own.gossip_advertise_addr {
                 live_addresses.insert(id.gossip_advertise_addr);
             }
 
-            // A node's last claim before a silence may say that it votes, so only a new one ends the silence.
+            // A silent node is live again only after a new claim, because its old one may say that it votes.
             let has_claim = self.read.get(id).is_some_and(|[claim, _]| *claim != 0);
             let is_live = is_beating && (has_claim || knowledge.is_live(&id.node_id));
             let candidate = (is_live, id.generation_id, id.gossip_advertise_addr);
@@ -388,10 +395,10 @@ impl Driver {
         }
     }
 
-    /// Pings up to [`QUESTIONS`] suspects.
+    /// Pings or greets up to [`QUESTIONS`] suspects, and alerts the other members if one keeps failing to answer.
     async fn ask(&mut self) -> Result<(), Ended> {
         let now = Instant::now();
-        // In a busy group one suspect gets a full greeting, which also brings late news of the others.
+        // In a busy group the first suspect gets a full greeting, which also brings news of the others.
         let (mut greeted, busy) = (0, !(self.is_small() && self.idle.was_idle_recently(now)));
         let mut alarm = false;
         let suspects = self.detector.suspects(now);
@@ -402,8 +409,8 @@ impl Driver {
             let address = suspect.gossip_advertise_addr;
             let times = self.detector.count_ping(now, &suspect);
             alarm |= self.detector.is_beating(now, &suspect) && self.idle.unanswered(now, times);
-            let light = times <= PINGS_BEFORE_GREETING || !busy && times.is_multiple_of(2);
-            if light && (greeted > 0 || !busy) {
+            let ping_suffices = times <= PINGS_BEFORE_GREETING || !busy && times.is_multiple_of(2);
+            if ping_suffices && (greeted > 0 || !busy) {
                 // A ping that cannot be sent is retried shortly.
                 let _ = self.run.shared.link.ping(address, named(&suspect)).await;
             } else if greeted < FANOUT {
@@ -411,17 +418,18 @@ impl Driver {
                 self.greet(address);
             }
         }
-        // Idle members rely on the alarm even if this one is not idle. They may see a slightly smaller group.
+        // Raise the alarm even if this member is not idle, because others may be. The size limit is doubled,
+        // because they may see a smaller group.
         if alarm && self.live.len() <= 2 * QUESTIONS && self.run.shared.knowledge().has_all_claims() {
             for address in &self.live {
-                // The alarm goes out twice, and from a second watcher, too.
+                // A lost alarm is tolerable, because it is sent twice, and by a second watcher, too.
                 let _ = self.run.shared.link.alarm(*address).await;
             }
         }
         self.refresh().await
     }
 
-    /// Handles the answer of a machine that does not gossip.
+    /// Handles a reply to a poll: records a client's claim, and greets the listed members that are not live here.
     fn hear(&self, poll_message: &PollMessage, answer: &PollReply) {
         let shared = &self.run.shared;
         if answer.quiet
@@ -454,8 +462,8 @@ impl Driver {
         }
     }
 
-    /// Machines that have polled this one may begin to gossip at the same time. Discovery does not greet
-    /// them, because they are live.
+    /// Greets machines that have polled this one, because they may begin to gossip at the same time as it does.
+    /// Discovery does not greet them, because they already count as live.
     fn greet_clients(&mut self) {
         let clients = self.run.shared.clients().possible_members();
         for address in self.dice.choose(clients, FANOUT) {
@@ -471,14 +479,14 @@ impl Driver {
         if self.renewal.is_due(system::now(), system::wall_milliseconds()) {
             self.run.shared.link.renew();
             if self.is_small() {
-                // A peer accepts no answer from an unknown session.
+                // Greet every peer, because a peer accepts no answer from a session that it does not know.
                 self.live.iter().for_each(|address| self.greet(*address));
             }
         }
         if self.run.shared.clients().settle(Instant::now()) {
             self.run.shared.show();
         }
-        // A member may have overwritten this node's state. This node's disk is authoritative, not gossip.
+        // Publish again, because a member may have overwritten this node's state, and only the disk counts.
         self.say().await?;
         self.refresh().await?;
         self.rest();

@@ -1,5 +1,8 @@
-//! chitchat's transport over a [`Wire`], with every message sealed. Invalid and unwanted datagrams are
-//! counted and dropped, because an error from `recv` would end gossip permanently.
+//! chitchat's transport over a [`Wire`], with every message sealed (encrypted and authenticated). Invalid and
+//! unwanted datagrams are counted and dropped, because an error from `recv` would end gossip permanently.
+//!
+//! The socket also carries pings, discovery probes, direct messages (mail), and the polls of machines that do not
+//! gossip. To "greet" a member is to start a gossip exchange with it (chitchat's SYN).
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
@@ -25,7 +28,7 @@ use crate::seal::ping::Incarnation;
 use crate::seal::{Datagram, MAX_DATAGRAM, Opened, Sealer};
 use crate::system;
 
-/// The start of a message of the mailbox. Older versions drop it.
+/// The prefix that marks a message as mail. Older versions drop such messages.
 pub(crate) const MAIL_PREFIX: &[u8] = b"muster@1";
 /// Maximum number of such messages that are unread. The oldest are dropped.
 const MAX_MAIL: usize = 64;
@@ -71,7 +74,9 @@ pub(crate) fn new_sealer(keys: &GossipKeys, cluster: &str) -> Result<Sealer, Sta
 struct Throttle {
     interval: Duration,
     live: HashSet<SocketAddr>,
+    /// For each address, how many greetings Muster has requested. Those bypass the limit.
     asked: HashMap<SocketAddr, u32>,
+    /// When the current round began. `greeted` counts the greetings in it.
     since: Option<Instant>,
     greeted: usize,
     /// Whether the group is idle.
@@ -92,6 +97,7 @@ impl Throttle {
         }
         let (intervals, most) =
             if self.is_idle { (IDLE_ROUND_INTERVALS, 1) } else { (1, greetings(self.live.len())) };
+        // A round is half an interval short, so that the next one may come slightly early.
         let round = self.interval * (2 * intervals - 1) / 2;
         if self.since.is_none_or(|since| now.duration_since(since) >= round) {
             self.since = Some(now);
@@ -134,6 +140,7 @@ pub(crate) struct TransportState {
     /// The wire of the current run, for probes. The reference is weak because its address must be free for
     /// the next run.
     wire: Mutex<Option<Weak<dyn Wire>>>,
+    /// Announces the addresses that have answered a probe.
     here: broadcast::Sender<SocketAddr>,
     /// Incarnations that answered a ping since the last refresh.
     living: Mutex<HashSet<Incarnation>>,
@@ -169,7 +176,7 @@ impl TransportState {
         }
     }
 
-    /// No other lock may be taken while this one is held.
+    /// Locks the counters. No other lock may be taken while this one is held.
     pub(crate) fn counters(&self) -> MutexGuard<'_, GossipCounters> {
         lock(&self.counters)
     }
@@ -188,7 +195,7 @@ impl TransportState {
         Some(lock(self.clients.as_ref()?))
     }
 
-    /// Starts new sessions. After a clock jump, the machine may be a restored snapshot.
+    /// Starts new sessions, because after a clock jump the machine may be a snapshot whose counters repeat.
     pub(crate) fn renew(&self) {
         if let Ok(session) = system::random() {
             self.sealer().renew(session);
@@ -198,7 +205,7 @@ impl TransportState {
         }
     }
 
-    /// The lane of the workers' key. On a machine with a worker token, that is the only key.
+    /// The scope that workers can read, too. On a machine with only a worker token, that is its `Group` key.
     pub(crate) fn common_lane(&self) -> KeyScope {
         if self.clients.is_some() { KeyScope::Workers } else { KeyScope::Group }
     }
@@ -226,7 +233,7 @@ impl TransportState {
         Ok(())
     }
 
-    /// When missing fragments must be requested.
+    /// When the missing fragments of a partial message must next be requested.
     fn repairs(&self) -> Option<Instant> {
         let clients = self.clients().and_then(|clients| clients.due());
         let due = self.sealer().due().into_iter().chain(clients).min()?;
@@ -303,6 +310,7 @@ impl TransportState {
         Ok(())
     }
 
+    /// Records an answer to a ping.
     fn lives(&self, mark: Incarnation) {
         let mut living = lock(&self.living);
         // Expect no more answers than pings between two refreshes, and ignore the excess.
@@ -360,12 +368,13 @@ struct SealedSocket {
     /// at any time.
     outbox: VecDeque<Datagram>,
     buffer: Box<[u8]>,
+    /// Whether `recv` has returned a message. When it is called again, chitchat has processed that message.
     handed: bool,
 }
 
 impl SealedSocket {
     async fn put(&self, datagram: &Datagram) {
-        // After a dead peer, a missing route or a full queue, the next round sends it again.
+        // A failure, such as a missing route, is only counted, because the next round sends again.
         match self.wire.send_to(&datagram.bytes, datagram.to).await {
             Ok(()) => self.link.count_sent(datagram),
             Err(_) => self.link.counters().send_failed += 1,
@@ -385,6 +394,7 @@ impl SealedSocket {
         let mut replies = Vec::new();
         let now = self.link.now();
         let mut opened = self.link.sealer().open(now, from, &self.buffer[..length], &mut replies);
+        // If the group's key does not fit, try the workers' key. `Partial` then stands for "nothing left to do".
         if opened == Opened::Unopened
             && let Some(mut clients) = self.link.clients()
         {
@@ -409,7 +419,7 @@ impl SealedSocket {
             Opened::Unopened | Opened::Refused => self.link.counters().dropped_unopened += 1,
             Opened::Replayed => self.link.counters().dropped_replayed += 1,
             Opened::Probed => self.link.counters().probed += 1,
-            // There is no receiver while no sweep runs.
+            // The error is ignored, because there is no receiver while no network scan runs.
             Opened::Here(address) => drop(self.link.here.send(address)),
             Opened::Asked => self.link.counters().said_again += 1,
             Opened::Lives(mark) => self.link.lives(mark),
@@ -530,6 +540,8 @@ fn is_crowded(bytes: &[u8]) -> bool {
 
 /// Counts the compressed blocks of a message without unpacking any; `None` if the message is truncated.
 fn compressed_blocks(bytes: &[u8]) -> Option<usize> {
+    // Byte 3 is the message type. Only SYN-ACK (1), after its digest, and ACK (2) have blocks. Each block has a
+    // tag: 0 ends the list, and 1 means compressed.
     let (kind, mut rest) = bytes.get(3..)?.split_first()?;
     match kind {
         1 => rest = after_digest(rest)?,

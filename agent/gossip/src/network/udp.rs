@@ -1,7 +1,8 @@
 //! The host's UDP.
 //!
-//! A datagram leaves from the address to which its receiver last wrote. On a machine with several addresses the kernel
-//! may choose another one, and neither the receiver nor a firewall would take that for the answer.
+//! A datagram is sent from the local address at which its receiver last reached this machine. On a machine with
+//! several addresses the kernel might choose another one, and neither the receiver nor a firewall would accept
+//! that as the answer.
 
 use std::collections::HashMap;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -23,7 +24,7 @@ use super::{Network, Wire};
 /// seconds for neighbour resolution, and counts against the socket. With the usual 208 KiB, a sweep stalls
 /// after about 280 addresses, and all gossip with it.
 const SEND_BUFFER_BYTES: usize = 4 << 20;
-/// The most senders to remember. Forgetting one costs a challenge at most.
+/// How many senders `asked_at` remembers. Forgetting one costs at most one more handshake.
 const MAX_SENDERS: usize = 1_024;
 
 /// The host's own UDP.
@@ -59,6 +60,7 @@ impl Network for GroupNetwork {
 
 struct UdpWire {
     socket: UdpSocket,
+    /// Whether the socket is bound to an IPv6 address.
     six: bool,
     /// For each sender, the address of this machine to which it last wrote, in the socket's family.
     asked_at: Mutex<HashMap<SocketAddr, IpAddr>>,
@@ -68,7 +70,7 @@ impl UdpWire {
     async fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = UdpSocket::bind(address).await?;
         if setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES).is_err() {
-            // The size is capped at the system's limit, and no error here matters.
+            // Forcing the size needs privileges. This fallback is capped at the system's limit.
             let _ = setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES);
         }
         if address.is_ipv6() {
@@ -103,6 +105,7 @@ impl UdpWire {
         )?)
     }
 
+    /// Receives one datagram, and remembers at which local address it arrived.
     fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let (mut parts, mut control) = ([IoSliceMut::new(buffer)], nix::cmsg_space!(libc::in6_pktinfo));
         let message = recvmsg::<SockaddrStorage>(
@@ -144,7 +147,7 @@ impl Wire for UdpWire {
             IpAddr::V4(ip) if self.six => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
             _ => to,
         };
-        // The kernel refuses a source that this machine has lost, such as the floating address.
+        // If this machine has lost that address, such as the floating one, let the kernel choose the source.
         if let Some(source) = source
             && self.socket.async_io(Interest::WRITABLE, || self.send_from(source, bytes, to)).await.is_ok()
         {

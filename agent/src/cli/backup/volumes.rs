@@ -1,4 +1,4 @@
-//! What the commands say about the data in volumes, which no backup contains.
+//! The warnings that backup and restore commands print about the data in volumes, which no backup contains.
 
 use muster_client::cli::context::Invocation;
 use muster_core::config::Settings;
@@ -9,6 +9,7 @@ use super::local::LocalBackup;
 
 const NO_VOLUMES: &str = "The backup does not contain the data in volumes.";
 
+/// Lists the persistent volume claims that had a local volume when the backup was made, each with its node.
 pub(super) fn print_local_claims(manifest: &Manifest) {
     let Some(claims) = &manifest.local_claims else {
         paragraph!(
@@ -28,7 +29,7 @@ pub(super) fn print_local_claims(manifest: &Manifest) {
     println!("To back them up and restore them, see docs/volumes.md.");
 }
 
-/// For a backup that is not open yet. Its claims are in the encrypted part, so this fetches it.
+/// Fetches and decrypts the backup `id` to list its volume claims, because that list is in the encrypted part.
 pub(in crate::cli) fn fetch_and_print(ctx: &Invocation, settings: &Settings, id: &str) {
     match LocalBackup::get(ctx, settings, id).and_then(|backup| backup.open(None)) {
         Ok((_, manifest)) => print_local_claims(&manifest),
@@ -36,7 +37,7 @@ pub(in crate::cli) fn fetch_and_print(ctx: &Invocation, settings: &Settings, id:
     }
 }
 
-/// For the preview of a restore onto new machines.
+/// Prints what is lost when a cluster is restored onto new machines. This is part of the restore's preview.
 pub(in crate::cli) fn print_loss_with_machines() {
     paragraph!(
         "\nWhat is lost: every change to Kubernetes objects after the backup, and all data in the local volumes of \

@@ -1,4 +1,5 @@
-//! The notice that a drill prints before it begins, and the checks that can refuse it.
+//! The notice that a drill (a deliberate, short outage that tests failover) prints before it begins, and the
+//! checks that can refuse the drill.
 
 use muster_client::cli::status::cluster::ClusterHealth;
 use muster_core::decide::admission::requirements::{DrillHealth, DrillOutage};
@@ -11,12 +12,12 @@ use super::{Drill, DrillCommand};
 use crate::drill::shortfall;
 
 /// Why the cluster is not healthy enough for a drill.
-pub(super) fn find_health_blocker(looked: &ClusterHealth) -> Option<String> {
-    let problems = looked.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
+pub(super) fn find_health_blocker(cluster: &ClusterHealth) -> Option<String> {
+    let problems = cluster.found.iter().filter(|finding| finding.fixed_by != FixedBy::Nobody);
     let health = DrillHealth {
-        is_agent_silent: looked.old,
+        is_agent_silent: cluster.old,
         problems: problems.map(|finding| &finding.why).collect(),
-        not_serving: looked.unsure.first().map(String::as_str),
+        not_serving: cluster.unsure.first().map(String::as_str),
     };
     health.check().err()
 }
@@ -62,7 +63,7 @@ impl Drill<'_> {
         }
     }
 
-    /// Why this drill cannot run here.
+    /// Why this drill cannot run on this machine or with these arguments, or `None` if it can.
     pub(super) fn unfit(&self, command: &DrillCommand, status: &Status) -> Option<String> {
         let voters = status.k3s.voters.len();
         if let Some(refusal) = drill_place(status) {

@@ -1,4 +1,7 @@
-//! `muster drill`: causes a guarded failure and measures it. The agent undoes it even if the command dies.
+//! `muster drill`: causes a short outage on purpose, and measures what a client of the API sees meanwhile.
+//!
+//! The command only submits a `Hold`: a request that Muster's service keep k3s or the floating address off for a
+//! limited time. So the outage ends even if the command dies.
 
 mod before;
 
@@ -31,7 +34,7 @@ use crate::engine::requests;
 
 /// How long the agent may take to stop k3s.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long another server may take to have the floating address.
+/// How long another server may need to take over the floating address.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the cluster may take to become healthy again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
@@ -96,6 +99,7 @@ impl DrillCommand {
         }
     }
 
+    /// Whether the operator gave `--yes`, or the command needs no confirmation.
     fn is_meant(&self) -> bool {
         match self {
             Self::Server { yes, .. } | Self::Balancer { yes } | Self::Quorum { yes, .. } => *yes,
@@ -109,6 +113,7 @@ pub(super) fn drill(ctx: &Invocation, command: DrillCommand) -> anyhow::Result<u
         return last(ctx);
     }
     let settings = ctx.settings_here()?;
+    // A cluster in an external database has no etcd quorum to lose.
     if let DrillCommand::Quorum { .. } = &command
         && let Some(cause) = backup::outside(&settings)
     {
@@ -208,9 +213,9 @@ impl Drill<'_> {
         Ok(FAILED)
     }
 
-    /// Ends the drill with a report, and saves the report.
-    fn report(&mut self, went: anyhow::Result<bool>) -> anyhow::Result<u8> {
-        let passed = went.unwrap_or_else(|error| {
+    /// Saves and prints the drill's report. `outcome` says whether the drill passed; an error counts as a failure.
+    fn report(&mut self, outcome: anyhow::Result<bool>) -> anyhow::Result<u8> {
+        let passed = outcome.unwrap_or_else(|error| {
             self.say(format!("{error:#}."));
             false
         });
@@ -232,6 +237,7 @@ impl Drill<'_> {
         Ok(self.record.keep(&self.settings.state_dir)?)
     }
 
+    /// Takes the drill Lease (one drill at a time), causes the outage while a client uses the API, and reports.
     async fn run(&mut self, command: &DrillCommand, status: &Status) -> anyhow::Result<u8> {
         let paths = Paths::of(&self.settings);
         let stamp = hex::encode(clock::random::<4>()?);
@@ -245,7 +251,7 @@ impl Drill<'_> {
         if let Err(cause) = taken {
             return self.refuse(Blocker::new(Cause::Failed, format!("Nothing was done: {cause:#}.")));
         }
-        // From here on no other drill can start, but one may just have ended.
+        // With the Lease no other drill can start, but one may just have ended, so check the health again.
         let looked = check_cluster(self.ctx).await?;
         if let Some(cause) = find_health_blocker(&looked) {
             client.end().await;
@@ -253,19 +259,19 @@ impl Drill<'_> {
         }
         self.begins()?;
         let mut seen = ClientReport::default();
-        let went = tokio::select! {
+        let outcome = tokio::select! {
             never = client.use_api(&mut seen) => match never {},
-            went = self.fail(command, status, &mut stop) => went,
+            outcome = self.fail(command, status, &mut stop) => outcome,
         };
-        let went = match (command, went) {
+        let outcome = match (command, outcome) {
             (DrillCommand::Quorum { seconds, .. }, Ok(true)) => Ok(self.had_no_quorum(&seen, *seconds)),
-            (_, went) => went,
+            (_, outcome) => outcome,
         };
         self.record.client = Some(seen);
         client.end().await;
         // Undo the failure, whatever went wrong before.
-        let put_back = fs::remove(&requests::path::<Hold>(&self.settings.run_dir));
-        self.report(went.and_then(|passed| Ok(put_back.map(|()| passed)?)))
+        let hold_removed = fs::remove(&requests::path::<Hold>(&self.settings.run_dir));
+        self.report(outcome.and_then(|passed| Ok(hold_removed.map(|()| passed)?)))
     }
 
     /// The API endpoints that clients use: the API's own addresses, or else the other servers.
@@ -279,13 +285,14 @@ impl Drill<'_> {
         if endpoints.is_empty() { own.into_iter().collect() } else { endpoints }
     }
 
+    /// Asks Muster's service to keep `off` switched off for the duration `lasts`.
     fn hold(&self, off: DrillTarget, lasts: Duration) -> anyhow::Result<Hold> {
         let hold = Hold::begin(off, clock::now(), lasts);
         requests::submit_for_this_boot(&self.settings.run_dir, &hold)?;
         Ok(hold)
     }
 
-    /// Causes the failure and undoes it.
+    /// Causes the outage, and waits until the same servers are healthy again. Returns whether the drill passed.
     async fn fail(
         &mut self,
         command: &DrillCommand,
@@ -314,14 +321,15 @@ impl Drill<'_> {
         Ok(passed)
     }
 
-    /// Stops k3s for the given time.
+    /// Stops k3s for the given time, with a systemd timer as a fallback that starts k3s again.
     async fn pause(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let alarm = Alarm::set(seconds).await;
-        let went = self.paused(off, seconds, stop).await;
+        let outcome = self.paused(off, seconds, stop).await;
         alarm.end().await;
-        went
+        outcome
     }
 
+    /// Submits the hold, waits until k3s has stopped, and then until the time is up or the operator interrupts.
     async fn paused(&mut self, off: DrillTarget, seconds: u64, stop: &mut Stop) -> anyhow::Result<bool> {
         let hold = self.hold(off, Duration::from_secs(seconds))?;
         let path = requests::path::<Hold>(&self.settings.run_dir);
@@ -342,7 +350,7 @@ impl Drill<'_> {
         Ok(true)
     }
 
-    /// Whether no write succeeded during the outage, as expected without a quorum.
+    /// Whether the quorum was lost: writes stalled for at least half of the outage. An interrupted drill passes.
     fn had_no_quorum(&mut self, seen: &ClientReport, seconds: u64) -> bool {
         let lost = seen.writes.longest_wait_ms / 1_000;
         if self.cut_short || lost * 2 >= seconds {
@@ -418,6 +426,7 @@ impl Drill<'_> {
             let found = seen.as_ref().and_then(|seen| DrillParticipants::read(seen.holder.as_deref()?));
             let found = found.filter(|found| found.nodes.contains(name));
             let mut joined = found.context("another drill has taken the place of this one")?;
+            // Enough servers have joined the Lease, so the drill begins.
             if joined.begins {
                 client.holder = joined.text();
                 return Ok(());
@@ -438,7 +447,7 @@ impl Drill<'_> {
                 let _ = client.write(seen.as_ref(), &left).await;
                 bail!("too few servers took part");
             }
-            // This shows the next machine that one is waiting.
+            // Renewing the Lease shows the next server that this one is still waiting.
             let _ = client.write(seen.as_ref(), &joined.text()).await;
         }
     }
@@ -455,7 +464,7 @@ async fn is_off() -> bool {
 struct Alarm(String);
 
 impl Alarm {
-    /// Where there is no systemd, the agent alone starts k3s.
+    /// Sets the timer for a drill of `seconds`. Without systemd, only Muster's service starts k3s.
     async fn set(seconds: u64) -> Self {
         let unit = format!("muster-drill-end-{}", clock::since_boot().as_millis());
         let after = format!("--on-active={}", seconds + FALLBACK_START_DELAY);
@@ -479,7 +488,7 @@ impl Alarm {
 struct Stop {
     interrupt: Signal,
     terminate: Signal,
-    /// Closing the terminal does not end the drill, so its report is saved.
+    /// Catches SIGHUP, so that closing the terminal does not end the drill before its report is saved.
     _hangup: Signal,
 }
 
@@ -492,7 +501,7 @@ impl Stop {
         })
     }
 
-    /// Waits. Returns true if a signal ended the drill in the meantime.
+    /// Sleeps for `wait`. Returns true if a signal ended the drill in the meantime.
     async fn within(&mut self, wait: Duration) -> bool {
         self.run_until_signal(tokio::time::sleep(wait)).await.is_none()
     }

@@ -1,4 +1,7 @@
-//! `muster founding show`, `annul` and `open`.
+//! `muster founding show`, `annul` and `open`. Founding is the vote by which machines agree to create one cluster.
+//!
+//! Its result is the certificate, a record (not X.509) that names the founder and the cluster's CA. To annul a
+//! cluster is to abandon it. That ends its era, the number that increases whenever the machines start over.
 
 pub(super) mod open;
 
@@ -15,6 +18,7 @@ use muster_core::order::recover::read_annulment;
 
 use crate::engine::requests;
 
+/// Prints what this machine's ledger (its durable record of identity and membership) says about the founding.
 pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     let record = ctx.record()?;
     if ctx.json {
@@ -62,6 +66,8 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
+/// Ends the current era, so that the machines create a new cluster. It is refused while any machine may still have
+/// the old cluster, other than those that the operator names in `destroyed`.
 pub(super) fn annul(
     ctx: &Invocation,
     reason: &str,
@@ -124,7 +130,7 @@ pub(super) fn annul(
     ))
 }
 
-/// The operator's options after a refusal.
+/// Advice for the operator after a refused annulment. `against` lists the machines that stand in its way.
 fn next_steps(against: &Objectors, destroyed: &BTreeSet<String>) -> Vec<String> {
     let Some(command) = against.command(destroyed) else {
         let place = match against.live.iter().map(String::as_str).collect::<Vec<_>>().join(" and on ") {

@@ -1,4 +1,5 @@
-//! `muster founding open`: allows this group to create a cluster although its token has expired.
+//! `muster founding open`: allows these machines to create a cluster although a safeguard forbids it, such as an
+//! expired token, or signs of an earlier cluster in the backup store or the external database.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ use crate::cli::up::arrival::follow_founding;
 use crate::engine::permission::{REQUEST_LIFETIME, request_opening};
 use crate::engine::start::node_name;
 
-/// Why this machine creates no cluster without a person.
+/// Why the token's date or the backup store forbids creating a cluster without an operator's permission.
 fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
     let contents = match store(settings)? {
         Some(store) => Known::of_result("the bucket", read_contents(&store, None).map(Arc::new)),
@@ -35,12 +36,13 @@ fn find_obstacle(settings: &Settings) -> anyhow::Result<Option<Why>> {
     Ok(permission.why())
 }
 
-/// Only the running agent knows whether its group may have a cluster already.
+/// Finds, among the reasons in the status, the one that says that this group of machines may have a cluster
+/// already. Only Muster's running service knows that.
 fn find_other_cluster(reasons: Vec<Why>) -> Option<Why> {
     reasons.into_iter().find(|why| why.rule == Rule::GroupHasCluster)
 }
 
-/// Another machine that is creating the cluster in the external database and has not saved it yet.
+/// Another machine that began to create the cluster in the external database, and has not saved its keys there.
 fn founder_in_database(settings: &Settings) -> anyhow::Result<Option<String>> {
     let Some(datastore) = &settings.k3s.datastore else { return Ok(None) };
     let place = muster_database::database_address(datastore)?;
@@ -60,17 +62,17 @@ pub(crate) fn open(ctx: &Invocation, reason: &str, yes: bool, wait: Wait) -> any
     let loaded = ctx.settings()?;
     own::opening(&record, &loaded).map_err(anyhow::Error::msg)?;
     let minutes = REQUEST_LIFETIME.as_secs() / 60;
-    let closed = find_obstacle(&loaded)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
+    let obstacle = find_obstacle(&loaded)?.or_else(|| find_other_cluster(ctx.status().ok()?.why));
     let founder = founder_in_database(&loaded)?;
-    if closed.is_none() && founder.is_none() {
+    if obstacle.is_none() && founder.is_none() {
         println!("This machine can already create a cluster. Nothing was changed; see muster why.");
         return Ok(DONE);
     }
     if let Some(name) = &founder {
         println!("{name} began to create a cluster in the database.");
     }
-    if let Some(closed) = &closed {
-        println!("{}", closed.detail);
+    if let Some(obstacle) = &obstacle {
+        println!("{}", obstacle.detail);
     }
     if !yes && let Some(name) = &founder {
         println!(

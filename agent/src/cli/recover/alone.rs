@@ -1,5 +1,5 @@
 //! Restores a lost cluster on this machine alone, from the file of a backup. The machine may have nothing but the
-//! program, the file and the token.
+//! binary, the file and the token. The machine's ledger (`Record`) says which cluster it has belonged to so far.
 //!
 //! ```text
 //! open and check the file --> look for the cluster's servers --> show the plan
@@ -45,7 +45,7 @@ use crate::cli::up::arrival::follow_founding;
 use crate::engine::permission::{LONE_REQUEST_LIFETIME, OrderedRestore, request_opening};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a Muster that has just started gets to hear of the cluster.
+/// How long a Muster that has just started is given to learn of a running cluster through gossip.
 const LISTEN_PERIOD: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -53,11 +53,12 @@ pub(super) fn unchanged(cause: anyhow::Error) -> anyhow::Error {
     anyhow!("{cause:#}. Nothing was changed")
 }
 
+/// Whether the ledger refers to the cluster that made the backup, judged by the CA.
 fn knows_cluster_of(record: &Record, about: &About) -> bool {
     record.certificate.as_ref().is_some_and(|known| known.ca_hash == about.ca)
 }
 
-/// Whether this machine is a server of the backup's cluster, which then only goes back to the backup.
+/// Whether this machine is a server of the backup's cluster, in which case the restore is only a rollback.
 pub(super) fn is_server_of(ctx: &Invocation, about: &About) -> anyhow::Result<bool> {
     let record = ledger::peek(&ctx.state_dir())?;
     Ok(record
@@ -69,13 +70,13 @@ struct Preparation {
     about: About,
     /// Whether the machine has another cluster, which is moved aside.
     replaces_cluster: bool,
-    /// `None` on an agent of the cluster, which has its settings.
+    /// The settings and files to install. `None` on an agent of the backup's cluster, because it has them already.
     setup: Option<Setup>,
 }
 
 pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyhow::Result<u8> {
     require_root("a restore changes this machine")?;
-    // The flag names the backup's token, which the machine's present configuration may not have.
+    // `--token-file` is the backup's token, so `here` omits it to load the machine's present configuration.
     let here = &ctx.local(Flags { token_file: None, ..ctx.flags.clone() }, ctx.json);
     let preparation = check(ctx, here, args, file).map_err(unchanged)?;
     show(&preparation);
@@ -101,6 +102,7 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     follow_founding(here, OrderKind::Recover, era, args.wait)
 }
 
+/// Decrypts and verifies the backup, makes sure that no server of its cluster still runs, and plans the changes.
 fn check(
     ctx: &Invocation,
     here: &Invocation,
@@ -109,19 +111,21 @@ fn check(
 ) -> anyhow::Result<Preparation> {
     let cluster = read_description(file)?.cluster;
     let token = read_token(ctx)?;
-    let room = make_room(&here.state_dir())?;
-    let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(room.path()));
+    let scratch = make_room(&here.state_dir())?;
+    let opened = open_file(file, &BackupKey::derive(&cluster, &token), Some(scratch.path()));
     let (about, manifest) = opened.context("the backup cannot be used")?;
     ensure!(
         manifest.has_cluster(),
         "this backup has only settings, because its cluster is in an external database"
     );
-    verify_database(room.path(), &about, &manifest)?;
+    verify_database(scratch.path(), &about, &manifest)?;
     describe(&about, &manifest);
 
-    let mut machines = snapshot::list_node_addresses(&room.path().join(SNAPSHOT))?;
+    let mut machines = snapshot::list_node_addresses(&scratch.path().join(SNAPSHOT))?;
+    // Keep only the addresses that are not this machine's own.
     machines.retain(|address| netif::lacks(*address));
-    let backup = Unpacked { about: &about, manifest: &manifest, root: &room.path().join("files"), machines };
+    let backup =
+        Unpacked { about: &about, manifest: &manifest, root: &scratch.path().join("files"), machines };
     if let Some(url) = runtime()?.block_on(find_server(backup.list_api_urls()?, &about.ca)) {
         bail!(
             "a server of this cluster still runs at {}. To go back to the backup, run this command on that server",
@@ -140,7 +144,7 @@ fn check(
                 .context("this machine has another cluster, whose other servers are unknown")?;
             other_cluster::check(here, record, &status, args.give_up_cluster)?;
         }
-        // Muster may have yet to start here. The check before the order needs a status.
+        // Muster may not have started here yet, so a missing status is accepted. `restore` checks again later.
         _ => {
             if let Ok(status) = read_current_status(here) {
                 refuse_live_server(&status)?;
@@ -153,7 +157,8 @@ fn check(
     Ok(Preparation { replaces_cluster: other.is_some(), setup: (!is_set_up).then_some(setup), about })
 }
 
-/// A private directory on the disk of the state directory, which a preview must not create.
+/// Makes a private temporary directory on the state directory's disk. It uses the nearest existing ancestor,
+/// because a preview must not create the state directory.
 fn make_room(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
     let place = state_dir.ancestors().find(|place| !fs::known_directory(place).is_absent());
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
@@ -164,7 +169,7 @@ fn make_room(state_dir: &Path) -> anyhow::Result<tempfile::TempDir> {
     room.context("cannot make a directory to unpack the backup")
 }
 
-/// Finds a server even if its Muster does not run.
+/// Returns a URL at which k3s answers with this CA. Asking k3s finds a server even if Muster is down there.
 async fn find_server(urls: BTreeSet<String>, ca: &CaHash) -> Option<String> {
     let http = Arc::new(Http::new());
     let mut probes = tokio::task::JoinSet::new();
@@ -179,7 +184,7 @@ async fn find_server(urls: BTreeSet<String>, ca: &CaHash) -> Option<String> {
     probes.join_all().await.into_iter().flatten().min()
 }
 
-/// The file of the status stays when Muster stops, and an old one may lack a server.
+/// Reads the status, and rejects a stale one: the file stays when Muster stops, and may then omit a live server.
 fn read_current_status(ctx: &Invocation) -> anyhow::Result<Status> {
     let status = ctx.status()?;
     ensure!(!is_old(&status), "Muster has stopped here, or hangs: restart its service");
@@ -216,7 +221,8 @@ fn show(preparation: &Preparation) {
     );
 }
 
-/// Hands the backup to Muster. Returns the era of the restored cluster.
+/// Hands the backup to Muster's service, and waits until the restore begins. Returns the restored cluster's era: a
+/// number higher than that of any earlier cluster, by which old servers see that they were replaced.
 fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyhow::Result<u64> {
     let settings = ctx.settings()?;
     let (restore, next_era) = consult_store(&settings, about)?;
@@ -235,8 +241,8 @@ fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyho
     Ok(era)
 }
 
-/// The order, and the first era that the store knows to be unused. If the store has this cluster, its marker rules
-/// out a second restorer.
+/// Returns the restore order, and the first era that the backup store knows to be unused (0 without a store). If
+/// the store belongs to this cluster, a marker there prevents two machines from restoring at once.
 fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedRestore, u64)> {
     let mut restore =
         OrderedRestore { backup: about.id.clone(), replaces: None, is_copy: true, is_alone: true };
@@ -257,13 +263,13 @@ fn consult_store(settings: &Settings, about: &About) -> anyhow::Result<(OrderedR
     Ok((restore, contents.next_era()))
 }
 
-/// Returns whether it has happened in time.
-fn wait_until(limit: Duration, is_so: impl Fn() -> bool) -> anyhow::Result<bool> {
+/// Polls until `condition` holds or `limit` has passed, and returns whether it holds.
+fn wait_until(limit: Duration, condition: impl Fn() -> bool) -> anyhow::Result<bool> {
     let deadline = clock::now() + limit;
     runtime()?.block_on(async {
-        while !is_so() && clock::now() < deadline {
+        while !condition() && clock::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });
-    Ok(is_so())
+    Ok(condition())
 }

@@ -1,4 +1,5 @@
-//! Tells whether a restore makes a copy of a cluster that keeps its store.
+//! Decides whether a restore creates only a copy of a cluster. A copy writes nothing to the backup store (the
+//! bucket), which stays with the original. A running cluster shows itself by writing heartbeats to the store.
 
 use std::time::Duration;
 
@@ -7,7 +8,8 @@ use muster_core::backup::{HEARTBEAT_SILENCE, Heartbeat};
 use muster_k3s::backup::store::Store;
 use muster_sys::edge::clock;
 
-/// Whether the restored cluster must leave the store alone. `fresh` is a heartbeat that may be of a living cluster.
+/// Whether the restored cluster is a copy, because the original still runs or the store is read-only here. `fresh`
+/// is the last heartbeat, if it is so recent that its cluster may still run.
 pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Result<bool> {
     let cause = if fresh.map(|last| is_written_again(store, last)).transpose()? == Some(true) {
         "The cluster still runs"
@@ -24,7 +26,7 @@ pub(super) fn is_copy(store: &Store, fresh: Option<&Heartbeat>) -> anyhow::Resul
     Ok(true)
 }
 
-/// Waits until a server writes the next heartbeat, or until that is overdue.
+/// Waits for a heartbeat newer than `last`, and returns true if one appears before it is overdue.
 fn is_written_again(store: &Store, last: &Heartbeat) -> anyhow::Result<bool> {
     const POLL_INTERVAL: Duration = Duration::from_secs(2);
 

@@ -1,5 +1,5 @@
-//! `muster recover --destroyed` in a cluster with a quorum: an operator declares machines destroyed, so that
-//! their pods start elsewhere. The declaration is written on the Node, where the healer reads it.
+//! `muster recover --destroyed` in a cluster with a quorum: an operator declares machines destroyed, so that their
+//! pods start elsewhere. The command only labels the Nodes. The server that repairs the cluster acts on the label.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ use muster_sys::edge::http::Http;
 use super::RecoverArgs;
 use crate::cli::local_k3s::LocalK3s;
 
-/// Returns `None` if this machine reaches no API with a quorum.
+/// Declares the machines destroyed, and returns the exit code. `None` if no API with a quorum answers here.
 pub(super) fn free_pods(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<Option<u8>> {
     let (http, runtime) = (Http::new(), runtime()?);
     let Some(api) = runtime.block_on(ready_api(ctx, &http)) else { return Ok(None) };
@@ -47,7 +47,7 @@ pub(crate) async fn ready_api<'a>(ctx: &Invocation, http: &'a Http) -> Option<Ku
     (api.ready().await == Known::Yes(true)).then_some(api)
 }
 
-/// Marks the Nodes as destroyed. False if `--yes` is missing.
+/// Labels the Nodes as destroyed, unless one shows a sign of life. Returns false if `--yes` is missing.
 async fn declare(ctx: &Invocation, args: &RecoverArgs, api: &KubeApi<'_>) -> anyhow::Result<bool> {
     let peers = ctx.status().context("it is unknown which machines answer. Nothing was changed")?.peers;
     let mut nodes = Vec::new();

@@ -1,5 +1,8 @@
-//! `muster recover` and `muster fold`: show the evidence and the possible loss, and write the request that
-//! the agent carries out.
+//! `muster recover` and `muster fold`. Both show the evidence and the possible loss, and then write a request that
+//! Muster's service carries out.
+//!
+//! A recovery rebuilds etcd from one server, the survivor, after the quorum is lost. A fold ends a split into two
+//! clusters: this machine gives up its side and joins the other. The "certificate" is the record of the founding.
 
 mod alone;
 mod args;
@@ -44,7 +47,7 @@ use super::rollout::ask_agent;
 use crate::cli::local_k3s::LocalK3s;
 use crate::engine::requests;
 
-/// How long `muster fold` waits for the machine that stays, and how often it checks.
+/// How long `muster fold` waits to see the target machine in gossip.
 const HEARD_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -52,7 +55,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     if args.yes {
         reserve_stdout(ctx);
     }
-    // With a quorum, only the pods of those machines need recovering.
+    // If the cluster has a quorum, `--destroyed` only needs to free the pods of the destroyed machines.
     if !args.destroyed.is_empty()
         && args.survivor.is_none()
         && !args.may_return
@@ -60,7 +63,7 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
     {
         return Ok(code);
     }
-    // A recovery works even with broken settings.
+    // Refuse if the cluster is in an external database. Invalid settings are ignored, so they block no recovery.
     if let Some(cause) = ctx.load().ok().and_then(|loaded| backup::outside(&loaded.settings)) {
         bail!(cause);
     }
@@ -69,14 +72,14 @@ pub(super) fn recover(ctx: &Invocation, args: RecoverArgs) -> anyhow::Result<u8>
         if !alone::is_server_of(ctx, &about)? {
             return alone::restore(ctx, &args, Path::new(file));
         }
-        // A server has the token of its own cluster.
+        // `--token-file` is ignored, because a server already has the token of its own cluster.
         let flags = Flags { token_file: None, ..ctx.flags.clone() };
         return recover_here(&ctx.local(flags, ctx.json), &args);
     }
     recover_here(ctx, &args)
 }
 
-/// On a machine on which Muster runs.
+/// Recovers on a machine on which Muster runs: from a backup, or from this server's own etcd data.
 fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
     let state_dir = ctx.state_dir();
     let record = record(&state_dir)?;
@@ -102,11 +105,11 @@ fn recover_here(ctx: &Invocation, args: &RecoverArgs) -> anyhow::Result<u8> {
             number(record.recovery.as_ref())
         );
     }
-    evidence(&status, &ctx.local_k3s().0);
+    print_evidence(&status, &ctx.local_k3s().0);
     survive(ctx, args, &record, status)
 }
 
-/// Prints the agent's judgement, and asks it to make this server the survivor.
+/// Prints how Muster's service judges the recovery. If confirmed, asks it to make this server the survivor.
 fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status) -> anyhow::Result<u8> {
     let own = &status.node.name;
     let voters = &status.k3s.voters;
@@ -150,7 +153,7 @@ fn survive(ctx: &Invocation, args: &RecoverArgs, record: &Record, status: Status
     follow_recovery(ctx, args, request.after)
 }
 
-/// Follows the recovery after the one of this number, if the operator waits for it.
+/// Follows the new recovery, if the operator waits for it. `after` is the number of the previous recovery.
 fn follow_recovery(ctx: &Invocation, args: &RecoverArgs, after: u64) -> anyhow::Result<u8> {
     let state_dir = ctx.state_dir();
     let follow = Follow { wait: args.wait, ..Follow::default() };
@@ -177,6 +180,7 @@ fn explain(outlook: &RecoveryPreview, voters: usize, destroyed: &BTreeSet<String
     for (name, (was, now)) in &outlook.moved {
         paragraph!("{name} has a new address: it was {was} and is {now}. etcd looks for it at the old one.");
     }
+    // Every acknowledged write is on a majority, so the newest log among a majority has all of those writes.
     let compared = voters.saturating_sub(silent.len());
     if outlook.newest && compared >= majority(voters) {
         paragraph!(
@@ -206,7 +210,8 @@ fn names(voters: &BTreeMap<String, IpAddr>) -> String {
     voters.keys().map(String::as_str).collect::<Vec<_>>().join(", ")
 }
 
-fn evidence(status: &Status, paths: &Paths) {
+/// Prints what the operator needs to choose the survivor: the state of each voter, and this server's etcd data.
+fn print_evidence(status: &Status, paths: &Paths) {
     paragraph!(
         "Voters last listed here: {}; {} of them are needed for any write.",
         status.k3s.voters.len(),
@@ -280,6 +285,7 @@ fn newest_file(directory: &Path) -> Option<(String, i64)> {
     Some((name, clock::wall_seconds().saturating_sub(at).max(0)))
 }
 
+/// `muster fold`: moves this machine's data aside, and joins the cluster of the server `into` as a new node.
 pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let state_dir = ctx.state_dir();
@@ -340,8 +346,8 @@ pub(super) fn fold(ctx: &Invocation, into: &str, yes: bool, wait: Wait) -> anyho
     ))
 }
 
-/// Waits until the target machine is live in gossip. After a partition heals, the advice to fold can appear
-/// before that machine is heard directly.
+/// Waits until the machine `into` is live in gossip, and returns `None` on a timeout. The wait is needed because,
+/// after a partition heals, the advice to fold can appear before that machine is heard directly.
 fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Option<StatusPeer>> {
     let (runtime, began) = (runtime()?, clock::now());
     loop {
@@ -359,13 +365,13 @@ fn heard(ctx: &Invocation, mut status: Status, into: &str) -> anyhow::Result<Opt
                 HEARD_WITHIN.as_secs()
             );
         }
-        // Within the runtime: a sleep that is made outside of one panics.
+        // The sleep is created inside the async block, because creating it outside a runtime panics.
         runtime.block_on(async { tokio::time::sleep(POLL_INTERVAL).await });
         status = ctx.status()?;
     }
 }
 
-/// Counts the objects in this half's API, as far as it responds.
+/// Counts the namespaces, Nodes and pods on this side of the split, as far as the local API responds.
 async fn holdings(paths: &Paths, loopback: IpAddr) -> String {
     let http = Http::new();
     let at = SocketAddr::new(loopback, 6443);

@@ -15,7 +15,7 @@ use muster_sys::edge::http::Http;
 
 use crate::cli::local_k3s::LocalK3s;
 
-/// How many objects a new cluster has in the places where people put theirs.
+/// The usual places for users' objects: the kind, the API path, and how many objects a new cluster has there.
 const IN_NEW_CLUSTER: [(&str, &str, usize); 6] = [
     ("namespaces", "/api/v1/namespaces", 4),
     ("volumes", "/api/v1/persistentvolumes", 0),
@@ -25,6 +25,8 @@ const IN_NEW_CLUSTER: [(&str, &str, usize); 6] = [
     ("ConfigMaps", "/api/v1/namespaces/default/configmaps", 1),
 ];
 
+/// Fails if another server of the present cluster is live, or if that cluster may be in use. `is_given_up`
+/// (`--give-up-cluster`) overrides only the second check.
 pub(super) fn check(
     ctx: &Invocation,
     record: &Record,

@@ -1,5 +1,7 @@
-//! `muster recover --from`: restores a cluster from a backup, on its servers or after the loss of every
-//! machine.
+//! `muster recover --from`: restores a cluster from a backup, on its servers or after the loss of all of them.
+//!
+//! The store is the bucket with the backups. An era is a number that increases whenever the machines start over
+//! with a new cluster, as after a total loss. The store's lineage is the backups of the cluster that ran last.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +32,7 @@ use crate::cli::up::arrival::follow_founding;
 use crate::engine::permission::{OrderedRestore, REQUEST_LIFETIME, request_opening};
 use crate::engine::requests;
 
-/// Restores a backup on a server of the existing cluster.
+/// Rolls a cluster that still has servers back to the backup `id`. It runs on one of those servers.
 pub(super) fn living(
     ctx: &Invocation,
     id: &str,
@@ -44,8 +46,8 @@ pub(super) fn living(
         bail!("--survivor {name}: this machine is {own}; run it there");
     }
     let found = LocalBackup::get(ctx, &settings, id)?;
-    let room = found.backup_dir.scratch_dir()?;
-    let (about, manifest) = found.open(Some(room.path()))?;
+    let scratch = found.backup_dir.scratch_dir()?;
+    let (about, manifest) = found.open(Some(scratch.path()))?;
     let certificate = record.certificate.as_ref().context("no certificate is known here")?;
     if about.ca != certificate.ca_hash {
         return alone::restore(ctx, args, &found.path);
@@ -79,13 +81,14 @@ pub(super) fn living(
         println!("\nNothing was done. To do it: muster recover --from {} --yes", about.id);
         return Ok(FAILED);
     }
-    // The machines still exist, and keep their Nodes. During a change of the passwords, this server may
-    // switch before the restore begins.
+    // k3s encrypts its bootstrap data with the server password. During a rotation this server may switch passwords
+    // before the restore begins, so the data is encrypted for both the current and the newest one.
     let rekey = |entries| {
         bootstrap::for_restore(entries, &[passwords.in_use(&paths), passwords.newest()], &passwords)
     };
-    let source = room.path().join(SNAPSHOT);
-    // The servers of an earlier era were given up when the cluster was restored.
+    let source = scratch.path().join(SNAPSHOT);
+    // Machines normally keep their Nodes. But the servers in a backup from an earlier era were given up at a
+    // restore, so their objects are left out, unless a live machine has the same name.
     let is_earlier = about.cluster_id != certificate.cluster_id;
     let mut gone = if is_earlier { snapshot::list_members(&source)? } else { BTreeSet::new() };
     gone.retain(|name| status.peers.iter().all(|peer| !peer.live || peer.name != *name) && name != own);
@@ -105,7 +108,7 @@ pub(super) fn living(
     follow_recovery(ctx, args, request.after)
 }
 
-/// The newest backup that a machine has, if the store lacks it and it is of the store's lineage.
+/// The newest backup that a machine holds, if it is missing from the store and has the CA of the store's cluster.
 fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreContents) -> Option<BackupInfo> {
     let id = ctx.status().ok()?.backup?.id;
     if contents.list_all().any(|backup| backup.id == id) {
@@ -121,8 +124,8 @@ fn find_unstored_copy(ctx: &Invocation, settings: &Settings, contents: &StoreCon
     }
 }
 
-/// After the loss of all servers. New machines restore a backup in the store together; any other backup is
-/// restored by this machine alone.
+/// Restores after the loss of all servers. New machines restore a backup from the store together. This machine
+/// restores alone if the backup is not in the store, or if the machine is a surviving agent.
 pub(super) fn all_lost(
     ctx: &Invocation,
     id: &str,
@@ -150,6 +153,7 @@ pub(super) fn all_lost(
         bail!("{ambiguity}. Nothing was done");
     }
 
+    // Choose the backup: the named one, or else the newest, which may be a copy that never reached the store.
     let copy = find_unstored_copy(ctx, &settings, &contents);
     let continued =
         copy.iter().filter(|copy| !contents.is_given_up(copy.rank(), &copy.cluster, copy.version));
@@ -169,7 +173,7 @@ pub(super) fn all_lost(
         ),
         None => "there is no such backup of this cluster in the bucket: see muster backup list".to_owned(),
     })?;
-    // An agent would wait for new machines that may never come.
+    // A surviving agent restores alone, because it would otherwise wait for new machines that may never come.
     if record.is_member() || record.restores_alone() {
         return restore_alone(&about.id);
     }

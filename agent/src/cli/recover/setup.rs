@@ -1,7 +1,7 @@
 //! Gives a new machine the name, the token, the settings and the files of a backup's cluster.
 //!
-//! Settings and files that the machine has stay as they are. Those of `muster config` follow with the restore,
-//! except the discovery.
+//! Settings and files that the machine already has stay as they are. Settings made with `muster config` arrive
+//! later, with the restore itself. Only those for discovery are copied now, so that a live cluster is found first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,23 +34,25 @@ use crate::cli::invite::without_own_flags;
 use crate::cli::up::install_and_start;
 
 const DROP_IN: &str = "/etc/muster/conf.d/40-restored.toml";
-/// These keys only concern the creation of the lost cluster, or become flags of `muster up`.
+/// Not copied, because these settings concern only the lost cluster's creation, or become `muster up` flags.
 const NOT_COPIED: [&str; 5] = ["founders", "machines", "founding-until", "cluster", "seeds"];
-/// Machines that are not among the seeds hear of the restore from those that are.
+/// How many of the old machines become seeds. The other machines learn of the restore from those through gossip.
 const MAX_SEEDS: usize = 32;
 const SCANNED_NETWORKS: &str = "discovery.sweep.networks";
 
+/// A backup that was decrypted into a temporary directory.
 pub(super) struct Unpacked<'a> {
     pub(super) about: &'a About,
     pub(super) manifest: &'a Manifest,
-    /// The directory with the files of the machine that made it.
+    /// The directory with the files of the machine that made the backup, laid out like that machine's `/`.
     pub(super) root: &'a Path,
     /// The cluster's other machines.
     pub(super) machines: BTreeSet<IpAddr>,
 }
 
 impl Unpacked<'_> {
-    /// Where the cluster may answer: at its machines, and at the common addresses, which an earlier restore has taken.
+    /// The URLs at which the cluster may still answer: those of its machines, and the API's shared addresses,
+    /// which a cluster from an earlier restore would have taken over.
     pub(super) fn list_api_urls(&self) -> anyhow::Result<BTreeSet<String>> {
         let mut urls = BTreeSet::from_iter(self.machines.iter().copied().map(server_url));
         for setting in self.read_files().into_iter().chain(self.read_in_force()?) {
@@ -67,7 +69,7 @@ impl Unpacked<'_> {
         Ok(urls)
     }
 
-    /// The settings for the new machine. It needs the discovery before the restore, to find a cluster that lives.
+    /// The settings for the new machine: those from the old machine's files, but the discovery settings in force.
     fn read_settings(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
         let mut settings = self.read_files();
         settings.retain(|setting| !is_discovery(setting));
@@ -75,35 +77,37 @@ impl Unpacked<'_> {
         Ok(settings)
     }
 
+    /// The settings in the old machine's own configuration files.
     fn read_files(&self) -> Vec<ExplicitSetting> {
         explicit_settings(self.root, &Env::default().without_cluster(), &Flags::default())
     }
 
-    /// The files' settings with the changes of `muster config`.
+    /// The settings that were in force on the old machine: its files plus the changes made with `muster config`.
     fn read_in_force(&self) -> anyhow::Result<Vec<ExplicitSetting>> {
         let revisions = revision::FILE.read(self.root).into_result()?;
         let revision = revisions.map(|all| all.in_force().clone()).unwrap_or_default();
         Ok(explicit_settings(self.root, &Env::default().with_revision(revision), &Flags::default()))
     }
 
-    /// Whether the machine that made it looked for others by a scan.
+    /// Whether the machine that made the backup discovered its peers by scanning the network.
     fn has_scanned(&self) -> bool {
         let settings = load_without_token(self.root, &Env::default().without_cluster(), &Flags::default());
         settings.is_ok_and(|settings| settings.discovery.sweep.is_some())
     }
 }
 
+/// Everything that will be installed on this machine before the restore.
 pub(super) struct Setup {
     flags: Flags,
     token: Secret,
-    /// By their full names.
+    /// The settings to write, by their dotted names.
     values: BTreeMap<String, Json>,
     files: BTreeMap<PathBuf, Vec<u8>>,
     /// What the machine does not get, and why.
     warnings: Vec<String>,
 }
 
-/// The file of `--token-file` may be anywhere, because the machine gets a copy.
+/// The backup's token, from `--token-file` or else from the settings. That file may be anywhere, as it is copied.
 pub(super) fn read_token(ctx: &Invocation) -> anyhow::Result<Secret> {
     let Some(file) = &ctx.flags.token_file else {
         load_without_token(Path::new("/"), &Env::of_command(), &ctx.flags)?;
@@ -134,7 +138,7 @@ impl Setup {
         let theirs = backup.read_settings()?;
         let flags = Flags {
             cluster: Some(cluster.clone()),
-            // Without it, Muster would create an empty cluster before it has the order.
+            // Otherwise Muster would create an empty cluster before it receives the order to restore.
             founding: Some("never".to_owned()),
             seeds: list_seeds(own.iter().chain(&theirs), &backup.machines),
             ..ctx.flags.clone()
@@ -156,14 +160,14 @@ impl Setup {
             setup.values.entry(SCANNED_NETWORKS.to_owned()).or_insert(json!(["local"]));
         }
 
-        // k3s's own file has the networks, wherever they were set.
+        // The networks must not change. k3s's own file has them, no matter where they were set.
         let mut permanent = Permanent::read(backup.root, &backup.about.ca);
         permanent.keep(&Paths::under(backup.root), &[]);
         let needed = permanent.into_keys().unwrap_or_default();
         for (flag, has) in present.k3s.shared_flags() {
             let key = format!("k3s.{flag}");
             let needs = needed.get(flag).map_or("", String::as_str);
-            // Only the DNS address may be left to k3s.
+            // Empty means unknown, except for `cluster-dns`, where it can mean that k3s chose the address.
             let is_known = !needs.is_empty() || flag == "cluster-dns" && !needed.is_empty();
             if needs != has && is_known {
                 ensure!(!is_set(&key), "{key} is {has:?} here, and {needs:?} in the backup. Remove it here");
@@ -190,6 +194,7 @@ impl Setup {
         Ok(())
     }
 
+    /// Selects the operator's files from the backup that this machine lacks and that suit another machine.
     fn add_files(&mut self, backup: &Unpacked<'_>) -> anyhow::Result<()> {
         let paths = Paths::under(backup.root);
         let revisions = revision::FILE.read(backup.root).into_result()?;
@@ -251,7 +256,7 @@ impl Setup {
             *key.split('.').fold(&mut document, |table, name| &mut table[name]) = value.clone();
         }
         if document != json!({}) {
-            // The error could quote a secret.
+            // The error is dropped, because it could quote a secret.
             let text =
                 toml::to_string(&document).map_err(|_| anyhow!("the settings cannot be written as TOML"))?;
             write_private(Path::new(DROP_IN), format!("# Written by muster recover.\n{text}").as_bytes())?;
@@ -259,7 +264,7 @@ impl Setup {
         install_and_start(&ctx.local(flags, ctx.json), Detail::default()).map(drop)
     }
 
-    /// Returns the file. Another token stays, because backups may need it.
+    /// Saves the token and returns its path. Another token's file is kept, because backups may need it.
     fn save_token(&self) -> anyhow::Result<String> {
         let mut file = TOKEN_FILE.to_owned();
         while fs::read(Path::new(&file))?
@@ -277,7 +282,7 @@ fn is_discovery(setting: &ExplicitSetting) -> bool {
     setting.key == "seeds" || setting.key.starts_with("discovery.")
 }
 
-/// Unlike the default scan, one that a setting asks for also covers a public network.
+/// Whether this machine is on a public IPv4 network, which a configured scan covers and the default scan skips.
 fn has_public_ipv4() -> anyhow::Result<bool> {
     Ok(netif::addresses()?.iter().any(|one| one.ip.is_ipv4() && is_public(one.ip)))
 }
@@ -287,7 +292,7 @@ fn write_private(file: &Path, content: &[u8]) -> anyhow::Result<()> {
     Ok(fs::write_atomic(file, content, 0o600)?)
 }
 
-/// Surviving agents know only the lost servers, so this machine must find them.
+/// The configured seeds plus the old machines, because surviving agents know only the lost servers.
 fn list_seeds<'a>(
     settings: impl Iterator<Item = &'a ExplicitSetting>,
     machines: &BTreeSet<IpAddr>,
@@ -299,7 +304,7 @@ fn list_seeds<'a>(
     (!seeds.is_empty()).then(|| seeds.into_iter().collect())
 }
 
-/// Whether a person wrote this file, and it is not one of Muster's settings.
+/// Whether an operator wrote this file. Muster's TOML settings do not count, because they are copied key by key.
 fn is_persons_file(name: &str) -> bool {
     if let Some(name) = name.strip_prefix("etc/rancher/k3s/") {
         return !matches!(name, "config.yaml" | "config.edited.yaml" | "k3s.yaml")

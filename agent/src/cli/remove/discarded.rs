@@ -1,4 +1,5 @@
-//! `muster discarded`: lists and deletes the data that was moved aside on this machine.
+//! `muster discarded`: lists and deletes old k3s data on this machine. When a machine leaves, is reset or is
+//! recovered, Muster moves its data aside instead of deleting it.
 
 use std::path::Path;
 
@@ -42,8 +43,8 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         println!("To remove all but the newest: muster discarded --remove --yes");
         return Ok(DONE);
     }
-    let goes: Vec<&DiscardedDir> = found.iter().filter(|aside| args.all || !aside.newest).collect();
-    if goes.is_empty() {
+    let to_delete: Vec<&DiscardedDir> = found.iter().filter(|aside| args.all || !aside.newest).collect();
+    if to_delete.is_empty() {
         show(&found);
         println!("Only the newest is left. To remove it, too: muster discarded --remove --all --yes");
         return Ok(DONE);
@@ -56,23 +57,24 @@ pub(crate) fn discarded(ctx: &Invocation, args: DiscardedArgs) -> anyhow::Result
         }
     };
     if !args.yes {
-        for aside in &goes {
+        for aside in &to_delete {
             println!("{}", aside.path.display());
         }
-        let bytes = goes.iter().map(|aside| aside.bytes).sum();
+        let bytes = to_delete.iter().map(|aside| aside.bytes).sum();
         println!(
             "This would delete {} for good. Nothing was removed. To do it, add --yes.",
-            words(goes.len(), bytes)
+            words(to_delete.len(), bytes)
         );
         return Ok(FAILED);
     }
-    delete_directories(&goes, admitted)?;
+    delete_directories(&to_delete, admitted)?;
     Ok(DONE)
 }
 
-fn delete_directories(goes: &[&DiscardedDir], _: Admitted<to::DeleteDiscarded>) -> anyhow::Result<()> {
+/// Deletes the directories. The unused `Admitted` argument proves that the safety check has passed.
+fn delete_directories(to_delete: &[&DiscardedDir], _: Admitted<to::DeleteDiscarded>) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
-    for aside in goes {
+    for aside in to_delete {
         if let Some(mount) = mounted(&mounts, &aside.path) {
             bail!(
                 "{} is mounted: unmount it first. {} was not removed",
@@ -94,6 +96,7 @@ fn show(found: &[DiscardedDir]) {
     println!("{}", words(found.len(), found.iter().map(|aside| aside.bytes).sum()));
 }
 
+/// Whether this machine is a ready member of its cluster. Unknown if the status is stale.
 fn serves(status: &Status) -> Known<bool> {
     if status::age(status).abs() > status::OLD {
         return Known::unknown("a current status", "Muster's service does not run");

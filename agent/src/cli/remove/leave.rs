@@ -1,4 +1,4 @@
-//! `muster leave`.
+//! `muster leave`: asks Muster's service to drain this machine and take it out of the cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -23,8 +23,8 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a machine that shuts down may take to leave. It is less than the unit's own timeout.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(220);
 
-/// Leaves if systemd is on its way to power off or to halt. It keeps trying for all of its time, because a blocker
-/// often passes when another server has left or joined.
+/// Leaves the cluster if systemd is about to power off or halt. It keeps trying until `LEAVE_TIMEOUT`, because an
+/// obstacle often clears once another server has left or joined.
 pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     reserve_stdout(ctx);
     let jobs = runtime()?
@@ -34,13 +34,13 @@ pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
         println!("this machine is not being powered off: it stays a member");
         return Ok(DONE);
     }
-    // No service starts during a shutdown, so a Muster that does not run would never answer.
+    // Fail now if Muster does not run: no service starts during a shutdown, so the request would get no answer.
     ctx.status()?;
 
     let request = LeaveRequest::unattended("powered off");
     let mut order = LeaveOrder::new(&request);
     let follow = Follow { timeout: Some(LEAVE_TIMEOUT), is_unattended: true, ..Follow::default() };
-    // On a file system of this boot: a machine that is powered on again joins.
+    // The request does not survive a reboot, so a machine that is powered on again rejoins.
     let submit = || requests::submit_for_this_boot(&ctx.run_dir(), &request);
     let answer = submit_and_follow(ctx, follow, submit, |status| order.read_here(status))?;
 
@@ -58,7 +58,7 @@ pub(crate) fn leave_on_poweroff(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(FAILED)
 }
 
-/// Whether a list of jobs is one of a machine that is powered off or halted, and does not start again.
+/// Whether the output of `systemctl list-jobs` (ID, unit, type) shows a poweroff or a halt, rather than a reboot.
 fn goes_down(jobs: &str) -> bool {
     let starts = |unit: &str| {
         jobs.lines().any(|line| {
@@ -102,9 +102,10 @@ pub(crate) fn leave(
     match &record.data {
         Data::Member { role: Role::Server, .. } => {
             // A machine can leave even with broken settings.
-            let outside = ctx.load().is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
+            let has_external_database =
+                ctx.load().is_ok_and(|loaded| loaded.settings.k3s.datastore.is_some());
             match record.voters.len().saturating_sub(1) {
-                _ if outside => {
+                _ if has_external_database => {
                     println!("This machine is a server.");
                     println!("It is drained, its Node is removed, then k3s is stopped here.");
                     println!("It stays if there is no other server. To see that: muster why.");
@@ -167,7 +168,7 @@ pub(crate) fn name_volumes(data_dir: &Path, fate: &str) {
     }
 }
 
-/// k3s's provisioner names a volume's directory `VOLUME_NAMESPACE_CLAIM`.
+/// Turns the name that k3s gives a volume's directory, `VOLUME_NAMESPACE_CLAIM`, into `NAMESPACE/CLAIM`.
 fn claim_of(directory: &str) -> String {
     brief(&directory.split_once('_').map_or(directory, |(_, claim)| claim).replacen('_', "/", 1))
 }

@@ -27,6 +27,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         return remove::remove(ctx, cluster, args);
     }
 
+    // The machine to remove is this server itself, so it revokes its own membership and then leaves.
     reserve_stdout(ctx);
     paragraph!("{} is this machine. It leaves the cluster, and its data is moved aside.", own.name);
     paragraph!("{}", consequence(&cluster.status, &own.name));
@@ -34,7 +35,7 @@ pub(super) fn remove(ctx: &Invocation, args: &RemoveArgs) -> anyhow::Result<u8> 
         return Ok(FAILED);
     }
 
-    // This server cannot ask the cluster anything once it has left.
+    // The revocation comes first, because this server cannot use the cluster's API once it has left.
     let revocation = Revocation::find(&cluster, &own.name, Some(&own));
     revocation.record(&cluster)?;
     revocation.confirm(ctx, &cluster);

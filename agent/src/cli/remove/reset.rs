@@ -49,20 +49,21 @@ pub(crate) struct ResetArgs {
     yes: bool,
 }
 
-/// See [`WipeCheck::founds_alone`].
+/// `Some` if this machine would create its own cluster right after a reset, instead of joining one. The text has
+/// the extra flags that `muster up` then needs in order to join.
 fn founds_alone(settings: &Settings) -> Option<String> {
     let is_alone = settings.founders == 1
         && settings.founding == FoundingMode::Auto
         && settings.role != WantedRole::Agent
         && settings.k3s.datastore.is_none()
         && settings.listed_founders.iter().all(|address| !netif::lacks(*address));
-    // A self-made token is valid only while the machine is alone.
+    // A self-made token is valid only while the machine is alone, so the advice must pass it explicitly.
     let own = settings.state_dir.join("token");
     let has_own = fs::known_there(&own).assume_absent("it is only advice").is_some();
     is_alone.then(|| if has_own { format!(" --token-file {}", own.display()) } else { String::new() })
 }
 
-/// The files to move, the database first.
+/// The renames that a reset performs: k3s's database first, and Muster's state files into `before-reset-N` last.
 fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
     let mut moves = discard::plan(paths, mounts)?;
     let names = fs::known_names(&paths.state_dir).into_result()?.unwrap_or_default();
@@ -80,11 +81,11 @@ fn moves(paths: &Paths, mounts: &Mounts) -> anyhow::Result<Vec<Rename>> {
 
 pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u8> {
     require_root("muster reset changes this machine")?;
-    // A new node begins with these settings: they must be right.
+    // Invalid settings stop the reset, because the new node will start with them.
     let settings = &ctx.settings().map_err(|errors| anyhow::anyhow!("{errors}\nNothing was changed"))?;
     let paths = Paths::of(settings);
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
-    // k3s's token file is gone once its configuration was moved aside.
+    // The check gets the password from the settings, because k3s's token file may have been moved aside already.
     let mut check = WipeCheck::new(ctx, &paths, Some(Passwords::of(settings).server), args.give_up_cluster);
     check.founds_alone = founds_alone(settings);
     if let Err(reason) = check.run(Wipe::Reset).await {
@@ -106,7 +107,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
     init.stop("muster", STOP_TIMEOUT).await?;
     let done = gives_up(&*init, &paths, &mounts, async || check.run(Wipe::Reset).await).await;
-    // Restart Muster with the current state, whatever happened.
+    // Start Muster again, whether or not the data was moved.
     init.enable("muster").await?;
     init.start("muster").await?;
     match done {
@@ -121,7 +122,7 @@ pub(crate) async fn reset(ctx: &Invocation, args: ResetArgs) -> anyhow::Result<u
     Ok(DONE)
 }
 
-/// Moves this machine's cluster aside for a restore. Muster stays stopped, or it might create the next one.
+/// Moves this machine's cluster aside for a restore. Muster stays stopped, so that it creates no new cluster.
 pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::Result<()> {
     let mounts = required(Mounts::now(), "the kernel lists no file systems")?;
     let init = required(systemd::detect(), "neither systemd nor OpenRC runs here")?;
@@ -138,25 +139,26 @@ pub(crate) async fn give_up_cluster(ctx: &Invocation, paths: &Paths) -> anyhow::
     }
 }
 
-/// Stops k3s, checks once more, and moves everything aside. Returns the reason if that check refuses.
+/// Stops k3s, checks once more, and moves everything aside. The inner error is a refusal by that check, after
+/// which k3s runs again. The outer error is a failure along the way.
 async fn gives_up(
     init: &dyn Init,
     paths: &Paths,
     mounts: &Mounts,
     allowed: impl AsyncFn() -> anyhow::Result<Admitted<to::WipeMachine>>,
 ) -> anyhow::Result<anyhow::Result<Vec<Rename>>> {
-    let ran = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
+    let stopped = stop_installed(init, &[K3sRole::Server.service(), K3sRole::Agent.service()]).await?;
     // The other servers must be able to do without this machine now, not only a moment ago.
     let admitted = match allowed().await {
         Ok(admitted) => admitted,
         Err(reason) => {
-            for service in ran {
+            for service in stopped {
                 init.start(service).await?;
             }
             return Ok(Err(reason));
         }
     };
-    for service in ran {
+    for service in stopped {
         init.disable(service).await?;
     }
     move_aside(paths, mounts, admitted).map(Ok)
@@ -165,7 +167,7 @@ async fn gives_up(
 fn move_aside(paths: &Paths, mounts: &Mounts, _: Admitted<to::WipeMachine>) -> anyhow::Result<Vec<Rename>> {
     own::disarm(paths)?;
     let moves = moves(paths, mounts)?;
-    // A copy of a machine must not be able to take the original's Node.
+    // Without the node password, a clone of a machine cannot take over the original's Node.
     muster_k3s::data::damage::forget_password(paths)?;
     discard::perform(&moves)?;
     Ok(moves)
@@ -198,7 +200,7 @@ fn show(moves: &[Rename]) {
     paragraph!("To undo it: systemctl stop muster k3s k3s-agent, move each back, systemctl start muster");
 }
 
-/// The directories between which a file moves, if it keeps its path below them.
+/// Strips the path components that the source and the target of a rename have in common at their end.
 fn without_common_ending(step: &Rename) -> (&Path, &Path) {
     let mut pairs = step.from.ancestors().zip(step.to.ancestors());
     pairs.find(|(from, to)| from.file_name() != to.file_name()).unwrap_or((&step.from, &step.to))

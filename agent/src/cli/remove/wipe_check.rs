@@ -1,5 +1,5 @@
-//! Reads the facts by which `muster reset` and `muster uninstall` are admitted: this machine's disk, and the
-//! answers of the other servers.
+//! Checks that `muster reset` or `muster uninstall` may wipe this machine without destroying its cluster. This
+//! file gathers the facts, from the local disk and from the other servers. `WipeFacts::admit` decides.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -26,17 +26,18 @@ use muster_sys::ledger;
 
 use crate::cli::watched;
 
-/// How often a slow server is asked before a refusal, and the pause in between.
+/// How many times a slow server is asked before the wipe is refused. `PAUSE` is the delay between the attempts.
 const ATTEMPTS: usize = 4;
 const PAUSE: Duration = Duration::from_secs(2);
 
 pub(crate) struct WipeCheck {
     paths: Paths,
-    /// The servers in the last status, however old it is, and those of an earlier run: a machine that has left no
-    /// longer has k3s's files, which name them.
+    /// The servers to ask: those in the last status, however old, and those that answered an earlier `run`. They
+    /// are remembered because a machine that has left no longer has the k3s files that list them.
     heard: RefCell<BTreeSet<IpAddr>>,
-    /// k3s's server password, if its token file is gone.
+    /// k3s's server password, as a fallback for when k3s's token file is gone.
     password: Option<Secret>,
+    /// Whether the operator gave `--give-up-cluster`, and so accepts the loss of the cluster.
     gives_up_cluster: bool,
     /// Set if a new node here would create a cluster at once: the other flags that `muster up` needs to join.
     pub(crate) founds_alone: Option<String>,
@@ -66,10 +67,11 @@ impl WipeCheck {
         }
     }
 
+    /// Gathers the facts, and returns the permission to wipe, or the refusal as an error.
     pub(crate) async fn run(&self, wipe: Wipe) -> anyhow::Result<Admitted<to::WipeMachine>> {
         let paths = &self.paths;
         let (disk, config) = (probe::disk(paths), probe::config(paths));
-        // An unreadable ledger is a good reason for both commands. k3s's files name the cluster, too.
+        // An unreadable ledger is ignored: it is a good reason to wipe, and k3s's files also identify the cluster.
         let record = ledger::peek(&paths.state_dir).ok().flatten();
         let token = config.yes().and_then(|config| {
             fs::known_text(config.token_file.as_ref()?)
@@ -91,6 +93,7 @@ impl WipeCheck {
             servers.extend(record.voters.values());
             servers.extend(record.peers.values().filter(|peer| peer.voter).map(|peer| peer.address.ip()));
         }
+        // Ask only other machines, not this one.
         servers.retain(|address| netif::lacks(*address));
         let is_external = config.yes().is_some_and(|config| config.datastore == Datastore::Database);
         let mut facts = WipeFacts {
@@ -104,7 +107,7 @@ impl WipeCheck {
             ..WipeFacts::default()
         };
         if let Some(ca) = &ca {
-            // An agent has no right to the members, and needs none.
+            // Only a server with etcd data sends the password, because an agent need not list etcd's members.
             let password = password.filter(|_| facts.has_data && !is_external);
             let (http, wants_nodes) = (Http::new(), password.is_some() || !facts.keys.is_absent());
             let ask = async |address| self.ask(&http, address, ca, password.as_ref(), wants_nodes).await;
@@ -121,7 +124,7 @@ impl WipeCheck {
         }
     }
 
-    /// Absent if no server of this cluster is at the address.
+    /// Asks a server for etcd's members and the Nodes. `Absent` if no other server of this cluster is there.
     async fn ask(
         &self,
         http: &Http,
@@ -151,6 +154,7 @@ impl WipeCheck {
     }
 }
 
+/// The state of this server's keys for encrypting Secrets. `Absent` if it has none.
 fn own_keys(paths: &Paths) -> Known<KeyState> {
     match key_file::count(paths) {
         Known::Absent | Known::Yes(0) => Known::Absent,
@@ -158,16 +162,17 @@ fn own_keys(paths: &Paths) -> Known<KeyState> {
     }
 }
 
-/// Asks these servers, and those that they list. Slow ones are asked again until the answers are enough.
+/// Asks the `pending` servers and the members that they list, and records the answers in `facts`. Slow servers are
+/// asked again until the answers are enough, or the attempts are used up.
 async fn poll(
     facts: &mut WipeFacts,
-    mut open: BTreeSet<IpAddr>,
+    mut pending: BTreeSet<IpAddr>,
     ask: impl AsyncFn(IpAddr) -> Known<Answer>,
     is_enough: impl Fn(&WipeFacts) -> bool,
 ) {
-    let (mut seen, mut nodes) = (open.clone(), None);
+    let (mut seen, mut nodes) = (pending.clone(), None);
     for attempt in 1..=ATTEMPTS {
-        while let Some(address) = open.pop_first() {
+        while let Some(address) = pending.pop_first() {
             let answer = ask(address).await;
             let is_partial = |answer: &Answer| answer.members.is_unknown() || answer.nodes.is_unknown();
             if answer.is_unknown() || answer.yes().is_some_and(is_partial) {
@@ -181,9 +186,10 @@ async fn poll(
                 member.peer_urls.iter().find_map(|url| url_host(url).parse::<IpAddr>().ok())
             };
             let voters = || members.iter().filter(|member| !member.is_learner);
+            // A server counts as voting only if it lists itself as a voter.
             facts.voting.extend(voters().filter_map(at).filter(|at| *at == address));
             facts.voters.insert(voters().map(|member| member.name.clone()).collect());
-            open.extend(members.iter().filter_map(at).filter(|at| seen.insert(*at)));
+            pending.extend(members.iter().filter_map(at).filter(|at| seen.insert(*at)));
         }
         if let Some(nodes) = &nodes {
             let answers =
@@ -200,7 +206,7 @@ async fn poll(
         if facts.slow.is_empty() || attempt == ATTEMPTS || is_enough(facts) {
             return;
         }
-        open = std::mem::take(&mut facts.slow);
+        pending = std::mem::take(&mut facts.slow);
         tokio::time::sleep(PAUSE).await;
     }
 }

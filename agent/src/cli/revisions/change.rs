@@ -1,4 +1,5 @@
-//! One change of the cluster's settings: the preview, the machines' checks, the backup, and the rollout.
+//! Makes one change to the cluster's settings: shows a preview, lets the machines check the change, takes a backup
+//! and rolls the change out. Each change creates a revision, a numbered version of the settings and files.
 
 use anyhow::{Context, anyhow, ensure};
 use muster_client::cli::context::{Invocation, require_root};
@@ -48,9 +49,10 @@ pub(in crate::cli) struct ChangeArgs {
     pub(super) dry_run: bool,
 }
 
+/// A function that applies the operator's change to the draft of the next revision.
 type Edit<'a> = &'a dyn Fn(&mut Draft<'_>) -> anyhow::Result<()>;
 
-/// A change that this server accepts.
+/// A change that has passed this server's checks, with the settings before and after it.
 struct Proposal {
     ca: CaHash,
     before: Loaded,
@@ -59,7 +61,7 @@ struct Proposal {
 }
 
 impl Proposal {
-    /// What the preview and the history show.
+    /// The lines that describe the change in the preview and the history.
     fn list_lines(&self) -> Vec<String> {
         let mut lines: Vec<String> = self.effects.changes.iter().map(ToString::to_string).collect();
         if !self.effects.aligned.is_empty() {
@@ -89,7 +91,7 @@ pub(super) fn add_unchanged(cause: anyhow::Error) -> anyhow::Error {
     anyhow!("{cause:#}. Nothing was changed")
 }
 
-/// The server need not be healthy, because the change may be the cure.
+/// Fails unless this runs as root on a server. The server need not be healthy, because the change may be the fix.
 pub(super) fn require_server(ctx: &Invocation) -> anyhow::Result<()> {
     require_root("muster config changes the cluster")?;
     ensure!(
@@ -135,7 +137,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     let (status, overview) = read_state(ctx)?;
     let known = read_stored(ctx)?;
     let proposal = make_proposal(ctx, &status, &overview, edit).map_err(add_unchanged)?;
-    // Settings on trial may still be rolled back, so they do not count as applied.
+    // Settings on trial (being rolled out) may still be rolled back, so they do not count as applied.
     if proposal.is_some() || known.as_ref().is_some_and(Revisions::is_on_trial) {
         admit_by_status(Operation::ChangeSettings, &status).map_err(|why| describe_refusal(&why))?;
     }
@@ -143,19 +145,19 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
 
     let highest = find_highest_number(known.as_ref(), &overview).map_err(add_unchanged)?;
     let next = proposal.after.revision.clone();
-    let copy = Revisions::propose(known.as_ref(), &proposal.ca, &status.node.name, next, highest)
+    let proposed = Revisions::propose(known.as_ref(), &proposal.ca, &status.node.name, next, highest)
         .context("another change is being rolled out. See muster config diff, or stop it: muster config undo")
         .map_err(add_unchanged)?;
 
-    println!("Revision {}:", copy.stamp.number);
+    println!("Revision {}:", proposed.stamp.number);
     proposal.print(&status, &overview);
-    if !screen::is_confirmed(args.yes) || !collect_votes(ctx, &copy)? {
+    if !screen::is_confirmed(args.yes) || !collect_votes(ctx, &proposed)? {
         return Ok(FAILED);
     }
     back_up_and_rehearse(ctx, args, &status, &proposal).map_err(add_unchanged)?;
     warn_of_unusable_store(&proposal.before, &proposal.after);
 
-    let begun = copy.begin(proposal.list_lines(), clock::wall_seconds());
+    let begun = proposed.begin(proposal.list_lines(), clock::wall_seconds());
     let code =
         roll_out(ctx, &Revisions { overrides_pause: status.paused().is_some(), ..begun }, args.no_wait)?;
 
@@ -165,7 +167,7 @@ pub(super) fn change(ctx: &Invocation, args: ChangeArgs, edit: Edit<'_>) -> anyh
     Ok(code)
 }
 
-/// Scripts expect the latest backup to have their change.
+/// Takes a backup after a change, because scripts expect the latest backup to include their change.
 pub(super) fn back_up_result(ctx: &Invocation, settings: &Settings) {
     match backup::taken(ctx, settings) {
         Ok(about) => println!("Backup {} has the change.", about.id),
@@ -187,7 +189,7 @@ fn report_no_change(ctx: &Invocation, known: Option<&Revisions>) -> anyhow::Resu
     Ok(DONE)
 }
 
-/// `None` if the edit changes nothing.
+/// Applies the edit to a copy of the current revision, and checks the result. `None` if the edit changes nothing.
 fn make_proposal(
     ctx: &Invocation,
     status: &Status,

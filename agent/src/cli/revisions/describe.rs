@@ -1,4 +1,5 @@
-//! `muster config apply`, `diff FILE` and `export`: the commands that work on the cluster's description.
+//! `muster config apply`, `diff FILE` and `export`: the commands that work on a description, which is a TOML file
+//! that declares the cluster's settings and files. Applying one creates a revision, their next version.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -36,7 +37,7 @@ pub(super) fn diff(ctx: &Invocation, file: &Path) -> anyhow::Result<u8> {
     Ok(if differs { DIFFERS } else { DONE })
 }
 
-/// Leaves the draft as it is if every machine runs as described already.
+/// Applies the description to the draft revision, unless every machine already runs as described.
 fn edit(
     ctx: &Invocation,
     draft: &mut Draft<'_>,
@@ -113,7 +114,8 @@ pub(super) fn export(ctx: &Invocation, to: Option<&Path>) -> anyhow::Result<u8> 
     Ok(DONE)
 }
 
-/// Such a file stays in the cluster while a setting names it, so the description does not need it.
+/// Whether a file may hold a secret, and so is not exported. The description does not need it, because the cluster
+/// keeps such a file for as long as a setting refers to it.
 fn may_be_secret(file: &NamedFile) -> bool {
     let is_musters = check_key(&file.setting).is_ok();
     is_musters || file.is_personal() || ["token", "encryption"].iter().any(|word| file.setting.contains(word))

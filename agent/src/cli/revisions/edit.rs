@@ -1,4 +1,5 @@
-//! Turns the arguments of `set`, `unset` and `put` into the next revision.
+//! Turns the arguments of `muster config set`, `unset` and `put` into the next revision. A revision is a numbered
+//! version of the cluster's settings and files. It "carries" a file if it delivers that file to the machines.
 
 use std::path::{Path, PathBuf};
 
@@ -37,6 +38,7 @@ impl PutArgs {
     }
 }
 
+/// The next revision while it is being edited.
 pub(super) struct Draft<'a> {
     pub(super) checker: &'a Checker<'a>,
     /// This machine's settings before the change.
@@ -45,6 +47,7 @@ pub(super) struct Draft<'a> {
 }
 
 impl Draft<'_> {
+    /// Sets a key to `text`, or to a list of `text` and `more`. With `KEY+`, the list keeps its other items.
     pub(super) fn set_key(&mut self, given: &str, text: &str, more: &[String]) -> anyhow::Result<()> {
         let key = given.trim_end_matches('+');
         let mut value = typed(key, text)?;
@@ -54,16 +57,16 @@ impl Draft<'_> {
 
         if key != given {
             let name_of = |item: &Value| item.as_str().map(argument_name);
-            let stays =
+            let is_kept =
                 |old: &&Value| !old.is_null() && !items(&value).any(|new| name_of(new) == name_of(old));
             let in_force = self.before.sources.resolve_for_cluster(&self.before.revision);
             let old = find_setting(&in_force, key).map_or(&Value::Null, |setting| &setting.value);
-            value = items(old).filter(stays).chain(items(&value)).cloned().collect();
+            value = items(old).filter(is_kept).chain(items(&value)).cloned().collect();
         }
         insert_value(&mut self.revision, key.to_owned(), value)
     }
 
-    /// Removes a key, or a file by its name in the cluster or the one that `put` was given.
+    /// Removes a key or a file. A file is given by its full name in the revision, or by its file name alone.
     pub(super) fn remove_entry(&mut self, given: &str) -> anyhow::Result<()> {
         let Revision { values, files, .. } = &mut self.revision;
         if values.remove(given).or_else(|| values.remove(plain_key(given))).is_some() {
@@ -80,7 +83,7 @@ impl Draft<'_> {
         };
         files.remove(name);
 
-        // A machine's own copy must not take its place.
+        // Machines must also remove their own copy, because that copy would otherwise take the file's place.
         if self.revision.is_complete() && FileKind::of(name).is_some_and(|kind| !kind.needs_setting()) {
             let mut pruned = self.revision.pruned_files();
             pruned.insert(name.to_owned());
@@ -114,7 +117,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// Two unrelated manifests may have one name. The preview lists the objects that k3s would delete.
+    /// Warns if a manifest replaces one with which it shares no object: two unrelated files may have one name.
     fn doubt_replacement(&self, name: &str, text: &str) -> Option<String> {
         if FileKind::of(name) != Some(FileKind::Manifest) {
             return None;
@@ -126,6 +129,7 @@ impl Draft<'_> {
         })
     }
 
+    /// The file's name in the revision, which encodes its kind and so decides where the machines put it.
     fn choose_name(&self, put: &PutArgs, text: &str) -> anyhow::Result<String> {
         let paths = self.checker.paths;
         let file = put.origin()?;
@@ -155,7 +159,7 @@ impl Draft<'_> {
         })
     }
 
-    /// The kind of a file that lies where k3s or a setting expects it.
+    /// Infers a file's kind from its path, if k3s or a setting expects a file there.
     fn find_kind_by_place(&self, file: &Path) -> Option<FileKind> {
         let paths = self.checker.paths;
         let carried =
@@ -172,7 +176,8 @@ impl Draft<'_> {
         })
     }
 
-    /// Adds the files that the change begins to name. Machines object to each other one that they lack.
+    /// Adds this server's copies of the files that the changed settings newly refer to. Any other file that a
+    /// setting refers to is left to the machines, which reject the change if they lack it.
     pub(super) fn attach_named_files(&mut self) -> anyhow::Result<()> {
         let paths = self.checker.paths;
         let named_before = list_named(paths, self.before);

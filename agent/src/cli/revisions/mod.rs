@@ -1,4 +1,5 @@
-//! The commands of `muster config` that change or compare the settings of the whole cluster.
+//! The commands of `muster config` that change or compare the settings of the whole cluster. Each change creates a
+//! revision: a numbered version of the settings and files, which is rolled out to all machines.
 
 mod change;
 mod describe;
@@ -130,12 +131,14 @@ pub(super) fn run(ctx: &Invocation, command: RevisionCommand) -> anyhow::Result<
     }
 }
 
-/// Makes `muster up --servers` on a server of a running cluster a change of the whole cluster.
+/// Turns `muster up --servers` on a server of a running cluster into a change of the whole cluster's settings.
 pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let Some(servers) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
     let Ok(now) = ctx.load() else { return Ok(()) };
 
+    // A change is needed if the number differs here or on another machine. Without an overview of the machines, it
+    // is needed only if the revision sets another number.
     let is_set = now.revision.values.contains_key("servers");
     let differs = |one: &Machine| one.differs.iter().any(|key| key == "servers");
     let is_new = u64::try_from(now.settings.servers) != Ok(servers);
@@ -146,7 +149,7 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     let args = ChangeArgs { yes: true, no_wait: true, no_rehearsal: false, dry_run: false };
     let changed = change(ctx, args, &|draft| draft.set_key("servers", &servers.to_string(), &[]));
     match changed {
-        // The flag alone would have no effect.
+        // The revision sets `servers` and overrides this machine's flag, so the failure is fatal.
         Err(cause) if is_set => return Err(cause),
         Err(cause) => paragraph!("The cluster was not changed: {cause:#}. Only this machine gets the flag."),
         Ok(code) => ensure!(code == DONE || !is_set, "the number of servers was not changed"),
@@ -154,7 +157,8 @@ pub(super) fn set_servers(ctx: &Invocation) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A script that repeats the cluster's first `muster up --servers 1` must not demote its servers.
+/// Asks for confirmation if `muster up --servers` lowers the number of servers, so that a script that repeats the
+/// cluster's first `muster up --servers 1` does not demote them.
 pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Result<()> {
     let Some(wanted) = ctx.flags.servers else { return Ok(()) };
     let ctx = &ctx.local(Flags { servers: None, ..ctx.flags.clone() }, false);
@@ -163,7 +167,8 @@ pub(super) fn confirm_fewer_servers(ctx: &Invocation, yes: bool) -> anyhow::Resu
     if !ctx.record().is_ok_and(|record| record.is_member_server()) {
         return Ok(());
     }
-    // The other machines' files may ask for more servers. During a replacement, one more is normal.
+    // Also compare with the live servers, because other machines' files may ask for more. One extra server is
+    // tolerated, because that is normal during a replacement.
     let live = ctx.status().map_or(0, |status| count_live_servers(&status));
     if wanted >= configured && wanted + 1 >= live {
         return Ok(());

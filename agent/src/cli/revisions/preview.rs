@@ -1,4 +1,5 @@
-//! Shows what a change of the cluster's settings would do.
+//! Prints what a change of the cluster's settings would do. A revision is one version of those settings and their
+//! files, and the overview says how each machine differs from this server.
 
 use std::collections::BTreeSet;
 
@@ -20,11 +21,12 @@ pub(super) fn is_healthy(status: &Status) -> bool {
     status.phase == Phase::Serving && status.vitals.etcd.as_ref().is_none_or(|etcd| etcd.alarms.is_empty())
 }
 
-/// By the status of one of them.
+/// The number of live servers, including the one whose status this is.
 pub(super) fn count_live_servers(status: &Status) -> usize {
     1 + status.peers.iter().filter(|peer| peer.live && peer.role == Role::Server).count()
 }
 
+/// Prints what would restart, which machines would change their role, and which objects would be deleted.
 pub(super) fn print_effects(effects: &Effects, status: &Status) {
     let servers = count_live_servers(status);
 
@@ -87,6 +89,7 @@ fn print_list(title: &str, items: &BTreeSet<String>) {
     }
 }
 
+/// Prints where each new or changed file ends up, for the kinds of file where that is not obvious.
 pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
     let after = &loaded.revision;
     let paths = Paths::of(&loaded.settings);
@@ -113,7 +116,8 @@ pub(super) fn print_file_notes(before: &Revision, loaded: &Loaded) {
     }
 }
 
-/// The machines that differ from this server now, in a value or a file that the next revision sets for all.
+/// The machines that the change brings in line with this server: they now differ from it in a value or a file that
+/// the next revision sets for all.
 pub(super) fn list_aligned(
     paths: &Paths,
     before: &Revision,
@@ -136,6 +140,7 @@ pub(super) fn list_aligned(
     names
 }
 
+/// Lists the machines on which a changed value has no effect, because their `override.toml` sets it.
 pub(super) fn print_overrides(effects: &Effects, overview: &Overview) {
     let mut names = Vec::new();
     for machine in &overview.machines {

@@ -1,4 +1,7 @@
-//! Submits a proposal or a change, and follows its receipt.
+//! Submits a change of the cluster's settings to Muster's service, and follows its progress (the receipt).
+//!
+//! A "copy" is a whole `Revisions` value: the settings before and after the change, and the change's stage. It is
+//! submitted twice: first as a proposal that every machine checks, and then for the rollout.
 
 use std::time::Duration;
 
@@ -14,11 +17,12 @@ use muster_sys::edge::{clock, fs};
 use super::state::{read_overview, read_stored};
 use crate::revisions::REQUEST;
 
-/// A machine that does not gossip, and that misses the servers' prompts, hears of a change within a minute.
+/// How long the machines may take to check a proposal. One that only polls may need a minute to hear of it.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(150);
 /// How often a change that must wait is submitted again.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Submits `copy`, and follows it to the end. `derive` computes the receipt from the current state.
 fn submit_copy(
     ctx: &Invocation,
     copy: &Revisions,
@@ -31,11 +35,12 @@ fn submit_copy(
     let mut repeats_at = clock::now();
 
     submit_and_follow(ctx, follow, submit, |status| {
-        // A file that cannot be read leaves the order undelivered, and is read again.
+        // Read errors are ignored: the change then counts as not yet delivered, and the next poll reads again.
         let saved = read_stored(ctx).unwrap_or_default();
         let overview = read_overview(ctx).unwrap_or_default();
         let now = Snapshot { submitted: copy, saved, overview, status };
 
+        // If the service has consumed the request but holds the change back, submit it again at intervals.
         let is_due = now.is_held()
             && clock::now() >= repeats_at
             && fs::known_there(&REQUEST.path(&state_dir)).is_absent();
@@ -60,6 +65,7 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
         return Ok(true);
     }
 
+    // A timeout while waiting counts as a refusal.
     if let Some(blocker) = answer.receipt.state.blocker().cloned()
         && answer.code == WAITING
     {
@@ -73,7 +79,7 @@ pub(super) fn collect_votes(ctx: &Invocation, proposal: &Revisions) -> anyhow::R
     Ok(false)
 }
 
-/// Submits a copy that changes the settings in force, and follows the machines to the end.
+/// Submits a copy that changes the settings in force, and follows the rollout until every live machine has it.
 pub(super) fn roll_out(ctx: &Invocation, copy: &Revisions, no_wait: bool) -> anyhow::Result<u8> {
     let mut answer = submit_copy(ctx, copy, None, &|now| now.derive_receipt(no_wait))?;
 

@@ -1,4 +1,5 @@
-//! `muster config get`, `diff` and `history`.
+//! `muster config get`, `diff` and `history`: show the cluster's settings. A revision is one numbered version of
+//! them, and a machine's claim is the state that it gossips about itself.
 
 use muster_client::cli::DONE;
 use muster_client::cli::context::Invocation;
@@ -43,6 +44,7 @@ struct Drift {
     difference: String,
 }
 
+/// How a machine differs: it lags behind the revision, overrides values, has other values, or lacks files.
 fn list_differences(machine: &Machine, known: Option<&Revisions>) -> Vec<String> {
     let mut found = Vec::from_iter(known.and_then(|known| describe_progress(machine, &known.stamp)));
 
@@ -56,6 +58,7 @@ fn list_differences(machine: &Machine, known: Option<&Revisions>) -> Vec<String>
     found
 }
 
+/// `muster config diff` without a file: prints the revision in force, and the machines that differ from it.
 pub(super) fn print_differences(ctx: &Invocation) -> anyhow::Result<u8> {
     let known = read_stored(ctx)?;
     let overview = read_overview(ctx)?;

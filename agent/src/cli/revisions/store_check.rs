@@ -1,4 +1,4 @@
-//! Tries the store for backups with the settings and the key of a change, before the change begins.
+//! Tests the backup store (the bucket) with the settings and credentials of a change, before the change begins.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use muster_sys::edge::fs;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Only warns, because a script may create the bucket or its key afterwards.
+/// Warns if the store would not work. It is no error, because a script may create the bucket or its key later.
 pub(super) fn warn_of_unusable_store(before: &Loaded, after: &Loaded) {
     if !changes_store(&Paths::of(&after.settings), before, after) {
         return;
@@ -34,6 +34,7 @@ fn changes_store(paths: &Paths, before: &Loaded, after: &Loaded) -> bool {
         || files.any(|file| find_carried(paths, before, file) != find_carried(paths, after, file))
 }
 
+/// The content of `file` in the revision (the cluster's settings and files), if the revision has that file.
 fn find_carried<'a>(paths: &Paths, loaded: &'a Loaded, file: &Path) -> Option<&'a String> {
     let is_file = |name: &str| path_of(paths, name).is_ok_and(|place| place == file);
     loaded.revision.files.iter().find(|(name, _)| is_file(name)).map(|(_, text)| text)
@@ -43,7 +44,7 @@ fn find_fault(after: &Loaded) -> anyhow::Result<Option<String>> {
     let paths = Paths::of(&after.settings);
     let Some(wanted) = &after.settings.backups.store else { return Ok(None) };
 
-    // The change's files are not in their places yet.
+    // The change's files are not installed yet, so the test uses temporary copies.
     let staging = tempfile::tempdir_in(&paths.state_dir)?;
     let mut staged = wanted.clone();
     for (name, file) in [("key", &mut staged.credentials), ("authority", &mut staged.authority)] {

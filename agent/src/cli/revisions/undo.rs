@@ -1,5 +1,5 @@
-//! `muster config undo`. The change may be what harms the cluster, so this needs no API, no other machine, no
-//! settings that load, and no running agent.
+//! `muster config undo`: goes back to the previous revision (version) of the cluster's settings. The last change
+//! may be what broke the cluster, so this needs no API, no other machine, no valid settings and no running Muster.
 
 use anyhow::Context;
 use muster_client::cli::context::Invocation;
@@ -29,7 +29,7 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     let known = read_stored(ctx)?.context(NOTHING_TO_UNDO)?;
     let previous = known.previous().context(NOTHING_TO_UNDO)?;
 
-    // An agent that has been parked since the boot knows no other machine.
+    // The overview may be missing: if Muster could not start since the boot, it knows no other machine.
     let overview = read_overview(ctx).unwrap_or_default();
     let highest = find_highest_number(Some(&known), &overview).map_err(add_unchanged)?;
     let status = ctx.status().ok();
@@ -44,14 +44,15 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
     };
 
     let lines: Vec<String> = changes.iter().map(ToString::to_string).collect();
-    let copy = known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
+    let reverted =
+        known.undo(name, highest, lines.clone(), clock::wall_seconds()).context(NOTHING_TO_UNDO)?;
     if known.stamp.stage == Stage::Undone {
         println!("Revision {} was taken back already.", known.stamp.number);
     }
     if known.is_on_trial() {
         println!("Revision {} is being rolled out. This takes it back:", known.stamp.number);
     } else {
-        println!("Revision {} goes back to {}:", copy.stamp.number, describe_target(previous.number));
+        println!("Revision {} goes back to {}:", reverted.stamp.number, describe_target(previous.number));
     }
     lines.iter().for_each(|line| println!("  {line}"));
 
@@ -76,13 +77,14 @@ pub(super) fn undo_change(ctx: &Invocation, args: ChangeArgs) -> anyhow::Result<
         return Ok(FAILED);
     }
 
-    let code = roll_out(ctx, &copy, args.no_wait)?;
+    let code = roll_out(ctx, &reverted, args.no_wait)?;
     if code == DONE && !args.no_wait && ctx.status().is_ok_and(|status| is_healthy(&status)) {
         back_up_result(ctx, &ctx.settings()?);
     }
     Ok(code)
 }
 
+/// Describes the revision to which an undo returns. Number 0 is the state before the first change.
 pub(super) fn describe_target(number: u64) -> String {
     if number == 0 {
         "each machine's own settings".to_owned()

@@ -1,5 +1,5 @@
-//! Fetches the URLs on the kernel's command line into `/run/muster`, once per boot, before the configuration
-//! is read.
+//! Fetches the configuration and the token from the URLs on the Linux kernel's command line into `/run/muster`,
+//! once per boot, before the configuration is read.
 //!
 //! A file that was fetched in this boot is not fetched again, so a restart of the agent needs no boot server.
 //! Until the file arrives, the node reports the wait and retries: nothing else can be decided without it.
@@ -17,16 +17,16 @@ use crate::engine::report::metrics::Metrics;
 
 /// The timeout of one exchange.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// The first and the longest back-off of a fetch.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
-/// How often a waiting agent pings the watchdog.
+/// The initial and the maximum backoff after a failed fetch.
+const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// How often systemd's watchdog is pinged during the backoff.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Fetches the missing files, however long it takes.
 pub(crate) async fn fetched(flags: &Flags) {
     let mut parking = Parking::of_flags(flags);
     for wanted in to_fetch(Path::new("/")) {
-        let mut pause = AGAIN.0;
+        let mut pause = BACKOFF.0;
         loop {
             match once(&wanted).await {
                 Ok(false) => break,
@@ -46,7 +46,7 @@ pub(crate) async fn fetched(flags: &Flags) {
                 tokio::time::sleep(part).await;
                 left -= part;
             }
-            pause = (pause * 2).min(AGAIN.1);
+            pause = (pause * 2).min(BACKOFF.1);
         }
     }
 }
@@ -74,7 +74,8 @@ async fn once(wanted: &ToFetch) -> anyhow::Result<bool> {
 
 async fn get(wanted: &ToFetch) -> anyhow::Result<zeroize::Zeroizing<Vec<u8>>> {
     let url = wanted.url.as_str();
-    // No redirects: what is fetched is fetched from where the command line says. No proxy: the boot server is near.
+    // Redirects are not followed, so that the content comes from the configured URL. No proxy is used, because the
+    // boot server is on the local network.
     let response = http::web::get_direct(url, DEADLINE).await;
     let response = response.map_err(|error| http::why_failed(url, DEADLINE, &error))?;
     ensure!(response.status() == reqwest::StatusCode::OK, "it answered {}", response.status());

@@ -1,4 +1,5 @@
-//! `muster gate`: k3s's unit calls it before every start. It is quick and uses local facts only.
+//! `muster gate`: the check that k3s's unit runs before every start, so that k3s never creates a second cluster.
+//! It is quick and uses only local facts: k3s's files, and the ledger (this machine's record of its membership).
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -22,14 +23,15 @@ use muster_sys::ledger;
 
 use crate::cli::args::GateRole;
 
+/// Succeeds if k3s may start, and prepares the host for that start. `watched` means that another installer manages
+/// this k3s, so Muster changes none of its configuration.
 pub(crate) fn gate(
     ctx: &Invocation,
     role: GateRole,
     data_dir: Option<PathBuf>,
     watched: bool,
 ) -> anyhow::Result<u8> {
-    // The unit names both directories: an existing member must start even if the configuration is
-    // half-written.
+    // The unit passes both directories, so that a member can start even if the configuration is half-written.
     let (state_dir, data_dir) = match (&ctx.flags.state_dir, data_dir) {
         (Some(state_dir), Some(data_dir)) => (PathBuf::from(state_dir), data_dir),
         _ => {
@@ -50,7 +52,7 @@ pub(crate) fn gate(
     };
     match if watched { may_start_watched(role, &facts) } else { may_start(role, &facts, &paths.data_dir) } {
         Ok(()) => {
-            // At a terminal this is only a query, and k3s does not start.
+            // At a terminal an operator is only asking, and k3s does not start, so nothing is prepared.
             if !std::io::stdin().is_terminal() {
                 if !watched && let Err(error) = block_metadata(ctx) {
                     eprintln!(
@@ -81,7 +83,8 @@ pub(crate) fn gate(
     }
 }
 
-/// After a boot, k3s may start pods before the agent runs. Settings that cannot be read do not lift the block.
+/// Blocks pods from the cloud's metadata service, unless `host.skip` says otherwise. The gate does this because
+/// k3s may start pods before Muster runs. If the settings cannot be read, the block is applied.
 fn block_metadata(ctx: &Invocation) -> std::io::Result<()> {
     match load_without_token(Path::new("/"), &Env::of_process(), &ctx.flags) {
         Ok(settings) if settings.host.skip.contains(METADATA_ROW) => Ok(()),
@@ -89,6 +92,7 @@ fn block_metadata(ctx: &Invocation) -> std::io::Result<()> {
     }
 }
 
+/// Moves aside k3s's copies of kubelet settings that are no longer configured. A failure is only reported.
 fn remove_stale_copies(paths: &Paths) {
     match kubelet::remove_stale_copies(paths) {
         Ok(unused) => {

@@ -1,4 +1,4 @@
-//! Reports the service's state while it cannot start its loop.
+//! Reports that the service is parked: it runs, but cannot start its control loop, as with invalid settings.
 
 use std::path::Path;
 
@@ -10,13 +10,14 @@ use muster_sys::edge::clock;
 use crate::engine::report::console::Console;
 use crate::engine::report::metrics::Metrics;
 
-/// Reports a node that cannot tick in the status file, in the log and to systemd.
+/// Publishes why the node is parked: in the status file, the log, the console and the metrics, and to systemd.
 pub(crate) struct Parking<'a> {
     run_dir: &'a Path,
     cluster: &'a str,
     name: Option<&'a str>,
     /// When the failure began, as time since boot.
     since: Option<Instant>,
+    /// The reason that was logged last, so that it is not logged on every retry.
     logged: Option<Why>,
     console: Option<Console>,
 }
@@ -55,7 +56,7 @@ impl<'a> Parking<'a> {
     }
 }
 
-/// A parked agent counts as started: systemd must neither wait for it nor kill it.
+/// Tells systemd that the service is ready and alive, so that it neither awaits nor kills a parked service.
 pub(crate) fn ready_and_alive() {
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready, sd_notify::NotifyState::Watchdog]);
 }

@@ -1,4 +1,5 @@
-//! The service: sets up the real world, retrying on failure, and runs the engine until it is stopped.
+//! `muster run`, the service: sets up the engine's access to the system (`RealWorld`), and runs the control loop
+//! until it is stopped. While the setup fails, the service is "parked": it reports the cause and retries.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,13 +22,14 @@ use crate::{engine, features};
 
 /// How soon a failed start is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long the exit waits for work on files. A copy of gigabytes would outlast systemd's patience.
+/// How long the exit waits for blocking file work. A copy of gigabytes would outlast systemd's stop timeout.
 const LAST_WORK: Duration = Duration::from_secs(4);
 
 #[derive(PartialEq, Eq)]
 enum Ending {
-    /// Unless it has stopped the service, the service manager starts it again, with fresh credentials and mounts.
+    /// The process exits. Unless stopped, the service manager restarts it with fresh credentials and mounts.
     Exit,
+    /// The process replaces itself with `exec`.
     RestartInPlace,
 }
 
@@ -75,7 +77,7 @@ async fn serve_until_stopped(flags: &Flags) -> anyhow::Result<Ending> {
     }
 }
 
-/// Runs the agent. The world that it creates stays in `made` when this ends.
+/// Runs the control loop. The world is stored in `made`, so that the caller can shut it down after a signal.
 async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::Result<Ending> {
     super::boot::fetched(flags).await;
     let loaded = configured(flags).await;
@@ -87,6 +89,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
         tracing::info!("{}", line.text);
     }
     let settings = loaded.settings.clone();
+    // If an upgrade of Muster is due, try the new binary first. True means that it is now installed.
     if crate::cli::upgrade::trial::run(&settings, ready_and_alive).await {
         return Ok(Ending::RestartInPlace);
     }
@@ -102,7 +105,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
     let mut rescue = Rescue::default();
     fallback::stop_checks().await;
     let world = loop {
-        // It could be mistaken for the node's address.
+        // Remove a former floating address first, because it could be mistaken for the node's own address.
         if let Err(error) = leftover::remove_unwanted(&settings.run_dir, settings.floating_address) {
             tracing::warn!("the former floating address stays until a reboot: {error:#}");
         }
@@ -110,12 +113,13 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
             Ok(world) => break world,
             Err(mut why) => {
                 if why.rule == Rule::NoNodeAddress {
-                    // The advice is to change a setting.
+                    // The operator is advised to change a setting, so exit and reload once the files have changed.
                     if !loaded.fingerprint.holds() {
                         return Ok(Ending::Exit);
                     }
                     why.detail = engine::start::with_origins(&why.detail, &loaded.shown).into();
                 }
+                // The cluster's settings may be the cause, so update them, unless another Muster owns the state.
                 let is_foreign_state = why.is_any(&[Rule::AlreadyRunning, Rule::LedgerNewer]);
                 if !is_foreign_state && rescue.update_settings(&Env::of_process(), flags) {
                     return Ok(Ending::Exit);
@@ -123,7 +127,7 @@ async fn serve(flags: &Flags, made: &mut Option<engine::RealWorld>) -> anyhow::R
                 let unwritable = why.rule == Rule::LedgerUnwritable;
                 let is_port_free = why.rule != Rule::AlreadyRunning;
                 parking.report(why, &metrics);
-                // The next start of the engine needs the port again.
+                // Serve the status only during this delay, because the next attempt needs the port.
                 let _listener = if is_port_free { serve_while_parked(&settings) } else { None };
                 tokio::time::sleep(RETRY_DELAY).await;
                 if unwritable {
@@ -160,9 +164,10 @@ async fn configured(flags: &Flags) -> Loaded {
             Err(errors) => errors,
         };
         loop {
-            // Write it every time: an old status would look like a hung agent.
+            // Report on every round, because a stale status would look like a hung service.
             parking.report(errors.why(), &Metrics::begin(None));
             tokio::time::sleep(RETRY_DELAY).await;
+            // Load again once the cluster's settings or the local files have changed.
             if rescue.update_settings(&env, flags) || !errors.fingerprint.holds() {
                 break;
             }

@@ -18,8 +18,8 @@ use muster_sys::edge::{clock, exec, fs};
 
 use self::redact::Redactor;
 
-/// The files of the archive that this program prints itself. Each runs alone, so one that fails or hangs
-/// costs only its file.
+/// The archive's files that hold the output of a `muster` command, with its arguments. Each command runs in its
+/// own process, so one that fails or hangs affects only its own file.
 const COMMANDS: [(&str, &[&str]); 7] = [
     ("version.txt", &["version", "--output", "table"]),
     ("status.txt", &["status", "--verbose", "--output", "table"]),
@@ -87,19 +87,23 @@ pub(super) fn name_archive() -> String {
     format!("{}{}", ssh::SUPPORT_ARCHIVE, clock::utc(clock::wall_seconds()).replace([':', '-'], ""))
 }
 
+/// Runs `COMMANDS` and reads the OS version. Returns each file's name and its unmasked text.
 async fn collect(ctx: &Invocation) -> anyhow::Result<Vec<(String, String)>> {
     let program = std::env::current_exe().context("cannot find this binary")?.display().to_string();
     let config_dir = ctx.flags.config_dir.as_ref().map(|path| path.display().to_string());
-    let places = [
+    let directory_flags = [
         ("--config-dir", &config_dir),
         ("--state-dir", &ctx.flags.state_dir),
         ("--run-dir", &ctx.flags.run_dir),
     ];
-    let places: Vec<&str> =
-        places.iter().filter_map(|(flag, value)| Some([*flag, value.as_deref()?])).flatten().collect();
+    let directory_flags: Vec<&str> = directory_flags
+        .iter()
+        .filter_map(|(flag, value)| Some([*flag, value.as_deref()?]))
+        .flatten()
+        .collect();
     let mut files = Vec::new();
     for (name, args) in COMMANDS {
-        let output = exec::output(&program, &[args, &places[..]].concat(), COMMAND_TIMEOUT).await;
+        let output = exec::output(&program, &[args, &directory_flags[..]].concat(), COMMAND_TIMEOUT).await;
         files.push((
             name.to_owned(),
             output.map_or_else(|error| chain(&error), |output| output.stdout + &output.stderr),
@@ -116,7 +120,7 @@ async fn journals(services: &[&str]) -> Vec<(String, String)> {
     let mut files = Vec::new();
     let Known::Yes(init) = systemd::detect() else { return files };
     for &service in services {
-        // Unlike `tail`, this has the times and reaches into earlier boots.
+        // On systemd, `journalctl` is used instead of `init.tail`, because it shows timestamps and earlier boots.
         let args = ["-u", service, "-n", &JOURNAL_LINES.to_string(), "-o", "short-iso", "--no-pager", "-q"];
         let text = match init.kind() {
             InitKind::Systemd => exec::run("journalctl", &args, COMMAND_TIMEOUT)

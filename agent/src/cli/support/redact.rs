@@ -1,5 +1,5 @@
-//! Removes secrets from text that leaves the machine: those that Muster can find here, and anything that
-//! looks like one.
+//! Masks secrets in text that leaves the machine. It masks the exact values that it can find in this machine's
+//! files, and anything that has the shape of a secret (see `shapes`).
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ use serde_json::Value as Json;
 use super::shapes;
 
 const MASK: &str = "***";
-/// A shorter text would match ordinary words.
+/// Shorter values are not masked, because they would match ordinary words.
 const SHORTEST_SECRET: usize = 4;
 /// The files outside `/etc/rancher/k3s` from which k3s gets flags and variables. `{}` is the service.
 const SERVICE_FILES: [&str; 4] =
@@ -41,6 +41,7 @@ impl Redactor {
         };
         let (state_dir, data_dir) =
             (directory("state-dir", "/var/lib/muster"), directory("k3s.data-dir", "/var/lib/rancher/k3s"));
+        // `files` are the paths of files that consist of a secret.
         let mut files: Vec<PathBuf> =
             settings.iter().filter_map(ExplicitSetting::secret_file).map(beneath).collect();
         files.extend([
@@ -58,6 +59,7 @@ impl Redactor {
         ];
         files.extend(fixed.map(|path| root.join("etc").join(path)));
 
+        // `mixed` are texts with secrets among other settings. They may refer to further files.
         let mut mixed: Vec<String> =
             files_of_k3s(root, &state_dir, &data_dir).iter().filter_map(|path| read(path)).collect();
         for (key, value) in
@@ -70,7 +72,7 @@ impl Redactor {
                 files.push(path);
             }
         }
-        // A change that went back has left its secrets in the journals.
+        // Include all stored versions of the cluster's settings, as an undone one left secrets in the journals.
         if let Some(all) = revision::FILE.read(&state_dir).assume_absent("their shape is still masked") {
             let imported = all.imported.iter().flat_map(|imported| &imported.values);
             mixed.extend(imported.map(|(name, value)| format!("{name}: {value}")));
@@ -81,6 +83,7 @@ impl Redactor {
                 );
             }
         }
+        // Extract the values, then add the tokens and the passwords that are derived from them.
         let secret: Vec<String> = files.iter().filter_map(|path| read(path)).collect();
         let mut found: Vec<String> = secret.iter().flat_map(|text| in_file(text)).collect();
         found.extend(mixed.iter().chain(&secret).flat_map(|text| among_settings(text)));
@@ -109,6 +112,7 @@ impl Redactor {
         Self(secrets.into_iter().map(Secret::new).collect())
     }
 
+    /// Replaces each secret with `MASK`. Secrets that overlap or touch get a single mask.
     pub(crate) fn redact(&self, text: &str) -> String {
         let known = self.0.iter().flat_map(|secret| text.match_indices(secret.expose()));
         let mut places: Vec<_> =
@@ -151,14 +155,14 @@ fn files_of_k3s(root: &Path, state_dir: &Path, data_dir: &Path) -> Vec<PathBuf> 
     .concat()
 }
 
-/// A secret as it is, and as a log quotes it once or twice.
+/// A secret as it is, and as it appears after a log has escaped it once or twice.
 fn spellings(secret: &str) -> [String; 3] {
     let escaped = |text: &str| text.replace('\\', "\\\\").replace('"', "\\\"");
     [secret.to_owned(), escaped(secret), escaped(&escaped(secret))]
 }
 
-/// The secrets in a file that has other values, too. Their shape finds them even if the file has an error.
-/// Only a parser knows YAML's escapes and blocks.
+/// The secrets in a file that has other values, too. It is searched twice: by shape, which works even if the file
+/// is malformed, and with a parser, which understands YAML's escapes and blocks.
 fn among_settings(text: &str) -> Vec<String> {
     fn named(name: &str, value: &Json) -> Vec<String> {
         match value {
@@ -169,11 +173,11 @@ fn among_settings(text: &str) -> Vec<String> {
         }
     }
     let mut found: Vec<String> = shapes::values(text).into_iter().map(|at| text[at].to_owned()).collect();
-    // A comment or the next value may follow on the same line.
+    // A match may run on into a comment or the next value, so its first word counts as a secret, too.
     let starts = found.iter().filter_map(|value| Some(value.split_once([',', ' ', '}', '\\'])?.0.to_owned()));
     found.extend(starts.collect::<Vec<_>>());
     found.extend(read_mapping(text).into_iter().flatten().flat_map(|(name, value)| named(&name, &value)));
-    // A login is `USER:PASSWORD`, and a registry's `auth` is a login in base64.
+    // Also extract the password from `USER:PASSWORD`, whether plain or in base64, as in a registry's `auth`.
     let decoded = found.iter().filter_map(|value| String::from_utf8(STANDARD.decode(value).ok()?).ok());
     let logins = decoded.chain(found.iter().cloned());
     let passwords: Vec<String> =
@@ -196,7 +200,7 @@ fn in_file(text: &str) -> Vec<String> {
     lines.flat_map(parts).collect()
 }
 
-/// The parts of a value that `muster config show` hides.
+/// The secrets in one setting: the parts of its value that `muster config show` hides.
 fn in_setting(setting: &ExplicitSetting) -> Vec<String> {
     fn texts(value: &Json) -> Vec<&str> {
         match value {

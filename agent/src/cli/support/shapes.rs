@@ -1,4 +1,4 @@
-//! Finds the parts of a text that look like secrets, whichever program wrote them.
+//! Finds the parts of a text that look like secrets, whichever program wrote them. All results are byte ranges.
 
 use std::ops::Range;
 
@@ -23,9 +23,9 @@ const SECRET_NAMES: [&str; 15] = [
     "authorization",
     "cookie",
 ];
-/// Values that no secret has.
+/// Literals and YAML block markers, which are not masked even after a secret's name.
 const KEYWORDS: [&str; 7] = ["true", "false", "null", "nil", "<nil>", "|", ">"];
-/// How Go begins to print a container. Its variables and arguments may be anything.
+/// How Go's dump of a container spec begins. It is masked whole, because any variable or argument may be secret.
 const CONTAINERS: [&str; 3] = ["&Container{", "&EphemeralContainer{", "v1.Container{"];
 /// What follows the container that a kubelet before 1.34 logs when it cannot start it.
 const AFTER_CONTAINER: &str = "} start failed in pod";
@@ -48,11 +48,11 @@ pub(super) fn values(text: &str) -> Vec<Range<usize>> {
 
 pub(super) fn is_secret_name(name: &str) -> bool {
     let plain = name.to_ascii_lowercase().replace('_', "-");
-    // Kubernetes calls the name of an object its key.
+    // A bare `key` is how Kubernetes logs an object's name. The names of Muster's own rules are no secrets either.
     plain != "key" && SECRET_NAMES.iter().any(|end| plain.ends_with(end)) && Rule::named(name).is_none()
 }
 
-/// The end of a journal may begin or end within a key.
+/// The bodies of PEM private keys. A journal excerpt may cut a key off, so either marker may be missing.
 fn private_keys(text: &str) -> Vec<Range<usize>> {
     const LABEL: &str = "PRIVATE KEY-----";
     let (mut found, mut begin, mut last) = (Vec::new(), None, 0);
@@ -69,7 +69,7 @@ fn private_keys(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// A container spans several lines if one of its values does, so a journal may begin within one.
+/// The dumps of container specs. A dump may span several lines, so a journal excerpt may begin inside one.
 fn containers(text: &str) -> Vec<Range<usize>> {
     let ends_of = |start: &'static str| text.match_indices(start).map(|(at, start)| at + start.len());
     let mut starts: Vec<usize> = CONTAINERS.into_iter().flat_map(ends_of).collect();
@@ -83,7 +83,7 @@ fn containers(text: &str) -> Vec<Range<usize>> {
     head.find(AFTER_CONTAINER).map(|end| 0..end).into_iter().chain(whole).collect()
 }
 
-/// The runs of characters that pass a test, each with its place.
+/// Splits a line into runs of characters that satisfy `is_part`, each with its offset.
 fn words(line: &str, is_part: fn(char) -> bool) -> impl Iterator<Item = (usize, &str)> {
     let mut next = 0;
     line.split_inclusive(move |c| !is_part(c)).filter_map(move |piece| {
@@ -93,14 +93,17 @@ fn words(line: &str, is_part: fn(char) -> bool) -> impl Iterator<Item = (usize, 
     })
 }
 
-/// Follows pairs such as `name: DB_PASSWORD` and `value: …`, which may stand on two lines.
+/// Tracks pairs such as `name: DB_PASSWORD` and `value: …`, which may be on separate lines.
 #[derive(Default)]
 struct NameAndValue {
+    /// The previous word was `name`, so the next word is the variable's name.
     name_follows: bool,
+    /// The last variable name was that of a secret, and its `value` has not been seen yet.
     is_secret: bool,
 }
 
 impl NameAndValue {
+    /// Consumes the next word, and returns whether it is the `value` key of a secret variable.
     fn is_secret_value(&mut self, word: &str) -> bool {
         if std::mem::replace(&mut self.name_follows, word.eq_ignore_ascii_case("name")) {
             self.is_secret = is_secret_name(word);
@@ -109,6 +112,7 @@ impl NameAndValue {
     }
 }
 
+/// The values in a line that follow a secret's name, `Bearer` or `Basic`.
 fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
     let names = words(line, |c| c.is_ascii_alphanumeric() || "-_".contains(c));
     let secret = names.filter(|(_, name)| {
@@ -117,10 +121,12 @@ fn named_values(line: &str, pair: &mut NameAndValue) -> Vec<Range<usize>> {
     secret.filter_map(|(at, name)| value_of(line, at, name)).collect()
 }
 
-/// The value that follows the name at this place of a line.
+/// The range of the value that follows `name`, which begins at offset `at` of the line.
 fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
     let (before, after) = (&line[..at], &line[at + name.len()..]);
     let bare = after.trim_start_matches(['\\', '"', '\'']);
+    // The separator decides how far an unquoted value reaches. The arms are: a field of a Go struct, a YAML line
+    // or HTTP header, `name=value`, a flag in a list of arguments, and `--flag value` or `Bearer value`.
     let (rest, unquoted_length): (&str, fn(&str) -> usize) = match bare.trim_start().split_at_checked(1)? {
         (":", rest) if bare == after && before.contains('{') => (rest, go_field_length),
         (":", rest) if begins_message(before) || name.eq_ignore_ascii_case("authorization") => {
@@ -141,7 +147,7 @@ fn value_of(line: &str, at: usize, name: &str) -> Option<Range<usize>> {
             let (quote, inside) = value.split_at(backslashes + 1);
             Some(start + quote.len()..start + quote.len() + quoted_length(inside, quote))
         }
-        // The fields of a structure have names of their own.
+        // A nested structure is not masked whole, because its fields are judged by their own names.
         '{' => None,
         '[' => Some(start + 1..start + value.find(']').unwrap_or(value.len())),
         _ if is_empty && !begins_message(before) => None,
@@ -169,7 +175,8 @@ fn starts_go_field(text: &str) -> bool {
     text.starts_with(|c: char| c.is_ascii_uppercase()) && rest.starts_with(':')
 }
 
-/// Go prints texts without quotes, so a value ends only at the next field or with its structure.
+/// The length of a field's value in a Go struct. Go prints strings unquoted, so the value ends only at the next
+/// field or at the closing brace.
 fn go_field_length(value: &str) -> usize {
     let is_end = |&(at, sign): &(usize, &str)| match sign {
         "}" => !value[at + 1..].starts_with(char::is_alphanumeric),
@@ -178,7 +185,8 @@ fn go_field_length(value: &str) -> usize {
     value.match_indices([' ', ',', '}']).find(is_end).map_or(value.len(), |(at, _)| at)
 }
 
-/// The length up to the closing quote. In a text that was quoted again, `quote` begins with backslashes.
+/// The length up to the closing quote. In a text that was quoted again, `quote` begins with backslashes. Escaped
+/// quotes are skipped: `''` in single quotes, and those after a backslash in double quotes.
 fn quoted_length(inside: &str, quote: &str) -> usize {
     let mut from = 0;
     while let Some(at) = inside[from..].find(quote).map(|at| from + at) {
@@ -193,7 +201,7 @@ fn quoted_length(inside: &str, quote: &str) -> usize {
     inside.len()
 }
 
-/// Tokens that have a form of their own, and the user and password in the address of a server.
+/// Tokens with a known prefix (k3s, JWT, Tailscale, Muster), and the credentials in a URL or a MySQL address.
 fn secret_words(line: &str) -> impl Iterator<Item = Range<usize>> {
     words(line, |c| !c.is_whitespace() && !"\"\\".contains(c)).flat_map(|(start, word)| {
         let tokens = [

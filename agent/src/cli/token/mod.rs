@@ -1,4 +1,5 @@
-//! `muster token rotate` and `muster token show`.
+//! `muster token rotate` and `muster token show`. A new cluster token passes through three stages on each machine:
+//! `Known`, `Used` and `Done`. The command only saves the token, and Muster's service distributes it.
 
 pub(super) mod passwords;
 
@@ -68,6 +69,7 @@ pub(super) fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     print_token(ctx, token.expose())
 }
 
+/// The rotation away from `token` that is still in progress, if there is one.
 fn unfinished(state_dir: &Path, token: &Secret) -> Option<NextToken> {
     let next = next_token_file::FILE.read(state_dir).assume_absent("the settings do not load then");
     next.filter(|next| next.stage != Stage::Done && next.follows(token))
@@ -86,7 +88,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     }
     token_rotation(settings.previous_token.is_some())
         .map_err(|cause| anyhow!("{cause}. Nothing was changed"))?;
-    // A thief's machine must not be able to prevent the change after a leak.
+    // After a leak the rotation is admitted as a repair, so that an attacker's machine cannot block it.
     ask_agent(&server.status, if leaked { Operation::Repair } else { Operation::RotateToken })?;
     if !leaked {
         refuse_unfinished_removal(server)?;
@@ -100,6 +102,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     let token = token.context("the first token of this cluster is too long to be followed by another one")?;
 
     let mut next = NextToken::new(token, clock::wall_seconds(), leaked);
+    // Carry over which machines an earlier rotation left out after a leak.
     if let Some(earlier) = next_token_file::FILE.read(state_dir).into_result()? {
         let heard = server.status.peers.iter().filter_map(|peer| peer.id.parse().ok());
         let known: BTreeSet<_> = server.record.peers.keys().cloned().chain(heard).collect();
@@ -110,6 +113,7 @@ fn begin(server: &ServingServer<'_>, token: &Secret, args: RotateArgs) -> anyhow
     Ok(next.token)
 }
 
+/// Whether this rotation also changes k3s's passwords. Fails if it should, but cannot.
 fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Result<bool> {
     if args.keep_passwords {
         return Ok(false);
@@ -134,7 +138,7 @@ fn changes_passwords(server: &ServingServer<'_>, args: RotateArgs) -> anyhow::Re
     Ok(true)
 }
 
-/// A removed machine gets no new token, and without it could not finish leaving.
+/// Fails while a removed machine is still leaving, because it gets no new token and could then not finish.
 fn refuse_unfinished_removal(server: &ServingServer<'_>) -> anyhow::Result<()> {
     for machine in server.status.machines() {
         let is_removed = server.status.removed.iter().any(|id| id.as_str() == machine.id);
@@ -151,6 +155,7 @@ fn refuse_unfinished_removal(server: &ServingServer<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Waits until the administrators' role binding refers to `group`, which revokes kubeconfigs from the old token.
 fn await_new_binding(ctx: &Invocation, group: &str) -> anyhow::Result<bool> {
     let http = Http::new();
     Ok(runtime()?.block_on(async {
@@ -182,7 +187,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             "another server changed the token at the same time, and its token won. Discard the one that was printed, and run: muster token show"
         );
     }
-    // The backup must not have the old binding.
+    // Wait for the new role binding before the backup, so that a restore does not bring the old one back.
     let is_revoked = await_new_binding(ctx, &find_admin_group(&settings.cluster, &new))?;
     if backup::outside(&settings).is_none() {
         match backup::taken(ctx, &settings) {
@@ -206,6 +211,7 @@ pub(super) fn rotate(ctx: &Invocation, args: RotateArgs) -> anyhow::Result<u8> {
             successor::token_history(&new).len().saturating_sub(3)
         );
     }
+    // The passwords change if they are derived from the token's newest part, as the other keys are.
     let has_passwords = successor::password_sources(&new).first() == Some(&successor::key_source(&new));
     if args.passwords && !has_passwords {
         bail!("the change that had begun keeps k3s's passwords. To change them, run this command again");

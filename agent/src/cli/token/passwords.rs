@@ -1,5 +1,5 @@
-//! The part of `muster token rotate` about k3s's passwords: whether they can change, the wait, and the
-//! result.
+//! The part of `muster token rotate` that concerns k3s's server and agent passwords, which are derived from the
+//! token: checks whether they can change, waits for the change, and explains the result.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use muster_sys::edge::http::Http;
 
 use crate::cli::rollout::ServingServer;
 
-/// Enough for the restarts of seven slow servers.
+/// How long the command waits for the new passwords. It is enough for the restarts of seven slow servers.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(1_200);
 
 /// Why k3s's passwords cannot be changed in this cluster.
@@ -37,7 +37,8 @@ pub(crate) fn follow(server: &ServingServer<'_>, settings: &Settings, waits: boo
         let (runtime, http) = (runtime()?, Http::new());
         let paths = Paths::of(settings);
         let wanted = PasswordHistory::of(settings).newest().id();
-        // The old entry is deleted only when every server runs with the new password.
+        // etcd has one entry of k3s's bootstrap data per password. The old entry is deleted once every server runs
+        // with the new password, so the change is over when only the new entry is left.
         let entries = || {
             runtime
                 .block_on(

@@ -14,6 +14,7 @@ use muster_sys::edge::fs::mounts::Mounts;
 pub(crate) const VOLUMES: &str = "storage";
 /// The entries that k3s creates in its data directory. Anything else there does not belong to k3s.
 const IN_DATA_DIR: [&str; 3] = ["server", "agent", "data"];
+/// Paths that belong to k3s, relative to the root. `OF_MUSTER` has those of Muster.
 const OF_K3S: [&str; 9] = [
     "etc/rancher/k3s",
     "etc/rancher/node",
@@ -72,19 +73,20 @@ pub(crate) fn of_k3s(paths: &Paths, with_volumes: bool) -> anyhow::Result<Vec<Pa
 
 /// The files of Muster. The program comes last, so that the command can be run again.
 pub(crate) fn of_muster(paths: &Paths) -> Vec<PathBuf> {
-    // A directory of another name may be shared with other programs.
+    // A state directory without "muster" in its name stays, because other programs may share it.
     let is_own = paths.state_dir.file_name().is_some_and(|name| name.to_string_lossy().contains("muster"));
     let mut files: Vec<PathBuf> = is_own.then(|| paths.state_dir.clone()).into_iter().collect();
     files.extend(OF_MUSTER.map(|path| paths.root.join(path)));
     let programs = paths.muster.parent().unwrap_or(&paths.root);
     let names = fs::known_names(programs).assume_absent("only temporary files would stay");
+    // These are the temporary binaries of Muster's own upgrades.
     let candidates = names.into_iter().flatten().filter(|name| name.starts_with(".muster-"));
     files.extend(candidates.map(|name| programs.join(name)));
     files.push(paths.muster.clone());
     existing(files)
 }
 
-/// A path that cannot be examined stays in the list, so that its deletion fails.
+/// Drops the paths that do not exist. One that cannot be examined stays, so that its deletion reports the error.
 fn existing(files: Vec<PathBuf>) -> Vec<PathBuf> {
     files.into_iter().filter(|path| !fs::known_there(path).is_absent()).collect()
 }
@@ -104,7 +106,7 @@ pub(super) fn delete_except(path: &Path, kept: &[PathBuf], mounts: &Mounts) -> a
 /// Deletes a file or a directory. A directory that is a mount point is emptied.
 ///
 /// # Errors
-/// When something is mounted inside it, which may be a volume with data. Nothing of it is deleted then.
+/// If something is mounted inside the directory, which may be a volume with data. Nothing is deleted then.
 fn delete(path: &Path, mounts: &Mounts) -> anyhow::Result<()> {
     if !fs::known_entry(path).into_result()?.is_some_and(|about| about.is_dir()) {
         return Ok(fs::remove(path)?);

@@ -1,5 +1,5 @@
-//! What an uninstall keeps, because it may be the only copy: backups, the token that decrypts them, and the data that
-//! was moved aside.
+//! What an uninstall keeps, because it may be the only copy: the backups, the token that decrypts them, and old
+//! k3s data that Muster moved aside ("discarded") earlier.
 //!
 //! The backups and the token move to a directory of their own, so that a later installation does not take them for
 //! its own. `muster adopt --undo` and the Debian package's purge do the same.
@@ -12,14 +12,15 @@ use muster_k3s::Paths;
 use muster_report::discarded;
 use muster_sys::edge::{clock, fs};
 
-/// In the state directory, followed by the time.
+/// The directory for the kept files is in the state directory. Its name is this prefix and the time.
 const PREFIX: &str = "uninstalled-";
 const BACKUPS: &str = "backups";
 
 pub(crate) struct Kept {
     /// Absent on a worker, whose token decrypts nothing.
     token: Known<Secret>,
-    /// Listed before the machine leaves, which moves aside the data that the uninstall is meant to delete.
+    /// Data that was moved aside earlier. It is listed before the machine leaves, because leaving also moves the
+    /// current data aside, and the uninstall must delete that.
     discarded: Vec<PathBuf>,
     directory: PathBuf,
 }
@@ -57,7 +58,7 @@ impl Kept {
         }
     }
 
-    /// Returns all paths that must stay, with those of earlier uninstalls.
+    /// Saves the token and moves the backups. Returns all paths that must stay, also from earlier uninstalls.
     pub(crate) fn put_aside(&self, paths: &Paths) -> anyhow::Result<Vec<PathBuf>> {
         if let Known::Yes(token) = &self.token {
             fs::create_directory(&self.directory, 0o700)?;
@@ -84,7 +85,7 @@ impl Kept {
     }
 }
 
-/// Also counts the backups that an interrupted command has already put aside.
+/// Whether this machine has backups, including those that an interrupted uninstall has already put aside.
 pub(crate) fn has_backups(paths: &Paths) -> anyhow::Result<bool> {
     let has_earlier = list_names(&paths.state_dir)?.iter().any(|name| name.starts_with(PREFIX));
     Ok(has_earlier || !list_names(&paths.state_dir.join(BACKUPS))?.is_empty())

@@ -5,8 +5,8 @@
 //!     --> revert the host --> delete Muster
 //! ```
 //!
-//! Every step can be repeated, and the program is deleted last. So the same command continues after an
-//! interruption.
+//! The guard checks that the cluster can do without this machine's data. Every step can be repeated, and the
+//! binary is deleted last, so running the command again continues after an interruption.
 
 pub(super) mod installed;
 pub(super) mod kept;
@@ -43,7 +43,7 @@ use super::remove::{leave, reset};
 use crate::engine::requests;
 use crate::features::address::fallback;
 
-/// How long Muster keeps running after it has left, so that gossip reaches the others.
+/// How long Muster keeps running after the machine has left, so that gossip can tell the other machines.
 const FAREWELL_PERIOD: Duration = Duration::from_secs(3);
 const K3S_SERVICES: [&str; 2] = ["k3s", "k3s-agent"];
 
@@ -71,9 +71,10 @@ struct Uninstall {
     paths: Paths,
     /// False where k3s was installed by somebody else. It then stays, with the host settings that it needs.
     owns_k3s: bool,
+    /// Whether the machine first leaves its cluster in an orderly way, only stops, or needs neither.
     exit: Exit,
     check: WipeCheck,
-    /// `None` with `--purge`.
+    /// The backups, token and old data that survive. `None` with `--purge`.
     kept: Option<Kept>,
 }
 
@@ -140,7 +141,8 @@ fn data_dir(ctx: &Invocation) -> PathBuf {
     set.filter(|path| path.starts_with('/')).unwrap_or("/var/lib/rancher/k3s").into()
 }
 
-/// `has_data` is whether the ledger shows data of k3s.
+/// Whether k3s may be deleted: Muster wrote its unit, or there is no unit and k3s is either unused or recorded in
+/// Muster's ledger (`has_data`).
 fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
     let is_unused = || {
         let is_empty = ["server/db", "agent/containerd"]
@@ -151,7 +153,7 @@ fn owns_k3s(paths: &Paths, has_data: bool) -> anyhow::Result<bool> {
     Ok(installed::has_musters_unit(&paths.root)?.unwrap_or_else(|| has_data || is_unused()))
 }
 
-/// False if the machine remains a member.
+/// Leaves the cluster. Returns false if the machine remains a member, and then withdraws its own request.
 fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::Result<bool> {
     let was_asked = !requests::read::<LeaveRequest>(state_dir).is_absent();
     let request = LeaveRequest::by_person("muster uninstall", ignores_budgets, clock::wall_seconds());
@@ -164,7 +166,7 @@ fn leave(ctx: &Invocation, state_dir: &Path, ignores_budgets: bool) -> anyhow::R
 }
 
 impl Uninstall {
-    /// `None` if k3s is not Muster's, and stays.
+    /// Checks that k3s may be wiped here, and returns the permission. `None` if k3s is not Muster's, and stays.
     async fn guard(&self, wipe: Wipe) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
         if self.owns_k3s { self.check.run(wipe).await.map(Some) } else { Ok(None) }
     }
@@ -214,7 +216,7 @@ impl Uninstall {
         }
     }
 
-    /// Stops the services. They run again if the cluster cannot do without this machine now.
+    /// Stops and disables the services, and repeats the guard. If the guard now refuses, Muster is started again.
     async fn stop(&self, init: &dyn Init) -> anyhow::Result<Option<Admitted<to::WipeMachine>>> {
         let mut services = reset::stop_installed(init, &["muster"]).await?;
         if self.owns_k3s {
@@ -235,6 +237,7 @@ impl Uninstall {
         admitted
     }
 
+    /// Deletes Muster. With the permission `wipes_k3s`, first kills the pods, deletes k3s and reverts the host.
     async fn remove(
         &self,
         init: &dyn Init,

@@ -1,4 +1,5 @@
-//! Shows this machine's progress into a cluster in five steps, and the operator's next steps afterwards.
+//! Shows this machine's progress into a cluster in five steps, and the operator's next steps afterwards. A
+//! `Receipt` is the progress that is displayed, and a `Blocker` says why it waits or has failed.
 
 use std::time::Duration;
 
@@ -25,10 +26,10 @@ const STEPS: [&str; 5] = [
     "Create or join the cluster",
     "Start k3s and wait until this machine is Ready",
 ];
-/// How long each step may last before its reason is shown. Until then the reasons are ordinary, even those
-/// that quote an error of k3s.
+/// How many seconds each step may last before the reason for the wait is shown. Until then waiting is normal, even
+/// if the reason quotes an error of k3s.
 const USUAL_SECONDS: [u64; 5] = [0, 20, 15, 45, 75];
-/// How long an invitation waits. It runs in pipes and in cloud-init, where nobody can press Ctrl-C.
+/// The timeout on a machine that only joins, because nobody can press Ctrl-C in a pipe or in cloud-init.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Follows this machine until it serves, and says what to do next.
@@ -38,7 +39,7 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     let timeout = only_joins.then_some(JOIN_TIMEOUT);
     let follow = Follow { prints_receipt: false, timeout, ..Follow::default() };
     let Answer { code, .. } = follow_order(ctx, follow, &mut |status| {
-        // Muster has just been restarted, and the file may still be the one of its last run.
+        // Muster has just been restarted, so ignore a status file that its previous run wrote.
         if status.written_unix < began {
             Receipt::new(id(status), State::Running)
         } else {
@@ -53,11 +54,13 @@ pub(crate) fn follow_until_ready(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(code)
 }
 
-/// Follows an order that allows the group to create the cluster of this era, until this machine serves in it.
+/// Follows an order that allows the machines to create a cluster, until this machine is ready in it. `era` is the
+/// new cluster's number, which increases whenever the machines start over.
 pub(crate) fn follow_founding(ctx: &Invocation, kind: OrderKind, era: u64, wait: Wait) -> anyhow::Result<u8> {
     let id = OrderId::new(kind, era);
     let run_dir = ctx.run_dir();
     let mut arrival = Arrival::default();
+    // No cluster is known, this machine has agreed to no attempt to create one, and it restores no backup.
     let has_not_begun = |record: Record| {
         record.certificate.is_none() && record.register.promised.is_none() && !record.restores_alone()
     };
@@ -81,20 +84,21 @@ fn id(status: &Status) -> OrderId {
     OrderId::new(OrderKind::Join, &status.node.name)
 }
 
-/// This machine's pod test, until it has passed. A Ready Node may still start no pod, for example without a registry.
+/// The reason about this machine's test pod, while that test is pending or has failed. The test is needed because
+/// a Ready Node may still start no pod, for example without a registry.
 pub(super) fn find_pod_test(status: &Status) -> Option<&Why> {
     let is_own = |why: &Why| why.machine.as_deref() == Some(&*status.node.name);
     status.why.iter().find(|why| why.is_any(&[Rule::PodTest, Rule::PodsDoNotStart]) && is_own(why))
 }
 
-/// What ends the command: the machine is parked, or its pod test has failed.
+/// The obstacle that ends the command: the machine is parked (it needs an operator), or its test pod failed.
 pub(super) fn find_final_blocker(status: &Status) -> Option<Blocker> {
     let failure = find_pod_test(status).filter(|why| why.rule == Rule::PodsDoNotStart);
     find_parked_blocker(status)
         .or(failure.map(|why| Blocker::from_reason(Cause::Machine, why).needing_person()))
 }
 
-/// The step that was reached, and when. It never goes back, although the phases do.
+/// The highest step reached, as an index into `STEPS`, and since when. It never goes back, although the phase can.
 #[derive(Default)]
 struct Arrival {
     step: usize,
@@ -123,6 +127,7 @@ impl Arrival {
         if step == STEPS.len() {
             return Receipt::from_steps(id(status), Step::sequence(&STEPS, step, ""), None);
         }
+        // The top reason is shown only if the step is late, an operator must act, or k3s cannot be downloaded.
         let first = pod_test.or(status.why.first());
         let fetching = first.filter(|why| why.rule == Rule::FetchingK3s).map(|why| why.detail.to_string());
         let note = awaited_founders(status).or(fetching);

@@ -1,4 +1,5 @@
-//! `muster up --settings`: gives this machine what `muster user-data` would make of a description.
+//! `muster up --settings`: installs a description (a TOML file with the cluster's settings and a list of files) on
+//! this machine, as the output of `muster user-data` would.
 
 use std::path::Path;
 
@@ -7,7 +8,7 @@ use muster_config::description::Description;
 use muster_config::files::file_kinds::FileKind;
 use muster_sys::edge::fs;
 
-/// The flags of `muster up` are saved under a later name, so they win.
+/// The drop-in for the settings. It sorts before the one with the flags of `muster up`, so those flags win.
 const SETTINGS: &str = "/etc/muster/conf.d/40-description.toml";
 
 pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::Result<()> {
@@ -15,7 +16,7 @@ pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::
     require_root("muster up installs a service")?;
     let description = Description::read(file)?;
 
-    // A script that repeats the command must not change one member behind the cluster's back.
+    // A member is left unchanged, because a script that repeats the command would make it differ from its cluster.
     if ctx.record().is_ok_and(|record| record.certificate.is_some()) {
         let file = file.display();
         eprintln!(
@@ -27,7 +28,7 @@ pub(in crate::cli) fn install(ctx: &Invocation, file: Option<&Path>) -> anyhow::
     description.check_files()?;
 
     for file in &description.files {
-        // This machine may become an agent, whose kubelet would run the pod, too.
+        // Skip a static pod for servers, because this machine may become an agent and still run it.
         if file.name.as_deref().and_then(FileKind::of) == Some(FileKind::ServerPod) {
             eprintln!(
                 "{} is only for servers. Run muster config apply once the cluster exists.",

@@ -5,7 +5,7 @@ use anyhow::Context;
 use serde_json::Value as Json;
 use toml_edit::{Array, DocumentMut, Item, Table, Value};
 
-/// Merges these settings into the existing drop-in. Its other settings and its comments stay.
+/// Returns the drop-in's text `old` with these settings merged in. Its other settings and its comments stay.
 pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<String> {
     let head = if old.trim().is_empty() { "# Written by muster up.\n" } else { "" };
     let mut document: DocumentMut = old.parse().context("the settings that are kept there are not TOML")?;
@@ -34,7 +34,7 @@ pub(crate) fn over(old: &str, settings: &[(&str, Json)]) -> anyhow::Result<Strin
     Ok(format!("{head}{document}"))
 }
 
-/// The names of the drop-in's other settings.
+/// The dotted names of the settings in the drop-in `old` that `settings` does not set again.
 pub(crate) fn others(old: &str, settings: &[(&str, Json)]) -> Vec<String> {
     let Ok(document) = old.parse::<DocumentMut>() else { return Vec::new() };
     let named = document.iter().flat_map(|(name, item)| match item.as_table_like() {

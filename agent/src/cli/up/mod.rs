@@ -38,7 +38,7 @@ const KEPT: &str = "/etc/muster/conf.d/50-up.toml";
 const SAVE_TOKEN: &str = "Save the token outside the cluster, because you need it to restore a backup.\n\
                           To print it: muster token show";
 
-/// The service runs in another directory, so it needs the full path of `--token-file`.
+/// Makes the path of `--token-file` absolute, because the service runs in another directory.
 pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
     if let Some(file) = &mut flags.token_file
         && let Ok(full) = std::path::absolute(&*file)
@@ -47,7 +47,7 @@ pub(super) fn complete_token_path(flags: &mut muster_config::Flags) {
     }
 }
 
-/// Returns the path of the new agent's status.
+/// Saves the flags, installs the binary and the service, and restarts it. Returns the path of its status file.
 pub(super) fn install_and_start(ctx: &Invocation, detail: Detail) -> anyhow::Result<PathBuf> {
     require_root("muster up installs a service")?;
     // A machine that makes its own token cannot belong to a cluster that exists.
@@ -91,12 +91,14 @@ pub(super) fn up(ctx: &Invocation, detail: Detail) -> anyhow::Result<u8> {
     Ok(code)
 }
 
-/// Every other machine got the token from somewhere else.
+/// Whether this machine created the cluster. Only then is the advice to save the token needed, because every other
+/// machine got its token from elsewhere.
 fn has_created_cluster(status: &Status) -> bool {
     status.certificate.as_ref().is_some_and(|certificate| certificate.founder.as_str() == status.node.id)
 }
 
-/// Without the kernel module, the agent asks for a choice: `vxlan-public`.
+/// Whether a new cluster should default to WireGuard: the node has a public address, no backend is configured, and
+/// the kernel module is available. Without the module, the service later asks the operator to choose.
 fn needs_wireguard(settings: &Settings) -> bool {
     let Ok(choice) = node_address(settings) else { return false };
     if settings.k3s.flannel_backend_named || !matches!(find_public_address(choice.ip), Ok(Some(_))) {
@@ -160,7 +162,8 @@ fn install_binary(verbose: bool) -> anyhow::Result<()> {
     make_runnable(&target)
 }
 
-/// A program that was moved into place keeps its old mode and SELinux label. `muster-checks` does not run as root.
+/// Fixes the binary's mode and SELinux label, which a moved file keeps from before. Everyone must be able to
+/// execute it, because the service `muster-checks` does not run as root.
 fn make_runnable(program: &Path) -> anyhow::Result<()> {
     let mode = fs::known_metadata(program).required("the binary is gone")?.mode();
     if mode & 0o777 != 0o755 && !muster_k3s::is_read_only(program) {
@@ -170,7 +173,7 @@ fn make_runnable(program: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The program that a package's service runs.
+/// The path of the packaged binary, if that is what `muster.service` runs.
 fn packaged_program() -> anyhow::Result<Option<PathBuf>> {
     for unit in ["/etc/systemd/system/muster.service", "/usr/lib/systemd/system/muster.service"] {
         if let Some(unit) = fs::read_text(Path::new(unit))? {
@@ -214,7 +217,7 @@ async fn start_service(status_file: &Path, verbose: bool) -> anyhow::Result<()> 
     init.enable("muster").await?;
     // Replace a running agent that has an older binary or configuration. This does not affect k3s.
     init.stop("muster", Duration::from_secs(30)).await?;
-    // The old agent writes its status until it has stopped. That must not be taken for the new agent's.
+    // Delete the old process's status once it has stopped, so that it is not mistaken for the new one's.
     fs::remove(status_file)?;
     init.start("muster").await?;
     Ok(())

@@ -1,4 +1,4 @@
-//! The long form of `muster up`: one line for each phase and reason.
+//! The verbose output of `muster up`: one line whenever the machine's phase, or the reason why it waits, changes.
 
 use std::path::Path;
 use std::time::Duration;
@@ -41,9 +41,11 @@ pub(super) fn follow_reasons(status_file: &Path) -> anyhow::Result<u8> {
     Ok(answer.code)
 }
 
+/// Prints each new phase and reason once, and the reason's advice if it persists.
 #[derive(Default)]
 struct ReasonLog {
     last_line: String,
+    /// The elapsed time at which the advice is due. `None` once it is printed.
     advises_at: Option<Duration>,
 }
 

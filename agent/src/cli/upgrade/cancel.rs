@@ -1,5 +1,5 @@
-//! `muster upgrade --cancel`. The newest request counts everywhere, so a request is withdrawn by a newer one
-//! that asks for no change. Older programs understand that, too.
+//! `muster upgrade --cancel`. All machines obey the newest upgrade request, so a request is withdrawn by
+//! submitting a newer one that asks for no change. Older releases of Muster understand that, too.
 
 use anyhow::anyhow;
 use muster_client::cli::DONE;
@@ -20,32 +20,35 @@ pub(super) fn cancel(ctx: &Invocation) -> anyhow::Result<u8> {
     let named = settings.k3s.version_named.then_some(&*settings.k3s.version);
     let (wanted, own) = (request(ctx, status), progress(&settings.state_dir, record));
     let (k3s, muster) = (of_k3s(status, wanted.as_ref(), named), of_muster(status, own.as_ref()));
-    if let (Ok(Some(instead)), Some(wanted)) = (&k3s, &wanted) {
-        requests::submit(&settings.state_dir, instead)?;
+    if let (Ok(Some(cancellation)), Some(wanted)) = (&k3s, &wanted) {
+        requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to k3s {} is cancelled. The cluster stays on {}.",
             wanted.release,
-            instead.release
+            cancellation.release
         );
     }
-    if let (Ok(Some(instead)), Some(own)) = (&muster, &own) {
-        requests::submit(&settings.state_dir, instead)?;
+    if let (Ok(Some(cancellation)), Some(own)) = (&muster, &own) {
+        requests::submit(&settings.state_dir, cancellation)?;
         paragraph!(
             "The upgrade to Muster {} is cancelled. Machines that have the new binary, or are trying it, keep it.",
             own.release.version
         );
     }
     let not_cancelled = |cause| anyhow!("{cause}. That upgrade was not cancelled");
+    // `&` instead of `&&`, so that an error from either cancellation is reported.
     if k3s.map_err(not_cancelled)?.is_none() & muster.map_err(not_cancelled)?.is_none() {
         println!("No upgrade is under way.");
     }
     Ok(DONE)
 }
 
+/// The request that cancels the upgrade of k3s, or `None` if none is under way. `named` is the configured version.
 fn of_k3s(status: &Status, wanted: Option<&Upgrade>, named: Option<&str>) -> Result<Option<Upgrade>, String> {
     cancel_k3s(&awaited_machines(status), wanted, named)
 }
 
+/// The request that cancels the upgrade of Muster, or `None` if none is under way.
 fn of_muster(status: &Status, own: Option<&MusterProgress>) -> Result<Option<MusterProgress>, String> {
     cancel_muster(&awaited_machines(status), own)
 }

@@ -99,7 +99,7 @@ pub(super) fn upgrade(ctx: &Invocation, command: Option<UpgradeCommand>) -> anyh
     }
 }
 
-/// The rules about upgrades and restarts.
+/// The rules (named reasons in the status) that concern upgrades and restarts. `muster upgrade` shows only these.
 const ABOUT: &[Rule] = &[
     Rule::MusterUpgrade,
     Rule::MusterUpgradeHalted,
@@ -119,7 +119,8 @@ const ABOUT: &[Rule] = &[
     Rule::FetchingK3s,
 ];
 
-/// A machine with k3s.
+/// One machine in the JSON output. `runs` and `next` are its running and its downloaded k3s. `version` is its
+/// Muster, and `muster` the progress of Muster's upgrade.
 #[derive(Debug, Serialize)]
 struct UpgradeRow<'a> {
     name: &'a str,
@@ -158,7 +159,7 @@ const SEE_PROGRESS: &str = "To see the progress: muster upgrade";
 /// them as ready.
 const SETTLE_PERIOD: Duration = Duration::from_secs(8);
 
-/// The newest request, also if Muster has not taken it up yet. Only root can read that one.
+/// The newest request to upgrade k3s: the one in the status, or a pending one on disk, which only root can read.
 fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
     let is_ours = |request: &Upgrade| {
         status.certificate.as_ref().is_some_and(|ours| ours.cluster_id == request.cluster)
@@ -169,13 +170,14 @@ fn request(ctx: &Invocation, status: &Status) -> Option<Upgrade> {
     new.max(status.wanted.k3s.clone())
 }
 
-/// The release that the cluster is moving to. An agent does not know the request, and sees it on the servers.
+/// The k3s release that the cluster is moving to: one that a server has downloaded, or else the newest of those
+/// requested or running. The servers are consulted because an agent does not know the request.
 fn target(machines: &[StatusPeer], request: Option<&Upgrade>) -> Option<String> {
     let servers = || machines.iter().filter(|one| one.role == Role::Server);
     let staged = servers().find_map(|one| one.k3s_next.clone());
     let newest =
         servers().filter_map(|one| one.k3s_version.clone()).max_by_key(|release| Release::parse(release));
-    // Ignore a request that the settings have since overtaken.
+    // Taking the maximum ignores an old request if the servers already run a newer release.
     let asked = request.map(|request| request.release.clone());
     staged.or(asked.into_iter().chain(newest).max_by_key(|release| Release::parse(release)))
 }
@@ -239,6 +241,8 @@ fn show(ctx: &Invocation) -> anyhow::Result<u8> {
     Ok(DONE)
 }
 
+/// `muster upgrade k3s`: checks the release, rehearses it in a sandbox, takes a backup, and submits the request.
+/// `sums` has the binary's SHA-256 for each processor.
 fn k3s(
     ctx: &Invocation,
     release: &str,

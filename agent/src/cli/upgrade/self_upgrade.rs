@@ -1,4 +1,5 @@
-//! `muster upgrade muster`.
+//! `muster upgrade muster`: checks the new binaries, stores them on this server, and asks the cluster to upgrade.
+//! The other machines fetch their binary from the servers.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -57,7 +58,8 @@ pub(crate) fn begin(ctx: &Invocation, files: &[PathBuf], wait: Wait) -> anyhow::
     Ok(answer.conclude(&done, SEE_PROGRESS))
 }
 
-/// Withdraws the cluster's release, which new machines would fetch again. Returns what is left to do.
+/// Prepares a downgrade: withdraws the cluster's release, which new machines would otherwise fetch again. Returns
+/// the instructions for the operator.
 fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &str) -> anyhow::Result<String> {
     let mut text =
         format!("Muster {older} is older than this one. To go back, run its muster up on each machine");
@@ -72,6 +74,7 @@ fn prepare_going_back(state_dir: &Path, last: Option<MusterProgress>, older: &st
     Ok(text)
 }
 
+/// Checks the binaries and builds the next release from them. They are stored unless they are a downgrade.
 fn release(server: &ServingServer<'_>, files: &[PathBuf]) -> anyhow::Result<MusterRelease> {
     let state_dir = &server.settings.state_dir;
     let before = progress(state_dir, &server.record);

@@ -1,6 +1,6 @@
-//! The trial of a new Muster. The installed program runs the new one as its child, and puts it in its own
-//! place only after it has served. So a crash, a power cut or a program that does not start all leave the old
-//! one installed, under any init system.
+//! The trial of a new Muster. The installed binary runs the new one (the candidate) as its child, and replaces
+//! itself with it only after the child has proved healthy. So a crash, a power cut or a binary that does not start
+//! all leave the old one installed, under any init system.
 
 use std::path::Path;
 use std::time::Duration;
@@ -53,6 +53,7 @@ pub(crate) async fn run(settings: &Settings, alive: fn()) -> bool {
     result.stage == MusterStage::Done
 }
 
+/// Runs the candidate and watches its status file until the trial has a verdict. An error means that it failed.
 async fn attempt(
     settings: &Settings,
     release: &MusterRelease,
@@ -63,11 +64,11 @@ async fn attempt(
     fs::write_atomic(candidate, &bytes, 0o755)?;
     drop(bytes);
     let status = status_path(&settings.run_dir);
-    let installed = read(&status);
+    let status_before = read(&status);
     fs::remove(&status)?;
     let mut child = start(candidate)?;
-    let mut trial = MusterTrial::new(clock::now(), trial_status(&installed));
-    if has_passed_on_a_peer(&installed, release) {
+    let mut trial = MusterTrial::new(clock::now(), trial_status(&status_before));
+    if has_passed_on_a_peer(&status_before, release) {
         trial.shorten();
     }
     let result = loop {
@@ -75,7 +76,7 @@ async fn attempt(
         tokio::time::sleep(POLL_INTERVAL).await;
         let mut status = read(&status);
         match child.try_wait()? {
-            // An agent exits by itself when its token or its settings change.
+            // A clean exit is no failure: Muster exits when its token or its settings change, so start it again.
             Some(exit) if exit.success() => (child, status) = (start(candidate)?, Value::Null),
             Some(exit) => bail!("it ended with {exit}"),
             None => {}
@@ -88,12 +89,13 @@ async fn attempt(
     result
 }
 
-/// Parse it as untyped JSON, because a newer program wrote it.
+/// Reads the status file as untyped JSON, because a newer binary may have written it.
 fn read(status: &Path) -> Value {
     fs::known_json(status).assume_absent("the program then counts as not serving").unwrap_or_default()
 }
 
-/// A release for several processors has several programs, and the status does not say which one a peer runs.
+/// Whether a peer with the same role has passed the trial with this very binary. That is known only if the release
+/// has a single binary, because the status does not say which one a peer runs.
 fn has_passed_on_a_peer(status: &Value, release: &MusterRelease) -> bool {
     let has_passed = |peer: &Value| {
         peer["live"] == true
