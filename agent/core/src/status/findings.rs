@@ -423,9 +423,9 @@ fn database(status: &Status, context: &FindingContext, found: &mut Vec<Finding>)
     if within == 0 || !backup_age.map_or(settled, |backup_age| backup_age > within) {
         return;
     }
-    let detail = old.map_or_else(
+    let detail = backup_age.map_or_else(
         || "no backup of the database has been reported".to_owned(),
-        |old| format!("the last backup of the database was reported {} ago", span(old)),
+        |age| format!("the last backup of the database was reported {} ago", span(age)),
     );
     let next = "back it up with its own tools, and run muster backup note after that";
     found.push(finding(FixedBy::You, backup_age, Why::new(Rule::DatastoreBackupOld, detail, next)));
