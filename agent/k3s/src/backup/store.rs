@@ -263,7 +263,7 @@ impl Store {
         for (one, _) in
             lineage.iter().filter(|(one, _)| !kept.contains(one.id.as_str()) && never != Some(&one.id))
         {
-            match self.bucket.delete(&self.place(one)).await {
+            match self.bucket.delete(&self.object_key(one)).await {
                 Ok(()) => tracing::info!(id = one.id, "an old backup was deleted from the bucket"),
                 Err(StoreError::Denied(_)) => return Ok(()),
                 Err(error) => return Err(error),
