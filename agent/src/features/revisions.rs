@@ -14,7 +14,7 @@ use muster_config::sources::revision::FILE;
 use muster_config::{Env, Flags, Loaded};
 use muster_core::config::K3sSettings;
 use muster_core::config::compared::list_other_parts;
-use muster_core::config::revisions::{Revision, RevisionClaim, Revisions, Stage, Stamp};
+use muster_core::config::revisions::{Imported, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::admission::Admitted;
 use muster_core::decide::shared_settings;
 use muster_core::engine::Outcome;
@@ -100,6 +100,13 @@ impl RevisionStore for Disk<'_> {
             checker.check_usable(revision).map(drop)
         };
         checked.err().map(|cause| brief(&format!("{cause:#}")))
+    }
+
+    fn object_to_import(&self, revision: &Revision, imported: &Imported) -> Option<String> {
+        let env = self.env.clone().with_import(imported.clone());
+        let checker =
+            Checker { paths: self.paths, env, flags: self.flags, address: Some(self.seen.node.address) };
+        checker.check_usable(revision).err().map(|cause| brief(&format!("{cause:#}")))
     }
 
     fn switch_to(&mut self, revision: &Revision) -> bool {

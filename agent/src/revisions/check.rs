@@ -171,7 +171,7 @@ pub(crate) fn check_floating_address(
 #[cfg(test)]
 mod tests {
     use muster_config::sources::revision::list_cluster_keys;
-    use muster_core::config::revisions::{Revision, Revisions};
+    use muster_core::config::revisions::{Imported, Revision, Revisions};
 
     use super::super::testing::{Server, revision};
 
@@ -249,6 +249,17 @@ mod tests {
         assert!(server.propose(&revision("", &[registries])).unwrap_err().to_string().contains("a.pem"));
         server.write("etc/ssl/a.pem", "");
         assert!(server.propose(&revision("", &[registries])).is_ok());
+    }
+
+    #[test]
+    fn a_worker_checks_imported_values_before_it_saves_them() {
+        let worker = Server::with_settings("role = 'agent'\nhost.reboots = 'in-turn'");
+        let mut checker = worker.checker();
+        assert!(checker.check_usable(&Revision::default()).is_ok());
+
+        let values = revision("healing.mode = 'off'", &[]).values;
+        checker.env = checker.env.with_import(Imported { values, at_unix: 0 });
+        assert!(checker.check_usable(&Revision::default()).is_err());
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Importing: the values in the servers' configuration files become the cluster's settings, so that all machines
-//! run with the same ones. Agents then use the imported values instead of their own files.
+//! Importing: the cluster stores the values in its servers' configuration files that workers need, and workers use
+//! those instead of their own. A machine that may become a server keeps its files, because a server's flags need
+//! files and credentials that no import carries.
 //!
 //! ```text
 //! creation   the founder's files become the cluster's settings
@@ -9,28 +10,27 @@
 
 use std::collections::BTreeMap;
 
-use muster_core::config::k3s_flags::plain_key;
 use muster_core::config::revisions::Revision;
 use muster_core::k3s::facts::digest_of;
 use serde_json::{Value as Json, json};
 
-use super::{MARKS_OF_NODE, Sources, flatten, is_decided_by_cluster};
+use super::{Sources, flatten, is_decided_by_cluster};
 use crate::SetBy;
-use crate::keys::{Key, Scope};
-use crate::sources::revision::masked;
+use crate::keys::{Audience, Key, Scope};
+use crate::sources::revision::{is_for_workers, masked};
 
 /// These depend on a machine's hardware, addresses or job, so groups of machines may differ in them.
-const LOCAL: [&str; 7] =
-    ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices", "backup.mode"];
+const LOCAL: [&str; 6] =
+    ["k3s.agent-config", "k3s.tls-san", "host.", "balancer.", "metrics-", "healing.notices"];
 const DIGEST_LENGTH: usize = 8;
 
 pub(super) fn is_imported(key: Key) -> bool {
-    is_decided_by_cluster(key) && !LOCAL.iter().any(|start| key.name().starts_with(start))
+    let is_local = LOCAL.iter().any(|start| key.name().starts_with(start));
+    is_decided_by_cluster(key) && key.audience() == Audience::Workers && !is_local
 }
 
 impl Sources {
-    /// The values that the cluster would get if it imported this machine's files, flags and environment. Node
-    /// labels and taints are left out.
+    /// The values that the cluster would get if it imported this machine's files, flags and environment.
     pub fn list_importable(&self) -> BTreeMap<String, Json> {
         let mut own = self.own.clone();
         self.inherited.apply(&mut own);
@@ -39,8 +39,7 @@ impl Sources {
         for key in Key::ALL.iter().filter(|key| is_imported(**key)) {
             let Some(set) = own.get(*key).filter(|set| set.origin != SetBy::Default) else { continue };
             for (name, setting) in flatten(*key, set) {
-                let is_mark = MARKS_OF_NODE.iter().any(|flag| plain_key(&name).ends_with(flag));
-                if setting.scope == Scope::Cluster && !is_mark {
+                if setting.scope == Scope::Cluster && is_for_workers(&name, [].into_iter()) {
                     values.insert(name, setting.value);
                 }
             }
@@ -66,12 +65,9 @@ impl Sources {
         Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
     }
 
-    /// Whether this machine uses the imported values instead of its own. That is so if it has `role = "agent"`, or
-    /// sets none of the imported keys.
+    /// Whether this machine uses the imported values instead of its own.
     pub(super) fn follows_import(&self) -> bool {
-        let mut own =
-            Key::ALL.iter().filter(|key| is_imported(**key) && !self.own.origin(**key).is_default());
-        self.imported.is_some() && (self.own.text(Key::Role) == Some("agent") || own.next().is_none())
+        self.imported.is_some() && self.own.text(Key::Role) == Some("agent")
     }
 }
 
@@ -84,9 +80,9 @@ mod tests {
     use super::super::tests::read_sources;
     use super::*;
 
-    const FOUNDER: &str = "servers = 5\nseeds = ['10.0.0.1']\nhost.skip = ['swap']\npools.gpu.kubelet-arg = ['v=2']\n\
+    const FOUNDER: &str = "servers = 5\nbackup.bucket = 'b'\nseeds = ['10.0.0.1']\nhost.skip = ['swap']\npools.gpu.kubelet-arg = ['v=2']\n\
                            k3s.agent-config.debug = true\n\
-                           k3s.server-config = { v = 1, node-label = ['a=b'], node-external-ip = '192.0.2.1' }";
+                           k3s.server-config = { embedded-registry = true, flannel-iface = 'eth1', kube-apiserver-arg = 'v=1' }";
 
     /// A machine with this file, in the cluster that the founder has created.
     fn join(text: &str) -> Sources {
@@ -100,10 +96,10 @@ mod tests {
     }
 
     #[test]
-    fn only_cluster_wide_values_are_imported() {
+    fn only_what_workers_share_with_the_servers_is_imported() {
         assert_eq!(
             json!(join(FOUNDER).list_importable()),
-            json!({ "servers": 5, "pools.gpu.kubelet-arg": ["v=2"], "k3s.server-config.v": 1 })
+            json!({ "servers": 5, "pools.gpu.kubelet-arg": ["v=2"], "k3s.server-config.embedded-registry": true })
         );
     }
 
@@ -130,11 +126,20 @@ mod tests {
     }
 
     #[test]
-    fn a_server_without_settings_gets_the_clusters_and_never_replaces_them() {
-        let (bare, none) = (join("seeds = ['10.0.0.2']"), Revision::default());
+    fn a_server_gets_nothing_from_an_import_and_empty_files_are_a_change() {
+        let (emptied, none) = (join("seeds = ['10.0.0.2']"), Revision::default());
 
-        assert_eq!(value(&bare, &none, "k3s.server-config.v"), Some(json!(1)));
-        assert_eq!(bare.find_change_to_import(&none), None);
+        assert_eq!(value(&emptied, &none, "servers"), Some(json!(3)));
+        assert!(emptied.find_change_to_import(&none).is_some());
+    }
+
+    #[test]
+    fn servers_that_differ_only_in_their_own_flags_agree() {
+        let changed = FOUNDER.replace("v=2", "v=3");
+        let digest = |text: &str| join(text).find_change_to_import(&Revision::default());
+
+        assert!(digest(&changed).is_some());
+        assert_eq!(digest(&changed), digest(&changed.replace("eth1", "ens4")));
     }
 
     #[test]
@@ -142,11 +147,11 @@ mod tests {
         let none = Revision::default();
         assert_eq!(join(FOUNDER).find_change_to_import(&none), None);
 
-        let refreshed = join(&FOUNDER.replace("v = 1, ", ""));
-        assert_eq!(value(&refreshed, &none, "k3s.server-config.v"), None);
+        let refreshed = join(&FOUNDER.replace("servers = 5", "servers = 7"));
+        assert_eq!(value(&refreshed, &none, "servers"), Some(json!(7)));
         assert!(refreshed.find_change_to_import(&none).is_some());
 
-        let mut revision = Revision { values: [("k3s.server-config.v".into(), json!(4))].into(), ..none };
+        let mut revision = Revision { values: [("servers".into(), json!(9))].into(), ..none };
         assert_eq!(refreshed.find_change_to_import(&revision), None);
         revision.values.clear();
         revision.complete(BTreeSet::new());

@@ -51,6 +51,8 @@ pub struct Env {
     pub kubeconfig: Option<PathBuf>,
     /// A revision to use in place of the saved one.
     revision: Option<Revision>,
+    /// An import to use in place of the saved one.
+    imported: Option<Imported>,
     is_without_cluster: bool,
 }
 
@@ -97,6 +99,10 @@ impl Env {
         });
         self.credentials = self.credentials.or_else(|| given.map(PathBuf::from));
         self
+    }
+
+    pub fn with_import(self, imported: Imported) -> Self {
+        Self { imported: Some(imported), ..self }
     }
 
     pub fn with_revision(self, revision: Revision) -> Self {

@@ -192,7 +192,7 @@ pub(super) fn read(places: &Places, env: &Env, values: &mut SourceValues, watche
     let state = places.beneath(merged.state_dir());
     let path = FILE.path(&state);
     let stored = FILE.read(&state);
-    *imported = stored.yes().and_then(|revisions| revisions.imported.clone());
+    *imported = env.imported.clone().or_else(|| stored.yes()?.imported.clone());
     *revision = match (&env.revision, stored) {
         (Some(proposed), _) => proposed.clone(),
         (_, Known::Yes(revisions)) => revisions.in_force().clone(),

@@ -57,6 +57,10 @@ pub trait RevisionStore {
     fn place_files(&mut self, revision: &Revision) -> Result<(), Self::Error>;
     /// Why this machine cannot use these settings. A proposal is also refused if it would add a warning.
     fn objection(&self, revision: &Revision, is_proposal: bool) -> Option<String>;
+    /// Why this machine cannot use a revision on top of other imported values.
+    fn object_to_import(&self, _: &Revision, _: &Imported) -> Option<String> {
+        None
+    }
     /// Switches the running Muster to these settings, if that needs no restart. Returns whether it did.
     fn switch_to(&mut self, _revision: &Revision) -> bool {
         false
@@ -202,9 +206,15 @@ impl RevisionKeeper {
             let mut known = [stored.in_force(), &stored.before].into_iter().chain(stored.previous());
             known.any(|known| known.differences(copy.in_force()).is_empty())
         };
-        if !self.stored.as_ref().is_some_and(is_known)
-            && let Some(cause) = store.objection(copy.in_force(), false)
-        {
+        let has_import = self.stored.as_ref().is_some_and(|stored| stored.imported == copy.imported);
+        let objection = match &copy.imported {
+            Some(imported) if !has_import && !copy.is_undo => {
+                store.object_to_import(copy.in_force(), imported)
+            }
+            _ if self.stored.as_ref().is_some_and(is_known) => None,
+            _ => store.objection(copy.in_force(), false),
+        };
+        if let Some(cause) = objection {
             (self.claim.refuses, self.claim.cause, self.refused_at) =
                 (Some(copy.stamp), cause, Some(seen.now));
             return Ok(());

@@ -1,4 +1,4 @@
-use muster_core::config::revisions::{Failure, Revision, Revisions};
+use muster_core::config::revisions::{Failure, Imported, Revision, Revisions};
 use muster_core::decide::Observed;
 use muster_core::decide::pause::PauseSeen;
 use muster_core::decide::shared_settings::{is_current, waits_for_servers};
@@ -287,6 +287,22 @@ impl RevisionStore for Option<Revisions> {
     fn objection(&self, _: &Revision, _: bool) -> Option<String> {
         None
     }
+
+    fn object_to_import(&self, _: &Revision, imported: &Imported) -> Option<String> {
+        imported.values.keys().next().cloned()
+    }
+}
+
+#[test]
+fn a_new_import_is_checked_although_its_revision_is_known() {
+    let (seen, born) = healer(&settings(&[]));
+    let created = Revisions::of_new_cluster(&born.ca_hash, "a", Imported { values: [].into(), at_unix: 0 });
+    let mut disk = Some(created.clone());
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), true);
+
+    let harmful = Imported { values: [("unusable".to_owned(), true.into())].into(), at_unix: 1 };
+    keeper.take(seen.view(), &mut disk, created.clone().import(harmful)).unwrap();
+    assert!(disk == Some(created) && keeper.claim.cause == "unusable");
 }
 
 #[test]
