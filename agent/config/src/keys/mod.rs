@@ -248,7 +248,7 @@ keys! {
     K3sAllowChange "k3s.allow-change" Cluster Workers List list(&[]),
         "Flags of k3s that Muster may change although that [needs more than a restart](configuration.md#changing-a-flag-of-k3s), such as `flannel-backend`. Also flags of a newer k3s that Muster does not know.";
     HostSkip "host.skip" Cluster Workers List list(&[]),
-        "[Host checks](host-rows.md) to skip, by name.";
+        "Names of the [host checks](host-rows.md) to skip.";
     HostModules "host.modules" ["wireguard", "ip_vs"] Cluster Workers List list(&[]),
         "Kernel modules to load in addition to those that k3s always needs: `wireguard`, `ip_vs`.";
     HostPackages "host.packages" ["iscsi", "nfs"] Cluster Workers List list(&[]),
