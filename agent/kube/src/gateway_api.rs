@@ -2,7 +2,7 @@
 //! that exist already (`takeOwnership` and `forceConflicts` in k3s's `manifests/gateway-api-crd.yaml`), and a
 //! rollback of k3s does not restore them.
 
-use muster_core::k3s::step::Release;
+use muster_core::k3s::step::adds_gateway_api;
 
 use super::objects::Object;
 use super::{KubeError, KubeReader};
@@ -16,8 +16,7 @@ const CRDS: [&str; 2] = ["gateways.gateway.networking.k8s.io", "httproutes.gatew
 
 /// Whether k3s begins to install the chart with this upgrade. `disabled` is `k3s.disable`.
 pub fn adds_chart(running: &str, next: &str, disabled: &[String]) -> bool {
-    let has_chart = |release: &str| Release::parse(release).is_some_and(Release::packages_gateway_api);
-    has_chart(next) && !has_chart(running) && !disabled.iter().any(|name| name == CHART)
+    adds_gateway_api(running, next) && !disabled.iter().any(|name| name == CHART)
 }
 
 /// The message that explains why the upgrade to `release` is refused.

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::heal::ReleaseSeen;
 use crate::gossip::{Claim, PeerView, Role};
-use crate::k3s::step::{Release, may_go_back, step, upgrades};
+use crate::k3s::step::{Release, adds_gateway_api, may_go_back, step, upgrades};
 use crate::ledger::{Data, Record};
 use crate::types::{Phase, Rule, Upgrade, Why};
 
@@ -285,6 +285,8 @@ fn server(facts: &ReleaseFacts<'_>, installed: &str) -> BinaryGoal {
             BinaryGoal::Keep(Some(Why::new(Rule::K3sUpgradeRefused, reason.to_string(), next)))
         }
         None if facts.wanted == Some(wanted) => BinaryGoal::Prepare(wanted.to_owned()),
+        // The upgrade may be held for the user's own CRDs, so no other restart must start this release.
+        None if adds_gateway_api(installed, wanted) => BinaryGoal::Prepare(wanted.to_owned()),
         // An operator who configures a release may restart k3s by hand, and expects it to be installed.
         None => BinaryGoal::Have(wanted.to_owned()),
     }
@@ -369,6 +371,18 @@ mod tests {
             "an image's old binary is nobody's data"
         );
         assert_eq!(word(aim(&scene(DataRole::Server, Some("v1.33.1+k3s1"), &[]))), "keep ");
+    }
+
+    #[test]
+    fn a_configured_release_that_adds_the_gateway_api_is_only_staged() {
+        let configure = |installed, version| {
+            let facts = scene(DataRole::Server, Some(installed), &[]);
+            word(aim(&ReleaseFacts { version, named: true, ..facts }))
+        };
+
+        assert_eq!(configure("v1.36.4+k3s1", "v1.37.1+k3s1"), "beside v1.37.1+k3s1");
+        assert_eq!(configure("v1.37.1+k3s1", "v1.37.2+k3s1"), "v1.37.2+k3s1");
+        assert_eq!(configure("v1.36.3+k3s1", "v1.36.4+k3s1"), "v1.36.4+k3s1");
     }
 
     #[test]

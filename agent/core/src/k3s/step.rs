@@ -128,6 +128,12 @@ pub fn upgrade_path(from: &str, to: &str) -> Vec<String> {
     (old.minor..=new.minor).filter_map(stop).collect()
 }
 
+/// Whether k3s begins to install the CRDs of the Gateway API with this upgrade.
+pub fn adds_gateway_api(from: &str, to: &str) -> bool {
+    let has_chart = |release: &str| Release::parse(release).is_some_and(Release::packages_gateway_api);
+    has_chart(to) && !has_chart(from)
+}
+
 /// Whether servers may be upgraded from one release to another: by the rules for their data, and without
 /// losing fixes.
 pub fn upgrades(from: &str, to: &str) -> Result<(), StepError> {
