@@ -7,8 +7,6 @@ use muster_core::types::Instant;
 
 /// How long the new program must serve without a break.
 const SOAK_PERIOD: Duration = Duration::from_secs(20);
-/// The soak period once another machine of this role has passed. A second status must still be written in it.
-const SHORT_SOAK_PERIOD: Duration = Duration::from_secs(4);
 const DEADLINE: Duration = Duration::from_secs(180);
 
 /// The facts from the new program's status. The default stands for a missing status.
@@ -27,7 +25,6 @@ pub struct TrialStatus<'a> {
 #[derive(Debug)]
 pub struct MusterTrial {
     began: Instant,
-    soak_period: Duration,
     /// Whether the installed program heard any peer.
     had_peers: bool,
     /// Whether the installed program had not joined yet. A join may outlast the trial, so joining is then enough.
@@ -40,16 +37,10 @@ impl MusterTrial {
     pub fn new(now: Instant, installed: TrialStatus<'_>) -> Self {
         Self {
             began: now,
-            soak_period: SOAK_PERIOD,
             had_peers: installed.hears_peers,
             was_joining: installed.joins,
             serves_since: None,
         }
-    }
-
-    /// Shortens the soak period, because another machine of this role has already installed the binary.
-    pub fn shorten(&mut self) {
-        self.soak_period = SHORT_SOAK_PERIOD;
     }
 
     /// The verdict, with the cause of a failure; `None` while the trial lasts.
@@ -58,7 +49,7 @@ impl MusterTrial {
         let serves = works && (status.hears_peers || !self.had_peers);
         self.serves_since = serves.then(|| self.serves_since.unwrap_or((now, status.written_unix)));
         // The timestamp must have changed, because a binary that hangs leaves its last status behind.
-        let has_soaked = |(at, written)| now - at >= self.soak_period && written != status.written_unix;
+        let has_soaked = |(at, written)| now - at >= SOAK_PERIOD && written != status.written_unix;
         if self.serves_since.is_some_and(has_soaked) {
             return Some(Ok(()));
         }

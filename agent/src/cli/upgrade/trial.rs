@@ -68,9 +68,6 @@ async fn attempt(
     fs::remove(&status)?;
     let mut child = start(candidate)?;
     let mut trial = MusterTrial::new(clock::now(), trial_status(&status_before));
-    if has_passed_on_a_peer(&status_before, release) {
-        trial.shorten();
-    }
     let result = loop {
         alive();
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -92,18 +89,6 @@ async fn attempt(
 /// Reads the status file as untyped JSON, because a newer binary may have written it.
 fn read(status: &Path) -> Value {
     fs::known_json(status).assume_absent("the program then counts as not serving").unwrap_or_default()
-}
-
-/// Whether a peer with the same role has passed the trial with this very binary. That is known only if the release
-/// has a single binary, because the status does not say which one a peer runs.
-fn has_passed_on_a_peer(status: &Value, release: &MusterRelease) -> bool {
-    let has_passed = |peer: &Value| {
-        peer["live"] == true
-            && peer["role"] == status["node"]["role"]
-            && peer["muster"]["stage"] == "done"
-            && peer["muster"]["release"]["number"] == release.number
-    };
-    release.sums.len() == 1 && status["peers"].as_array().into_iter().flatten().any(has_passed)
 }
 
 fn trial_status(status: &Value) -> TrialStatus<'_> {
@@ -136,37 +121,4 @@ async fn stop(mut child: Child) -> anyhow::Result<()> {
         child.kill().await?;
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use muster_core::gossip::Role;
-    use muster_core::status::testing::cluster;
-    use muster_core::types::ClusterId;
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn only_the_same_program_on_a_machine_of_the_same_role_shortens_the_trial() {
-        let release = |number, architectures: &[&str]| MusterRelease {
-            number,
-            version: "0.9.0".to_owned(),
-            cluster: ClusterId::from_digest(&[1; 32]),
-            sums: architectures.iter().map(|name| ((*name).to_owned(), String::new())).collect(),
-        };
-        let is_short = |role, stage, own: &MusterRelease| {
-            let mut status = cluster();
-            status.peers[0].role = role;
-            status.peers[0].muster = Some(Box::new(release(2, &[]).at(stage, "")));
-            has_passed_on_a_peer(&json!(status), own)
-        };
-        let own = release(2, &["amd64"]);
-
-        assert!(is_short(Role::Server, MusterStage::Done, &own));
-        assert!(!is_short(Role::Agent, MusterStage::Done, &own));
-        assert!(!is_short(Role::Server, MusterStage::Skipped, &own));
-        assert!(!is_short(Role::Server, MusterStage::Done, &release(3, &["amd64"])));
-        assert!(!is_short(Role::Server, MusterStage::Done, &release(2, &["amd64", "arm64"])));
-    }
 }
