@@ -9,14 +9,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use muster_core::config::revisions::{
-    Failure, Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp,
-};
+use muster_core::config::revisions::{Imported, Progress, Revision, RevisionClaim, Revisions, Stage, Stamp};
 use muster_core::decide::shared_settings;
 use muster_core::feature::{RevisionSeen, View};
 use muster_core::ledger::Data;
 use muster_core::status::StatusRevision;
-use muster_core::types::{Instant, Why, brief};
+use muster_core::types::{Instant, Why};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -39,7 +37,7 @@ pub struct Applied {
     worked_before: bool,
     /// Whether k3s had gone back to earlier flags before the change.
     failed_before: bool,
-    /// Whether k3s had to restart while the change was rolling.
+    /// Whether k3s had to restart for the change. Its longer trial must outlast a restart of Muster.
     restarts: bool,
     done: bool,
     /// The proposal during whose check this machine was healthy. It is saved because the machine may be booting
@@ -83,7 +81,7 @@ pub struct RevisionKeeper {
     rollout: Rollout,
     urgent_restart: UrgentRestart,
     stored: Option<Revisions>,
-    applied: Applied,
+    pub(super) applied: Applied,
     trial: RevisionTrial,
     /// Whether the machine has the same files and the same Muster process as when it last had no change to apply.
     is_untouched: bool,
@@ -293,18 +291,9 @@ impl RevisionKeeper {
         self.is_untouched |= !self.is_ordered();
 
         let Some(stored) = &self.stored else { return Ok(()) };
-        let result = self.rollout.find_result(seen, &self.claim, stored);
-        let Some(result) = result.or(self.find_late_failure(seen, stored).map(Err)) else { return Ok(()) };
+        let Some(result) = self.rollout.find_result(seen, &self.claim, stored) else { return Ok(()) };
         let ended = stored.clone().end(result);
         self.take(seen, store, ended)
-    }
-
-    /// The failure of this server's trial, if the change was already marked as done. The server then undoes it.
-    fn find_late_failure(&self, seen: View<'_>, stored: &Revisions) -> Option<Failure> {
-        let is_done = stored.stamp.stage == Stage::Done && !stored.is_undo;
-        let has_failed = self.applied.restarts && self.claim.progress == Progress::Failed;
-        (is_done && has_failed && seen.record.is_member_server())
-            .then(|| Failure { machine: seen.node.name.clone(), cause: brief(&self.claim.cause) })
     }
 
     /// Whether a fault from now on may be blamed on a change.
@@ -332,13 +321,12 @@ impl RevisionKeeper {
         } else {
             Default::default()
         };
-        let is_rolling = self.stored.as_ref().is_some_and(|stored| stored.stamp.stage == Stage::Rolling);
-        if self.trial.restarts && is_rolling && !self.applied.restarts {
+        if self.trial.restarts && !self.applied.restarts {
             let applied = Applied { restarts: true, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;
         }
-        if progress == Progress::Applied && self.trial.is_over && self.is_ordered() {
+        if progress == Progress::Applied && self.is_ordered() {
             let applied = Applied { done: true, ..self.applied.clone() };
             store.save_applied(&applied)?;
             self.applied = applied;

@@ -68,10 +68,6 @@ pub struct RevisionTrial {
     /// Whether k3s restarts for the change.
     pub(super) restarts: bool,
     is_needless: bool,
-    /// Whether it has been healthy with the change, and unhealthy afterwards.
-    has_relapsed: bool,
-    /// Whether the trial has passed. A server may report the change as applied earlier.
-    pub(super) is_over: bool,
 }
 
 impl RevisionTrial {
@@ -96,7 +92,7 @@ impl RevisionTrial {
         }
         let trial_age = seen.age(*self.began.get_or_insert(seen.now));
         if let Some(unhealthy) = restart.health.unhealthy.as_ref().filter(|_| worked) {
-            self.has_relapsed |= self.healthy_since.take().is_some();
+            self.healthy_since = None;
             let (limit, cause) = limit_and_cause(seen, &unhealthy.cause);
             return if trial_age >= limit {
                 (Progress::Failed, cause)
@@ -110,25 +106,9 @@ impl RevisionTrial {
         } else {
             self.is_needless || trial_age >= SHORTEST_TRIAL
         };
-        self.is_over = is_proven && restart.settings.tried.is_none();
-
-        let is_healthy = self.restarts && restart.health.unhealthy.is_none() && !self.has_relapsed;
-        let is_applied = self.is_over || is_healthy && role == Role::Server && !is_canary(seen);
-        (if is_applied { Progress::Applied } else { Progress::Trying }, String::new())
+        let is_over = is_proven && restart.settings.tried.is_none();
+        (if is_over { Progress::Applied } else { Progress::Trying }, String::new())
     }
-}
-
-/// Whether this is the first server to try a change that other machines still have to apply. They wait for its
-/// whole trial, so that settings that crash k3s only after a while reach no second machine.
-fn is_canary(seen: View<'_>) -> bool {
-    let copy = own(seen).and_then(|own| own.stamp.as_ref());
-    let has_applied = |claim: &Claim| {
-        of(claim).is_some_and(|its| its.stamp.as_ref() == copy && its.progress == Progress::Applied)
-    };
-
-    copy.is_none_or(|copy| copy.stage == Stage::Rolling)
-        && !seen.other_servers().any(has_applied)
-        && !members(seen).all(has_applied)
 }
 
 /// The settings that must be the same on all servers, and that a peer has with another value.

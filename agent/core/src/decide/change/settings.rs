@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use super::trial_limits::{READY_WITHIN, can_pass, limit_and_cause};
 use super::turn_waits::{RESTART_TIMEOUT, is_barred, restarted_within};
-use crate::config::revisions::Progress;
 use crate::decide::heal::RestartSeen;
 use crate::decide::observed::Observed;
 use crate::decide::plan::Act;
@@ -129,14 +128,8 @@ pub fn may_have_changed(seen: View<'_>) -> bool {
     settings.unrecorded && is_awaited && !release.replaced && seen.k3s.ready.yes() == Some(&true)
 }
 
-/// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same
-/// settings. An applied revision is exempt, because it decides by itself when the next server may follow.
+/// Gossips this server as unhealthy during the trial, so that the next server waits before it gets the same settings.
 pub(super) fn trial_claim(seen: &Observed) -> Option<Unhealthy> {
-    let revision = &seen.condition.revision;
-    if revision.ordered && revision.claim.as_ref().is_some_and(|claim| claim.progress == Progress::Applied) {
-        return None;
-    }
-
     let elapsed = seen.age(seen.heal.restart.settings.tried?);
     let cause = "k3s must work for a minute with its changed settings";
     (elapsed < READY_WITHIN + PROVEN_AFTER)

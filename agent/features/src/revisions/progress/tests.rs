@@ -195,48 +195,21 @@ fn the_next_server_waits_until_one_that_has_restarted_has_been_well_for_a_minute
 }
 
 #[test]
-fn only_the_first_of_several_servers_makes_the_others_wait_for_its_whole_trial() {
-    let progress = |others: [Progress; 2], health: &[bool]| {
-        let (mut seen, mut trial) = (member(others.map(at)), RevisionTrial::default());
-        trial.restarts = true;
-        let mut last = Progress::Unknown;
-        for is_healthy in health {
-            heal_of(&mut seen).restart.health.unhealthy =
-                (!is_healthy).then(|| Unhealthy { cause: "k3s is not ready".into(), is_persistent: false });
-            last = trial.observe(seen.view(), true).0;
-        }
-        last
-    };
-    let (first, second) = ([Progress::Waiting; 2], [Progress::Applied, Progress::Waiting]);
+fn a_change_that_restarts_k3s_is_done_only_after_a_minute_even_if_the_others_have_it_and_muster_restarts() {
+    let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
+    let mut disk = Some(checked_by(&[]));
+    let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
+    heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
+    keeper.advance(seen.view(), &mut disk).unwrap();
 
-    assert_eq!(progress(first, &[false, true]), Progress::Trying);
-    assert_eq!(progress(second, &[false]), Progress::Trying);
-    assert_eq!(progress(second, &[false, true]), Progress::Applied);
-    assert_eq!(progress(second, &[true, false, true]), Progress::Trying, "it has crashed once");
-}
-
-#[test]
-fn a_crash_within_a_minute_takes_back_a_change_that_is_done() {
-    for (healthy_for, expected) in [(59, Stage::Undone), (60, Stage::Done)] {
-        let mut seen = member([at(Progress::Applied), at(Progress::Applied)]);
-        let mut disk = Some(checked_by(&[]));
-        let mut keeper = RevisionKeeper::new(disk.clone(), Applied::default(), false);
-        let mut advance = |seen: &mut Observed, seconds| {
-            seen.now += Duration::from_secs(seconds);
-            keeper.advance(seen.view(), &mut disk).unwrap();
-            disk.as_ref().unwrap().stamp.stage
-        };
-
-        heal_of(&mut seen).restart.changed = vec!["10-flags.yaml".into()];
-        assert_eq!(advance(&mut seen, 0), Stage::Rolling);
-        heal_of(&mut seen).restart.changed.clear();
-        assert_eq!(advance(&mut seen, 0), Stage::Done);
-        advance(&mut seen, healthy_for);
-
-        heal_of(&mut seen).restart.health.unhealthy =
-            Some(Unhealthy { cause: "no DNS".into(), is_persistent: true });
-        assert_eq!(advance(&mut seen, 300), expected);
-    }
+    let mut keeper = RevisionKeeper::new(disk.clone(), keeper.applied.clone(), false);
+    heal_of(&mut seen).restart.changed.clear();
+    let stages = [0, 59, 1].map(|seconds| {
+        seen.now += Duration::from_secs(seconds);
+        keeper.advance(seen.view(), &mut disk).unwrap();
+        disk.as_ref().unwrap().stamp.stage
+    });
+    assert_eq!(stages, [Stage::Rolling, Stage::Rolling, Stage::Done]);
 }
 
 #[test]

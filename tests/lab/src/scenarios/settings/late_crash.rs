@@ -7,16 +7,13 @@ use crate::host::Host;
 use crate::scenarios::Scenario;
 use crate::scenarios::context::Context;
 
-const NO_REAL_FLAG: &str = "no flag makes a real k3s crash after a chosen time";
-
-pub(super) const SCENARIOS: &[Scenario] = &[
-    Scenario::new("config-late-crash", "a flag that makes k3s crash late reaches one of three servers, and goes back", stops_at_first_server)
-        .long()
-        .stand_in_only(NO_REAL_FLAG),
-    Scenario::new("config-late-crash-alone", "on an only server the command returns when k3s is healthy, and a late crash still takes the flag back", goes_back_after_the_command)
-        .long()
-        .stand_in_only(NO_REAL_FLAG),
-];
+pub(super) const SCENARIOS: &[Scenario] = &[Scenario::new(
+    "config-late-crash",
+    "a flag that makes k3s crash late reaches one of three servers, and goes back",
+    stops_at_first_server,
+)
+.long()
+.stand_in_only("no flag makes a real k3s crash after a chosen time")];
 
 const SET_FLAG: &str = "set k3s.server-config.kube-scheduler-arg crash-after=45 --no-rehearsal";
 
@@ -37,12 +34,4 @@ fn stops_at_first_server(ctx: &mut Context) -> Result<()> {
     }
     ensure!(crashed == 1, "k3s has crashed on {crashed} servers");
     Ok(())
-}
-
-fn goes_back_after_the_command(ctx: &mut Context) -> Result<()> {
-    let lab = ctx.cluster().default_waits().up()?;
-    let server = &lab.hosts[0];
-    config(ctx, server, "done_seconds", SET_FLAG, true)?;
-    await_rollback(ctx, server)?;
-    ctx.formed(&lab, &lab.hosts, 1, 120).map(drop)
 }
