@@ -31,7 +31,7 @@ pub enum OrderKind {
     Annul,
     /// `muster founding open`.
     Open,
-    /// A test restore of a backup.
+    /// A simulated failure, from `muster drill`.
     Drill,
     Retry,
     /// A value from a newer version.
