@@ -89,7 +89,11 @@ fn break_way_to_site(ctx: &mut Context) -> Result<()> {
     ensure!(server.shell("muster log -v")?.contains("restore-host-ports"), "the repair was not logged");
     let after = server.shell(CONTAINERS)?;
     ensure!(after.split(' ').all(|id| before.contains(id)), "a container was restarted");
-    ensure!(list_reports(agent).is_empty(), "{:?}", list_reports(agent));
+    // A full round must pass, because an ingress that has never answered gets only a remark.
+    ctx.throughout(70, || {
+        ensure!(list_reports(agent).is_empty(), "{:?}", list_reports(agent));
+        Ok(())
+    })?;
 
     // Pods and nodes still reach each other, because their packets arrive in the tunnel.
     agent.shell(

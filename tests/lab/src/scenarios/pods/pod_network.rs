@@ -113,13 +113,17 @@ fn add_proxy(ctx: &mut Context) -> Result<()> {
 
 fn change_name_server(ctx: &mut Context) -> Result<()> {
     const ADVICE: &str = "kubectl -n kube-system rollout restart deployment coredns";
-    /// Answers every query, without an error or a record.
+    /// Answers every query, and has an address for every name.
     const NAME_SERVER: &str = "import socket, sys
 server = socket.socket(type=socket.SOCK_DGRAM)
 server.bind((sys.argv[1], 53))
 while True:
     query, client = server.recvfrom(1500)
-    server.sendto(query[:2] + bytes([0x81, 0x80]) + query[4:], client)
+    question = query[12:query.index(0, 12) + 5]
+    is_address = question[-3] == 1
+    header = query[:2] + bytes([0x81, 0x80, 0, 1, 0, is_address, 0, 0, 0, 0])
+    record = bytes([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]) + socket.inet_aton(sys.argv[1])
+    server.sendto(header + question + record * is_address, client)
 ";
     let hosts = start_with_dns(ctx)?;
     let server = &hosts[0];
