@@ -161,6 +161,8 @@ pub struct LiveFacts {
     pub proc_mounts: Known<Vec<Mount>>,
     /// Interfaces that learned a default route by router advertisement, with their `accept_ra`.
     pub advertised: Known<Vec<(String, String)>>,
+    /// `accept_ra` of the interface of the IPv4 default route.
+    pub uplink_accept_ra: Known<String>,
     pub host_name: Known<String>,
     /// A process of k3s that runs on this machine.
     pub k3s: Known<String>,

@@ -6,7 +6,7 @@
 //! whether this machine counts as able to run pods, fails only if this machine is cut off: a fault of another
 //! machine, or of DNS, must not keep a healthy machine from replacing the faulty one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -118,6 +118,8 @@ pub struct NetworkSeen {
     pub is_probed: bool,
     pub reach: Reach,
     pub fault: Option<NetworkFault>,
+    /// An ingress that has never answered this machine, and may be open only to a load balancer.
+    pub closed_ingress: Option<SocketAddr>,
 }
 
 /// Consecutive rounds in which one target has failed.
@@ -133,6 +135,7 @@ pub(super) struct NetworkTest {
     began: Option<Instant>,
     last_round: Option<Instant>,
     streaks: BTreeMap<Target, Streak>,
+    answered: BTreeSet<Target>,
     is_proven: bool,
 }
 
@@ -143,15 +146,19 @@ impl NetworkTest {
         let Some(round) = round.filter(|round| round.began >= began) else {
             self.is_proven |= seen.age(began) >= ROUND_TIMEOUT;
             let reach = if self.is_proven { Reach::Enough } else { Reach::Unproven };
-            return NetworkSeen { is_probed: true, reach, fault: None };
+            return NetworkSeen { is_probed: true, reach, ..NetworkSeen::default() };
         };
         self.count_failures(round);
 
         let failures: Vec<&ProbeResult> = round.list_failures().collect();
         self.is_proven |= !is_cut_off(seen, round, &failures) || seen.age(began) >= VERDICT_TIMEOUT;
 
-        let lasting: Vec<&ProbeResult> =
+        let mut lasting: Vec<&ProbeResult> =
             failures.into_iter().filter(|failure| self.has_lasted(&failure.target, round)).collect();
+        let closed = lasting.iter().find(|failure| self.may_be_closed_on_purpose(seen, &failure.target));
+        let closed_ingress = closed.map(|failure| failure.address);
+        lasting.retain(|failure| !self.may_be_closed_on_purpose(seen, &failure.target));
+
         let reach = if is_cut_off(seen, round, &lasting) {
             Reach::CutOff
         } else if self.is_proven {
@@ -159,12 +166,26 @@ impl NetworkTest {
         } else {
             Reach::Unproven
         };
-        NetworkSeen { is_probed: true, reach, fault: describe_fault(seen, backend, round, &lasting) }
+        NetworkSeen {
+            is_probed: true,
+            reach,
+            fault: describe_fault(seen, backend, round, &lasting),
+            closed_ingress,
+        }
+    }
+
+    /// A security group may admit only a load balancer. If the ingress itself fails, its own machine reports that.
+    /// Machines do not share their firewall's findings, so this machine's stand in for the other's.
+    fn may_be_closed_on_purpose(&self, seen: View<'_>, target: &Target) -> bool {
+        matches!(target, Target::Ingress(_) | Target::FloatingIngress)
+            && !self.answered.contains(target)
+            && seen.core.describe_firewall().is_none()
     }
 
     /// Forgets the failures, because nothing is probed while the Node is not Ready.
     pub(super) fn suspend(&mut self) -> NetworkSeen {
-        *self = Self { is_proven: self.is_proven, ..Self::default() };
+        let answered = std::mem::take(&mut self.answered);
+        *self = Self { is_proven: self.is_proven, answered, ..Self::default() };
         NetworkSeen::default()
     }
 
@@ -172,6 +193,9 @@ impl NetworkTest {
         if self.last_round.replace(round.began) == Some(round.began) {
             return;
         }
+
+        let passed = round.results.iter().filter(|result| result.error.is_none());
+        self.answered.extend(passed.map(|result| result.target.clone()));
 
         let before = std::mem::take(&mut self.streaks);
         for ProbeResult { target, .. } in round.list_failures() {
@@ -182,8 +206,7 @@ impl NetworkTest {
 
     fn has_lasted(&self, target: &Target, round: &Round) -> bool {
         // While cluster DNS answers, a dead machine cannot be why outside names fail, so no delay is needed.
-        let is_unambiguous = matches!(target, Target::OutsideNames | Target::SearchDomain(_))
-            && !self.streaks.contains_key(&Target::Dns);
+        let is_unambiguous = *target == Target::OutsideNames && !self.streaks.contains_key(&Target::Dns);
         let delay = if is_unambiguous { Duration::ZERO } else { FAILURE_DELAY };
 
         self.streaks
@@ -306,7 +329,18 @@ fn advise(seen: View<'_>, backend: &str, target: &Target) -> String {
 }
 
 /// Remarks that the only machine of a cluster cannot check its ingress from outside.
-pub fn remark_on_visitors(seen: View<'_>, round: &Round) -> Option<Why> {
+pub fn remark_on_visitors(seen: View<'_>, round: &Round, network: &NetworkSeen) -> Option<Why> {
+    if let Some(address) = network.closed_ingress {
+        return Some(Why::new(
+            Rule::IngressUnchecked,
+            format!(
+                "the ingress at {} has never answered this machine, so Muster cannot check it",
+                address.ip()
+            ),
+            "if a firewall admits only your load balancer, allow TCP ports 80 and 443 from the nodes, too. Otherwise \
+             clients may be locked out as well: run muster doctor on that machine",
+        ));
+    }
     let own = round.results.iter().find(|result| result.target == Target::OwnIngress)?;
     seen.heard().next().is_none().then(|| {
         Why::new(

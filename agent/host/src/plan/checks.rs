@@ -314,6 +314,15 @@ fn free(protocol: Protocol, port: u16, live: &LiveFacts, wanted: &HostWanted) ->
 /// Checks interfaces that learn their IPv6 default route from router advertisements. They lose it when forwarding
 /// is switched on, unless `accept_ra` is 2.
 fn advertisements(live: &LiveFacts) -> Option<RowResult> {
+    // The route may be lost already, or the network may have no IPv6 router, so only the doctor mentions this.
+    if live.route6.is_absent() && live.uplink_accept_ra.yes().is_some_and(|accept| accept.trim() == "1") {
+        let uplink = live.route4.yes()?;
+        let detail = format!(
+            "there is no IPv6 default route, and {uplink} ignores router advertisements while k3s runs"
+        );
+        let next = format!("if your router advertises one, set net.ipv6.conf.{uplink}.accept_ra = 2");
+        return Some(RowResult::with_finding(HostVerdict::Unknown, detail, next).harmless());
+    }
     let learned = try_fact!(live.advertised).filter(|learned| !learned.is_empty())?;
     Some(match learned.iter().find(|(_, accept)| accept.trim() != "2") {
         None => RowResult::ok("accept_ra is 2"),

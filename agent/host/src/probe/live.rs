@@ -66,6 +66,9 @@ fn all_but_listeners(tree: &Tree) -> LiveFacts {
         sysctls,
         proc_mounts: proc_mounts(tree),
         advertised: advertised(tree, &routes6),
+        uplink_accept_ra: route4
+            .as_ref()
+            .and_then(|name| tree.text(&format!("/proc/sys/net/ipv6/conf/{name}/accept_ra"))),
         k3s: k3s_process(tree),
         forwarding: forwarding(tree),
         noexec: noexec(tree, Path::new(DATA_DIR)),

@@ -255,3 +255,18 @@ fn a_machine_booted_from_a_prepared_image_changes_no_file_that_the_image_could_k
     after.retain(|name, _| !name.starts_with("run/"));
     assert_eq!(differences(&after, &generated), NONE);
 }
+
+#[test]
+fn an_ipv6_default_route_that_may_be_lost_is_mentioned_and_blocks_nothing() {
+    let tree = copy_of(VM);
+    let six = HostWanted { ipv6: true, ..wanted() };
+    for (accept, expected) in [("1\n", Some(muster_core::profile::Blocks::Nothing)), ("2\n", None)] {
+        let mut facts = probe_as(&Tree::new(tree.path()), Scope::Live);
+        let live = facts.live.as_mut().unwrap();
+        live.route6 = Known::Absent;
+        live.uplink_accept_ra = Known::Yes(accept.to_owned());
+
+        let finding = plan(&facts, &six).findings.into_iter().find(|finding| finding.row == "ipv6.accept-ra");
+        assert_eq!(finding.map(|finding| finding.blocks), expected);
+    }
+}

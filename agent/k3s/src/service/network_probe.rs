@@ -42,8 +42,8 @@ pub enum NetworkProbe {
     /// The DNS server must answer a query for the root zone, which tests CoreDNS's forwarding. The root is used
     /// because upstream resolvers have it cached, and the query reveals no host name.
     ResolveRoot(SocketAddr),
-    /// The DNS server must answer NXDOMAIN for `example.com.<domain>`. A pod tries each search domain before the
-    /// name itself, so any other answer gives it a wildcard's address or fails its lookup. The host does not
+    /// The DNS server must have no address for `example.com.<domain>`. A pod tries each search domain before the
+    /// name itself, so a wildcard gives it a wrong address, and an error fails its lookup. The host does not
     /// notice this, because it tries the name itself first.
     Search { server: SocketAddr, domain: String },
 }
@@ -57,17 +57,11 @@ impl NetworkProbe {
                 _ => Ok(()),
             },
             Self::Resolve { server, name } => resolve(*server, name),
-            Self::ResolveRoot(server) => match ask(*server, ".", TYPE_NS)? {
+            Self::ResolveRoot(server) => match ask(*server, ".", TYPE_NS)?.code {
                 NO_ERROR | NO_SUCH_NAME => Ok(()),
                 code => Err(io::Error::other(format!("it answers with the error code {code}"))),
             },
-            Self::Search { server, domain } => {
-                match ask(*server, &format!("example.com.{domain}"), TYPE_A)? {
-                    NO_SUCH_NAME => Ok(()),
-                    NO_ERROR => Err(io::Error::other("any name exists there, as with a wildcard record")),
-                    code => Err(io::Error::other(format!("it answers with the error code {code}"))),
-                }
-            }
+            Self::Search { server, domain } => search(*server, domain),
         }
     }
 
@@ -101,18 +95,39 @@ pub fn list_search_domains(paths: &Paths) -> Option<Vec<String>> {
 
 /// Whether any of these name servers can resolve public names. In an air gap none can. Blocks for seconds.
 pub fn any_resolves_root(mut servers: impl Iterator<Item = SocketAddr>) -> bool {
-    servers.any(|server| matches!(ask(server, ".", TYPE_NS), Ok(NO_ERROR)))
+    servers.any(|server| matches!(ask(server, ".", TYPE_NS), Ok(Answer { code: NO_ERROR, .. })))
 }
 
 fn resolve(server: SocketAddr, name: &str) -> io::Result<()> {
-    match ask(server, name, TYPE_A)? {
+    match ask(server, name, TYPE_A)?.code {
         NO_ERROR => Ok(()),
         code => Err(io::Error::other(format!("it answers the query for {name} with the error code {code}"))),
     }
 }
 
-/// Sends one DNS query over UDP, and returns the response code (RCODE), the low four bits of the fourth byte.
-fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<u8> {
+fn search(server: SocketAddr, domain: &str) -> io::Result<()> {
+    let error = match ask(server, &format!("example.com.{domain}"), TYPE_A) {
+        Ok(Answer { code: NO_ERROR, has_records: true }) => {
+            return Err(io::Error::other("any name exists there, as with a wildcard record"));
+        }
+        // Some signed zones deny a name with an empty answer.
+        Ok(Answer { code: NO_ERROR | NO_SUCH_NAME, .. }) => return Ok(()),
+        Ok(Answer { code, .. }) => io::Error::other(format!("it answers with the error code {code}")),
+        Err(error) => error,
+    };
+
+    // If the name itself fails too, as while the uplink is down, the domain is not the cause.
+    if resolve(server, "example.com").is_ok() { Err(error) } else { Ok(()) }
+}
+
+struct Answer {
+    /// The response code (RCODE).
+    code: u8,
+    has_records: bool,
+}
+
+/// Sends one DNS query over UDP, and reads the header of the answer.
+fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<Answer> {
     let mut query = QUERY_HEADER.to_vec();
     for label in name.split('.').filter(|label| !label.is_empty()) {
         query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
@@ -129,7 +144,7 @@ fn ask(server: SocketAddr, name: &str, record_type: u8) -> io::Result<u8> {
 
     let mut answer = [0; 512];
     socket.recv(&mut answer)?;
-    Ok(answer[3] & 0x0f)
+    Ok(Answer { code: answer[3] & 0x0f, has_records: answer[6..8] != [0, 0] })
 }
 
 /// Sends the probes in parallel, from this thread's namespace. Returns the error of each. Blocks for seconds.
@@ -228,13 +243,31 @@ mod tests {
     }
 
     #[test]
-    fn a_search_domain_must_deny_an_outside_name() {
-        for (code, passes) in [(NO_SUCH_NAME, true), (NO_ERROR, false), (2, false)] {
-            let (error, question) =
-                answer_with(code, |server| NetworkProbe::Search { server, domain: "lan".into() });
+    fn a_search_domain_fails_with_a_record_or_with_an_error_of_its_own() {
+        const SERVER_FAILURE: u8 = 2;
+        // Each answer has a code and a number of records. The second one is for the name without the domain.
+        for (answers, passes) in [
+            (vec![(NO_SUCH_NAME, 0)], true),
+            (vec![(NO_ERROR, 0)], true),
+            (vec![(NO_ERROR, 1)], false),
+            (vec![(SERVER_FAILURE, 0), (NO_ERROR, 1)], false),
+            (vec![(SERVER_FAILURE, 0), (SERVER_FAILURE, 0)], true),
+        ] {
+            let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+            server.set_read_timeout(Some(PROCESS_TIMEOUT)).unwrap();
+            let address = server.local_addr().unwrap();
 
-            assert_eq!(error.is_none(), passes);
-            assert!(question.starts_with(b"\x07example\x03com\x03lan\0"));
+            std::thread::scope(|scope| {
+                let probe = scope.spawn(|| search(address, "lan"));
+                for (code, records) in &answers {
+                    let mut packet = [0; 512];
+                    let (length, client) = server.recv_from(&mut packet).unwrap();
+                    packet[3] = *code;
+                    packet[7] = *records;
+                    server.send_to(&packet[..length], client).unwrap();
+                }
+                assert_eq!(probe.join().unwrap().is_ok(), passes, "{answers:?}");
+            });
         }
     }
 

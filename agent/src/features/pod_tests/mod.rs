@@ -122,7 +122,7 @@ impl Driver for PodTestDriver {
 
     fn supply(&self, seen: View<'_, PodTests>, supplies: &mut Supplies) {
         if let Some(round) = &seen.own.reading.round {
-            supplies.warnings.extend(remark_on_visitors(seen.shared(), round));
+            supplies.warnings.extend(remark_on_visitors(seen.shared(), round, &seen.own.test.network));
         }
     }
 }

@@ -64,7 +64,10 @@ impl Prober {
             targets.addresses.extend(floating.map(|at| (Target::FloatingIngress, SocketAddr::new(at, 80))));
         }
         if self.reader.role == K3sRole::Server {
-            targets.addresses.extend(api.find_portless_service().await?);
+            match api.find_portless_service().await {
+                Ok(service) => targets.addresses.extend(service),
+                Err(error) => tracing::debug!("the LoadBalancer Services were not checked: {error}"),
+            }
         }
 
         // Cache only a complete list, because on a new machine or in a new cluster more pods are about to start.
@@ -191,6 +194,25 @@ impl Sensor for Prober {
         }
         self.targets = None;
         self.failed_rounds = self.failed_rounds.saturating_add(1);
-        RETRY_STEP.saturating_mul(self.failed_rounds).min(LONGEST_RETRY_INTERVAL)
+        choose_retry_interval(self.failed_rounds)
+    }
+}
+
+/// Quick rounds confirm a failure. One that stays, such as a Service without a port, must not load the API for ever.
+fn choose_retry_interval(failed_rounds: u32) -> Duration {
+    const MOST_QUICK_ROUNDS: u32 = 25;
+    if failed_rounds > MOST_QUICK_ROUNDS {
+        return STEADY_INTERVAL;
+    }
+    RETRY_STEP.saturating_mul(failed_rounds).min(LONGEST_RETRY_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_that_stays_is_probed_no_more_often_than_a_healthy_network() {
+        assert_eq!([1, 10, 100].map(|rounds| choose_retry_interval(rounds).as_secs()), [2, 20, 60]);
     }
 }

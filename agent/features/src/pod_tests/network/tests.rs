@@ -46,7 +46,31 @@ fn play(test: &mut NetworkTest, seen: &mut Observed, round: &Round, times: usize
 
 fn judge_lasting(round: &Round) -> NetworkSeen {
     let (mut seen, _) = healer(&settings(&[]));
-    play(&mut NetworkTest::default(), &mut seen, round, 7)
+    let mut test = NetworkTest::default();
+    play(&mut test, &mut seen, &failing(&[]), 1);
+    play(&mut test, &mut seen, round, 7)
+}
+
+#[test]
+fn an_ingress_that_has_never_answered_gets_a_remark_and_is_no_fault() {
+    let (mut seen, _) = healer(&settings(&[]));
+    let mut test = NetworkTest::default();
+    let closed = failing(&[ingress(), Target::FloatingIngress]);
+
+    let verdict = play(&mut test, &mut seen, &closed, 7);
+    assert_eq!(verdict.fault, None);
+    assert!(remark_on_visitors(seen.view(), &closed, &verdict).unwrap().detail.contains("never answered"));
+
+    play(&mut test, &mut seen, &failing(&[]), 1);
+    test.suspend();
+    let verdict = play(&mut test, &mut seen, &closed, 7);
+    assert!(verdict.fault.is_some() && verdict.closed_ingress.is_none(), "{verdict:?}");
+}
+
+#[test]
+fn a_search_domain_is_not_blamed_within_a_minute() {
+    let (mut seen, _) = healer(&settings(&[]));
+    assert_eq!(play(&mut NetworkTest::default(), &mut seen, &failing(&[search_domain()]), 6).fault, None);
 }
 
 #[test]
@@ -152,9 +176,9 @@ fn only_a_single_machine_with_an_ingress_says_what_it_cannot_check() {
     let ours = settings(&[]);
     let (mut seen, born) = healer(&ours);
     muster_core::decide::testing::view(&mut seen).peers.clear();
-    assert!(remark_on_visitors(seen.view(), &failing(&[])).is_some());
-    assert_eq!(remark_on_visitors(seen.view(), &Round::default()), None);
+    assert!(remark_on_visitors(seen.view(), &failing(&[]), &NetworkSeen::default()).is_some());
+    assert_eq!(remark_on_visitors(seen.view(), &Round::default(), &NetworkSeen::default()), None);
 
     hears(&mut seen, server(2, &born, &ours), &ours);
-    assert_eq!(remark_on_visitors(seen.view(), &failing(&[])), None);
+    assert_eq!(remark_on_visitors(seen.view(), &failing(&[]), &NetworkSeen::default()), None);
 }
