@@ -202,7 +202,7 @@ rules! {
             | "reports it, and keeps probing"
             | "`muster why` on that machine names the checks. See [the pods' network](maintenance.md#the-pods-network)";
         IngressUnchecked "ingress-unchecked" Muster(Steady):
-            "the cluster has an ingress and only one machine, so nobody checks that its firewall admits clients"
+            "the cluster has only one machine, or the ingress of another has never answered, so nobody checks that its firewall admits clients"
             | "connects to the ingress from the machine itself"
             | "open your site from another computer";
         WorkloadDown "workload-down" Person:
