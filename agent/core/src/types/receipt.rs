@@ -31,7 +31,7 @@ pub enum OrderKind {
     Annul,
     /// `muster founding open`.
     Open,
-    /// A simulated failure, from `muster drill`.
+    /// A simulated failure, such as that of `muster drill server`.
     Drill,
     Retry,
     /// A value from a newer version.
