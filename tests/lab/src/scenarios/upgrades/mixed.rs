@@ -196,7 +196,7 @@ fn keep_settings(ctx: &mut Context) -> Result<()> {
         host.write("/etc/muster/conf.d/60-own.toml", own)?;
         old.put(host)
     };
-    let mut lab = ctx.cluster().each(&install).start()?;
+    let mut lab = ctx.cluster().each(install).start()?;
     ctx.formed(&lab, &lab.hosts, 1, 120)?;
     let added = ctx.add_host(&mut lab, 2, "node2")?;
     install(&added)?;
