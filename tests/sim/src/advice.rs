@@ -198,7 +198,7 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::K3sStartFailed, Restores),
     (Rule::ForeignK3sConfig, FILES),
     (Rule::K3sConfigIgnored, FILES),
-    (Rule::K3sConfigConflict, FILES),
+    (Rule::K3sConfigUnsettled, FILES),
     (Rule::PodsOfOtherFamily, FILES),
     (Rule::ClusterKeeps, FILES),
     (Rule::K3sTokenRotated, FILES),

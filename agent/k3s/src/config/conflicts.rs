@@ -39,7 +39,7 @@ pub fn blocks_founding(
         Err(cause) => {
             let next = "correct that file, or remove it. Until then no cluster is created, because the file \
                 may set its networks";
-            Some(Why::new(Rule::K3sConfigConflict, cause, next))
+            Some(Why::new(Rule::K3sConfigUnsettled, cause, next))
         }
     }
 }
@@ -184,7 +184,7 @@ fn describe(conflicts: Vec<Conflict>, paths: &Paths) -> Option<Why> {
     let detail = format!("{}, which Muster cannot take from there", Vec::from_iter(sets).join("; "));
     let reason = if are_permanent { ", because this cannot be changed in an existing cluster" } else { "" };
     let next = format!("{}. Until then no cluster is created{reason}", fixes.join("; "));
-    Some(Why::new(Rule::K3sConfigConflict, detail, next))
+    Some(Why::new(Rule::K3sConfigUnsettled, detail, next))
 }
 
 /// Keys that the gate refuses in a drop-in, and that Muster obeys in `config.yaml`.

@@ -1063,7 +1063,7 @@ rules! {
             "this machine has an IPv6 address and the pods' network is IPv4, or the other way round. k3s does not start like that"
             | "creates no cluster"
             | "write the line that `muster why` shows into Muster's settings, on every machine";
-        K3sConfigConflict "k3s-config-unsettled" Either:
+        K3sConfigUnsettled "k3s-config-unsettled" Either:
             "your own files for k3s name a datastore or another cluster's server, or have flags in a place where Muster cannot keep them"
             | "creates no cluster; joins an existing one"
             | "take the steps that `muster why` shows, on every machine";
