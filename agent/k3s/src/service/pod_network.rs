@@ -172,8 +172,8 @@ pub fn is_pod_interface_taken(root: &Path, default_interface: Option<&str>) -> b
 
         // Check `master` first and the link second, so that a pod that exits in between does not count.
         let link = root.join("sys/class/net").join(name);
-        let is_detached =
-            fs::known_there(&link.join("master")).is_absent() && fs::known_there(&link).yes().is_some();
+        let is_detached = fs::known_there(&link.join("master")).is_absent()
+            && fs::known_there(&link).assume_absent("a link that cannot be read proves no fault").is_some();
         if is_detached || default_interface == Some(name) {
             return true;
         }
