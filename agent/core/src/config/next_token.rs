@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 use crate::gossip::TokenClaim;
 use crate::identity::{successor, token};
-use crate::types::{NodeId, Secret};
+use crate::types::{FormatVersion, NodeId, Secret};
 
 /// This machine's progress in the rotation. No variant may be added, because older versions could not parse it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -45,6 +45,9 @@ pub struct NextToken {
 /// The serialised form, stored on disk and sent sealed between two machines.
 #[derive(Serialize, Deserialize)]
 struct NextTokenText<T> {
+    /// Version 2 added `workers` and `left_out`.
+    #[serde(default)]
+    version: FormatVersion<2>,
     token: T,
     stage: Stage,
     #[serde(default)]
@@ -89,7 +92,7 @@ impl NextToken {
     }
 
     pub fn parse(text: &[u8]) -> Option<Self> {
-        let NextTokenText::<String> { token, stage, members, workers, left_out, made_unix, leaked } =
+        let NextTokenText::<String> { token, stage, members, workers, left_out, made_unix, leaked, .. } =
             serde_json::from_slice(text).ok()?;
         let token = token::parse(Secret::new(token).expose()).ok().filter(successor::follows)?;
         Some(Self { token, stage, members, workers, left_out, made_unix, leaked })
@@ -98,6 +101,7 @@ impl NextToken {
     /// Serialises the token. The result is as secret as the token.
     pub fn text(&self) -> Zeroizing<Vec<u8>> {
         let text = NextTokenText {
+            version: FormatVersion,
             token: self.token.expose(),
             stage: self.stage,
             members: self.members.clone(),

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::types::CaHash;
+use crate::types::{CaHash, FormatVersion};
 
 /// How many changes the history keeps.
 const MOST_CHANGES: usize = 100;
@@ -133,6 +133,9 @@ pub struct Failure {
 
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct Revisions {
+    /// Version 2 added `imported`, and the value [`PRUNE`].
+    #[serde(default)]
+    pub version: FormatVersion<2>,
     /// Names the cluster. Unlike the cluster's id, it survives a restore.
     pub ca: CaHash,
     pub stamp: Stamp,
@@ -169,6 +172,7 @@ impl Revisions {
     /// Revision 0, which sets nothing on top of the founder's files.
     pub fn of_new_cluster(ca: &CaHash, founder: &str, imported: Imported) -> Self {
         Self {
+            version: FormatVersion,
             ca: ca.clone(),
             stamp: Stamp { number: 0, stage: Stage::Done, attempt: 0, by: founder.to_owned() },
             since: None,
@@ -216,6 +220,7 @@ impl Revisions {
         let earlier = ways_back.pop().cloned();
 
         Some(Self {
+            version: FormatVersion,
             ca: ca.clone(),
             stamp: Stamp { number, stage: Stage::Proposed, attempt, by: by.to_owned() },
             since: known.and_then(|known| known.since.clone()),
@@ -404,6 +409,18 @@ mod tests {
         assert!(first.stamp < rival.stamp && rival.stamp < rolling.stamp);
         assert_eq!(rolling.in_force().values["servers"], 3);
         assert!(propose(Some(&rolling), "z", 5).is_none());
+    }
+
+    #[test]
+    fn a_copy_without_a_version_is_read_and_a_newer_one_is_refused() {
+        let copy = propose(None, "a", 3).unwrap();
+        let mut json = serde_json::to_value(&copy).unwrap();
+        assert_eq!(json.as_object_mut().unwrap().remove("version"), Some(2.into()));
+        assert!(serde_json::from_value::<Revisions>(json.clone()).unwrap() == copy);
+
+        json["version"] = 3.into();
+        let refusal = serde_json::from_value::<Revisions>(json).err().unwrap();
+        assert_eq!(refusal.to_string(), "version 3 of this format needs a newer Muster");
     }
 
     #[test]
