@@ -140,7 +140,7 @@ pub(super) struct RevisionDriver {
     loaded: Arc<Loaded>,
     local_files: Vec<LocalFile>,
     missing_file: Option<Why>,
-    ignored_line: Option<Why>,
+    import_warning: Option<Why>,
     compared_at: Option<Instant>,
     /// The machines that have a newer copy. They are asked round-robin, by the counter `requests`.
     sources: Vec<(IpAddr, Stamp)>,
@@ -178,7 +178,7 @@ impl Driver for RevisionDriver {
             loaded: Arc::new(launch.loaded.clone()),
             local_files: Vec::new(),
             missing_file: None,
-            ignored_line: None,
+            import_warning: None,
             compared_at: None,
             sources: Vec::new(),
             requests: 0,
@@ -305,7 +305,7 @@ impl RevisionDriver {
 
         let has_changed = self.keeper.stored().is_some_and(|copy| copy.in_force().number != loaded_number);
         if has_changed || self.compared_at.is_none_or(|at| seen.now >= at + COMPARE_INTERVAL) {
-            self.read_files(paths, seen.record.is_member_server());
+            self.read_files(paths, seen);
             self.compared_at = Some(seen.now);
         }
         Ok(())
@@ -333,7 +333,7 @@ impl RevisionDriver {
 
     fn why(&self, seen: View<'_>) -> Option<Why> {
         let warning = self.fault.clone().or_else(|| self.keeper.find_warning(seen));
-        let of_files = self.missing_file.as_ref().or(self.ignored_line.as_ref());
+        let of_files = self.missing_file.as_ref().or(self.import_warning.as_ref());
         warning.or_else(|| of_files.cloned()).or_else(|| self.report_lacking(seen))
     }
 
@@ -366,7 +366,8 @@ impl RevisionDriver {
     }
 
     /// Reads this machine's settings and files, and updates the digests and names that it gossips for comparison.
-    fn read_files(&mut self, paths: &Paths, is_server: bool) {
+    fn read_files(&mut self, paths: &Paths, seen: View<'_>) {
+        let is_server = seen.record.is_member_server();
         let loaded = &mut self.loaded;
         if let Some(in_force) =
             self.keeper.stored().map(Revisions::in_force).filter(|now| **now != loaded.revision)
@@ -386,7 +387,8 @@ impl RevisionDriver {
 
         self.keeper.claim.new_files =
             loaded.sources.find_change_to_import(&loaded.revision).filter(|_| is_server);
-        self.ignored_line = import::report_ignored_line(paths, loaded);
+        self.import_warning = import::report_ignored_line(paths, loaded)
+            .or_else(|| import::report_differing_key(loaded, seen.core.running_for()));
 
         self.local_files = local_files::list_local(paths, loaded);
         self.keeper.claim.files = Some(local_files::encode_names(&self.local_files));

@@ -3,6 +3,7 @@
 //! settings override them. A machine's claim is the state that it gossips.
 
 use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
 
 use muster_config::sources::revision::is_for_workers;
 use muster_config::{Loaded, Overridden, SetBy};
@@ -16,6 +17,8 @@ use muster_sys::edge::{clock, fs};
 
 /// How many ignored keys a machine reports, because its claim must stay small.
 const MOST_IGNORED_KEYS: usize = 4;
+/// How long a server may differ without a warning, because servers differ during every instance refresh.
+const REFRESH_GRACE: Duration = Duration::from_secs(3_600);
 
 /// The cluster's settings with this server's files imported, if an import is due: right after this server has
 /// created the cluster, or when the servers agree on files that differ from the last import.
@@ -71,9 +74,63 @@ pub(crate) fn report_ignored_line(paths: &Paths, loaded: &Loaded) -> Option<Why>
     Some(Why::new(Rule::ChangeIgnored, detail, next))
 }
 
+/// Warns if a server or spare keeps running with another value of a cluster-wide key than the cluster has.
+pub(crate) fn report_differing_key(loaded: &Loaded, running_for: Duration) -> Option<Why> {
+    if running_for < REFRESH_GRACE {
+        return None;
+    }
+    let key = loaded.sources.find_differing_key(&loaded.revision)?;
+
+    let detail = format!("this machine's files give {key} another value than the cluster has");
+    let next = format!(
+        "to choose one value for all machines, run on a server: muster config set {key} VALUE. If this machine is \
+         meant to differ, set the key in /etc/muster/override.toml. During an instance refresh, wait for its end"
+    );
+    Some(Why::new(Rule::SettingsDiffer, detail, next))
+}
+
 fn is_newer(paths: &Paths, line: &Overridden, than_unix: i64) -> bool {
     let file = paths.root.join(line.path.strip_prefix("/").unwrap_or(&line.path));
     fs::known_metadata(&file)
         .assume_absent("it only gives a warning")
         .is_some_and(|file| file.mtime() > than_unix)
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_core::config::revisions::Revision;
+
+    use super::super::testing::{Server, revision};
+    use super::*;
+
+    /// The warning of a machine in a cluster that has imported `healing.drain-s = 30`.
+    fn warn(machine: &Server, in_force: &Revision, minutes: u64) -> Option<String> {
+        let values = revision("healing.drain-s = 30", &[]).values;
+        let mut checker = machine.checker();
+        checker.env = checker.env.with_import(Imported { values, at_unix: 0 });
+
+        let loaded = checker.check_usable(in_force).unwrap();
+        report_differing_key(&loaded, Duration::from_secs(minutes * 60)).map(|why| why.detail)
+    }
+
+    #[test]
+    fn a_server_that_keeps_another_value_says_so_until_its_advice_is_followed() {
+        let none = Revision::default();
+        for file in ["healing.drain-s = 9", ""] {
+            let server = Server::with_settings(file);
+            assert_eq!(warn(&server, &none, 59), None);
+            assert!(warn(&server, &none, 60).unwrap().contains("healing.drain-s"));
+
+            assert_eq!(warn(&server, &revision("healing.drain-s = 20", &[]), 60), None);
+            server.write("etc/muster/override.toml", "healing.drain-s = 9");
+            assert_eq!(warn(&server, &none, 60), None);
+        }
+    }
+
+    #[test]
+    fn a_machine_that_runs_with_the_value_of_the_cluster_says_nothing() {
+        for file in ["healing.drain-s = 30", "role = 'agent'\nhealing.drain-s = 9"] {
+            assert_eq!(warn(&Server::with_settings(file), &Revision::default(), 60), None, "{file}");
+        }
+    }
 }

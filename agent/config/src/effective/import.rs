@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use muster_core::config::revisions::Revision;
+use muster_core::config::revisions::{Imported, Revision};
 use muster_core::k3s::facts::digest_of;
 use serde_json::{Value as Json, json};
 
@@ -47,22 +47,34 @@ impl Sources {
         values
     }
 
+    /// A key for which this machine runs with its own value, and the cluster has imported another one. A key that
+    /// `revision` or `override.toml` sets does not count, because neither of the two values is in force then.
+    pub fn find_differing_key(&self, revision: &Revision) -> Option<String> {
+        self.list_keys_to_import(revision).into_iter().find(|name| !self.overrides.contains_key(name))
+    }
+
     /// A short digest of this machine's files, if they hold a change that the cluster has not imported. The values
-    /// are masked first, so it reveals no secret. `revision` (the settings from `muster config`) hides any key
-    /// that it sets, and all keys if it is complete.
+    /// are masked first, so it reveals no secret.
     pub fn find_change_to_import(&self, revision: &Revision) -> Option<String> {
-        let imported = &self.imported.as_ref()?.values;
-        if revision.is_complete() || self.follows_import() {
+        if self.list_keys_to_import(revision).is_empty() {
             return None;
+        }
+        let own = self.list_importable();
+        let shown: Vec<Json> = own.iter().map(|(name, value)| json!([name, masked(name, value)])).collect();
+        Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
+    }
+
+    /// The keys in which this machine's files differ from the last import. `revision` hides any key that it sets,
+    /// and all keys if it is complete.
+    fn list_keys_to_import(&self, revision: &Revision) -> Vec<String> {
+        let Some(Imported { values: imported, .. }) = &self.imported else { return Vec::new() };
+        if revision.is_complete() || self.follows_import() {
+            return Vec::new();
         }
 
         let own = self.list_importable();
-        let mut names = own.keys().chain(imported.keys());
-        if !names.any(|name| own.get(name) != imported.get(name) && !revision.values.contains_key(name)) {
-            return None;
-        }
-        let shown: Vec<Json> = own.iter().map(|(name, value)| json!([name, masked(name, value)])).collect();
-        Some(digest_of(&json!(shown).to_string())[..DIGEST_LENGTH].to_owned())
+        let names = own.keys().chain(imported.keys()).filter(|name| !revision.values.contains_key(*name));
+        names.filter(|name| own.get(*name) != imported.get(*name)).cloned().collect()
     }
 
     /// Whether this machine uses the imported values instead of its own.

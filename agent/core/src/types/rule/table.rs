@@ -241,6 +241,10 @@ rules! {
             "all servers have a newer k3s in their image, or a newer value in their files than the revision that overrides it"
             | "keeps what the cluster has"
             | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
+        SettingsDiffer "settings-differ" Either:
+            "a server or spare has run for an hour with another value of a cluster-wide key than [the cluster has imported](configuration-reference.md#imported-settings)"
+            | "runs with its own value, and imports it once all servers have it"
+            | "choose one value with `muster config set`, or put the exception into `/etc/muster/override.toml`";
         FileMissing "file-missing" Person:
             "a setting names a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
@@ -478,7 +482,7 @@ rules! {
         TokenRetired "token-retired" Either:
             "the cluster's token was changed, and this machine still has the old one. New machines get it from an old image or launch template"
             | "creates no cluster and joins none, also after a reboot. A member keeps running"
-            | "write the new token into this machine's token file, and into the image or template. On a server, `muster token show` prints it, or `muster token worker` for a worker. Only if that cluster is destroyed, create the next one with another token: `muster token new`";
+            | "write the new token into this machine's token file, and into the image or template. On a server or a spare, `muster token show` prints it, or `muster token worker` for a worker. Only if that cluster is destroyed, restore a saved backup, or create the next cluster with another token: `muster token new`";
         FoundingClosed "founding-closed" Either:
             "the token is too old to create a cluster, and no machine that answers knows one"
             | "creates no cluster; joins as soon as a machine of the cluster answers"
