@@ -264,7 +264,6 @@ pub const ADVICE: &[(Rule, Does)] = &[
     (Rule::SettingsStalled, Restores),
     (Rule::FileMissing, FILES),
     (Rule::FilesDiffer, FILES),
-    (Rule::SettingsDiffer, FILES),
     (Rule::K3sImagesOld, FILES),
     (Rule::DiscardedData, Looks),
     (Rule::AgentSilent, REPORT),

@@ -226,7 +226,7 @@ rules! {
             | "keeps the ones that it has, and checks again. A new machine does not join"
             | "correct the cause, or [override the key](configuration.md#change-the-cluster) there";
         SettingsDiffer "settings-differ" Person:
-            "two machines differ in a setting that must be the same"
+            "two machines differ in a setting that must be the same, or one has differed for an hour from [an imported setting](configuration-reference.md#imported-settings)"
             | "uses each machine's own value"
             | "choose one: `muster config set KEY VALUE`";
         SettingsMixed "settings-mixed" Either:
@@ -241,10 +241,6 @@ rules! {
             "all servers have a newer k3s in their image, or a newer value in their files than the revision that overrides it"
             | "keeps what the cluster has"
             | "run the command that `muster why` shows. Or put the cluster's value into the file, or its release into `k3s.version`";
-        SettingsDiffer "settings-differ" Either:
-            "a server or spare has run for an hour with another value of a cluster-wide key than [the cluster has imported](configuration-reference.md#imported-settings)"
-            | "runs with its own value, and imports it once all servers have it"
-            | "choose one value with `muster config set`, or put the exception into `/etc/muster/override.toml`";
         FileMissing "file-missing" Person:
             "a setting names a file that this machine does not have"
             | "nothing. What needs the file fails, perhaps only when this machine becomes a server"
