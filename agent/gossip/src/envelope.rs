@@ -32,6 +32,7 @@ pub(super) const KIND_PING: u8 = 7;
 pub(super) const KIND_PONG: u8 = 8;
 pub(super) const KIND_ALARM: u8 = 9;
 pub(super) const KIND_RETIRED: u8 = 10;
+pub(super) const KIND_RETIRED_BY_ORPHAN: u8 = 11;
 /// The bit in the kind byte that says that a cookie follows.
 pub(super) const WITH_COOKIE: u8 = 0x80;
 
@@ -88,5 +89,5 @@ pub(super) fn read_plain(known: SessionRef, counter: u64, plain: &[u8]) -> Optio
         (Some(cookie), body)
     };
     let sealed = Unsealed { known, counter, kind, cookie, body };
-    matches!(kind, KIND_WHOLE..=KIND_RETIRED).then_some(sealed)
+    matches!(kind, KIND_WHOLE..=KIND_RETIRED_BY_ORPHAN).then_some(sealed)
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use muster_core::gossip::signed::Signer;
-use muster_core::gossip::{Claim, PeerView};
+use muster_core::gossip::{Claim, PeerView, Role};
 use muster_core::types::{NodeId, Phase, lock};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -97,12 +97,14 @@ impl GossipState {
             let knowledge = self.knowledge();
             (knowledge.view(), knowledge.members())
         };
+        let is_no_server = own.as_ref().is_some_and(|own| own.role != Role::Server);
         let members: Vec<Arc<Claim>> = members.into_iter().map(|member| member.claim).chain(own).collect();
         self.clients().join(&mut view, &self.node, &members);
         let poll_results = *lock(&self.poll_results);
         (view.invited, view.unanswered) = (poll_results.invited, poll_results.unanswered);
         view.asks = !*self.gossips.borrow();
-        view.retired = self.link.is_retired();
+        (view.retired, view.orphan) = self.link.read_refusals();
+        self.link.sealer().is_orphan = is_no_server && view.live().all(|claim| claim.role != Role::Server);
         self.view.send_if_modified(|shown| {
             view.counters = shown.counters;
             let same = **shown == view;

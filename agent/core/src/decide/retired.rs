@@ -1,8 +1,9 @@
 //! Handles a machine whose cluster token is retired, which means replaced by a rotation. Such a machine comes from
-//! an old image, or was off during the rotation.
+//! an old image, was off during the rotation, or restores a backup with the token of that time.
 
 use std::collections::BTreeSet;
 
+use super::founding::alone;
 use super::observed::Observed;
 use super::plan::{Plan, STEADY_TICK, commits, waits};
 use crate::config::Settings;
@@ -12,14 +13,29 @@ use crate::ledger::Record;
 use crate::types::{Phase, Rule, Why};
 
 const NEXT: &str = "write the new token into this machine's token file, then: systemctl restart muster. \
-                    On a server of the cluster, muster token show prints it, or muster token worker for a \
+                    On a server or a spare, muster token show prints it, or muster token worker for a \
                     worker. Change the image or template that this machine comes from, too";
+
+/// The reason, with advice that leads to a machine that has the new token.
+fn explain(seen: &Observed, consequence: &str) -> Why {
+    let detail = format!("the cluster's token was changed, and this machine has the old one. {consequence}");
+    let Some(orphan) = seen.peers.orphan else { return Why::new(Rule::TokenRetired, detail, NEXT) };
+    let next = format!(
+        "get the new token from the agent at {orphan}: muster token show. Write it into this machine's token \
+         file, then: systemctl restart muster"
+    );
+    Why::new(Rule::TokenRetired, detail, next)
+}
 
 /// Parks (idles) a machine that has a retired token and knows no cluster, so that it creates no second one. The
 /// finding is saved in the ledger first, because the cluster may be unreachable after the next boot.
+///
+/// An operator may still restore a backup here, unless a member reports a live server. That gives the old token no
+/// power over the surviving machines, because they accept no message under it.
 pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     let record = &seen.record;
-    if record.certificate.is_some() {
+    let is_server_live = seen.peers.retired && seen.peers.orphan.is_none();
+    if record.certificate.is_some() || alone::is_restorer(seen) && !is_server_live {
         return None;
     }
     // Servers also relay the claims (gossiped state) of machines with other tokens, so compare the token's ID.
@@ -31,8 +47,7 @@ pub(super) fn parks(seen: &Observed, settings: &Settings) -> Option<Plan> {
     }
     let own = settings.token_id();
     let is_saved = record.retired_token.as_ref() == Some(&own);
-    let detail = "the cluster's token was changed, and this machine has the old one. It creates no cluster";
-    let why = Why::new(Rule::TokenRetired, detail, NEXT);
+    let why = explain(seen, "It creates no cluster");
     match (is_saved, is_reported) {
         (true, _) => Some(waits(Phase::Parked, why, STEADY_TICK)),
         (false, true) => {
@@ -50,9 +65,8 @@ pub(crate) fn is_token_retired(seen: &Observed, settings: &Settings) -> bool {
 
 /// The warning about a retired token on a machine that knows its cluster, where it blocks nothing.
 pub(super) fn named(seen: &Observed) -> Option<Why> {
-    let detail = "the cluster's token was changed, and this machine has the old one. The others ignore its messages; k3s keeps running";
     let knows = seen.peers.retired && seen.record.certificate.is_some();
-    knows.then(|| Why::new(Rule::TokenRetired, detail, NEXT))
+    knows.then(|| explain(seen, "The machines with the new token ignore its messages; k3s keeps running"))
 }
 
 /// Whether this server serves and a majority of servers use its token. The majority keeps a single machine that
@@ -86,6 +100,8 @@ mod tests {
         let plan = decide(&seen, &ours);
         assert_eq!((plan.phase, rule(&plan)), (Phase::Parked, "token-retired"));
         assert!(plan.acts.is_empty(), "{:?}", plan.acts);
+        view(&mut seen).orphan = Some([10, 0, 0, 2].into());
+        assert_eq!(decide(&seen, &ours).phase, Phase::Parked, "the servers may only be switched off");
         // It was rebooted, and the cluster is unreachable.
         let mut later = alone(&ours);
         *record(&mut later) = *plan.commit.unwrap();
@@ -119,5 +135,8 @@ mod tests {
         let after = decide(&seen, &ours);
         assert_eq!((after.phase, &after.acts), (before.phase, &before.acts));
         assert!(after.why.iter().any(|why| why.rule == Rule::TokenRetired));
+
+        view(&mut seen).orphan = Some([10, 0, 0, 2].into());
+        assert!(named(&seen).unwrap().next.contains("from the agent at 10.0.0.2: muster token show"));
     }
 }

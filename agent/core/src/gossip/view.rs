@@ -100,6 +100,8 @@ pub struct PeerView {
     pub unanswered: bool,
     /// Whether a member of the cluster reports that this machine's token is retired.
     pub retired: bool,
+    /// One of the members that report it, if all of them are orphans: they know of no live server.
+    pub orphan: Option<std::net::IpAddr>,
     /// The identities that `muster remove` has revoked, as far as this machine knows. See [`Self::revoke`].
     pub removed: BTreeSet<NodeId>,
     /// Whether this machine has not read its own record of removals, so that `removed` may lack some.

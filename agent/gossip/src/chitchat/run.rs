@@ -275,8 +275,8 @@ impl Driver {
         if self.detector.has_strangers() {
             self.rounds.want(now, GREETING_INTERVAL);
         }
-        let retired = shared.link.is_retired() && !shared.view.borrow().retired;
-        if news || changed || retired {
+        let shown = Arc::clone(&shared.view.borrow());
+        if news || changed || shared.link.read_refusals() != (shown.retired, shown.orphan) {
             self.idle.disturb(now);
             shared.show();
         }

@@ -4,7 +4,7 @@
 //! The socket also carries pings, discovery probes, direct messages (mail), and the polls of machines that do not
 //! gossip. To "greet" a member is to start a gossip exchange with it (chitchat's SYN).
 
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -146,8 +146,8 @@ pub(crate) struct TransportState {
     living: Mutex<HashSet<Incarnation>>,
     /// Whether a member raised the alarm since the last refresh.
     alarmed: AtomicBool,
-    /// Whether a member has reported that this node's token is retired.
-    retired: AtomicBool,
+    /// The members that have reported this node's token as retired, and whether each was an orphan the last time.
+    refusals: Mutex<BTreeMap<IpAddr, bool>>,
     throttle: Mutex<Throttle>,
     started: Instant,
 }
@@ -170,7 +170,7 @@ impl TransportState {
             here: broadcast::Sender::new(MAX_OUTBOX),
             living: Mutex::default(),
             alarmed: AtomicBool::new(false),
-            retired: AtomicBool::new(false),
+            refusals: Mutex::default(),
             throttle: Mutex::new(Throttle { interval, ..Throttle::default() }),
             started: Instant::now(),
         }
@@ -290,16 +290,34 @@ impl TransportState {
         self.alarmed.swap(false, Ordering::Relaxed)
     }
 
-    /// Whether a member has reported that this node's token is retired.
-    pub(crate) fn is_retired(&self) -> bool {
-        self.retired.load(Ordering::Relaxed)
+    /// The values of `retired` and `orphan` for the view of the peers.
+    pub(crate) fn read_refusals(&self) -> (bool, Option<IpAddr>) {
+        let refusals = lock(&self.refusals);
+        let are_all_orphans = refusals.values().all(|is_orphan| *is_orphan);
+        (!refusals.is_empty(), refusals.keys().next().copied().filter(|_| are_all_orphans))
+    }
+
+    fn record_refusal(&self, from: IpAddr, by_orphan: bool) {
+        let mut refusals = lock(&self.refusals);
+        if refusals.is_empty() {
+            tracing::warn!("a member of the cluster says that this machine's token is retired");
+        }
+        // A full list drops an orphan first, because a server's report must not get lost.
+        refusals.insert(from, by_orphan);
+        if refusals.len() > MAX_OUTBOX
+            && let Some((&dropped, _)) = refusals.iter().max_by_key(|(_, is_orphan)| **is_orphan)
+        {
+            refusals.remove(&dropped);
+        }
+        drop(refusals);
+        self.processed.notify_one();
     }
 
     /// Switches to another key ring.
     pub(crate) fn rotate(&self, keys: &GossipKeys) {
         self.sealer().rotate(keys);
-        // The refusal applied to the previous key.
-        self.retired.store(false, Ordering::Relaxed);
+        // The refusals applied to the previous key.
+        lock(&self.refusals).clear();
     }
 
     async fn send(&self, datagram: Datagram) -> io::Result<()> {
@@ -427,12 +445,7 @@ impl SealedSocket {
                 self.link.alarmed.store(true, Ordering::Relaxed);
                 self.link.processed.notify_one();
             }
-            Opened::Retired => {
-                if !self.link.retired.swap(true, Ordering::Relaxed) {
-                    tracing::warn!("a member of the cluster says that this machine's token is retired");
-                }
-                self.link.processed.notify_one();
-            }
+            Opened::Retired { by_orphan } => self.link.record_refusal(from.ip().to_canonical(), by_orphan),
             Opened::Partial | Opened::Answered | Opened::Pinged | Opened::Own => {}
         }
         None

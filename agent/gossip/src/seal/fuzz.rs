@@ -90,7 +90,7 @@ impl World {
                 assert!(out.is_empty());
                 assert!(self.taken.insert((node, bytes.to_vec())), "an alarm heard twice");
             }
-            Opened::Here(_) | Opened::Retired => assert!(out.is_empty()),
+            Opened::Here(_) | Opened::Retired { .. } => assert!(out.is_empty()),
             Opened::Refused => {
                 assert!(out.iter().all(|reply| reply.bytes.len() <= 3 * bytes.len()), "a refusal amplifies");
             }

@@ -41,8 +41,8 @@ use zeroize::Zeroize;
 pub use super::envelope::MAX_DATAGRAM;
 use super::envelope::{
     COOKIE, HASH_MASK, HEADER, KIND_ALARM, KIND_ANSWER, KIND_CHALLENGE, KIND_FRAGMENT, KIND_MISSING,
-    KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, PIECE, SessionRef, TAG, Unsealed, VERSION,
-    WITH_COOKIE, nonce, read_header, read_plain, sequence, unseal,
+    KIND_PING, KIND_PONG, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE, PIECE, SessionRef,
+    TAG, Unsealed, VERSION, WITH_COOKIE, nonce, read_header, read_plain, sequence, unseal,
 };
 use super::keys::{GossipKeys, Ring, RingKeyId};
 use super::pending::Pending;
@@ -104,7 +104,7 @@ pub enum Opened {
     /// A greeting under the key of a rotated token. It got only a refusal.
     Refused,
     /// A member of the cluster reports that this node's own token is retired.
-    Retired,
+    Retired { by_orphan: bool },
     /// Malformed, or no key decrypts it: dropped, no reply.
     Unopened,
     /// A replay, or otherwise stale, unexpected or rate-limited: dropped, no reply.
@@ -139,6 +139,8 @@ pub struct Sealer {
     next_message: u32,
     challenges: RateLimit,
     refusals: RateLimit,
+    /// Whether this node is no server, and knows of no live one. Its refusals say so.
+    pub(crate) is_orphan: bool,
     probes: probe::Probes,
     mark: Option<ping::Incarnation>,
 }
@@ -166,6 +168,7 @@ impl Sealer {
             next_message: 0,
             challenges: RateLimit::default(),
             refusals: RateLimit::default(),
+            is_orphan: false,
             probes: probe::Probes::default(),
             mark: None,
         }
@@ -246,7 +249,7 @@ impl Sealer {
             KIND_CHALLENGE => return self.answer(now, from, &sealed, out),
             KIND_PROBE => return self.answer_probe(now, from, &sealed, out),
             KIND_ANSWER => return self.read_answer(now, from, &sealed),
-            KIND_RETIRED => return self.read_refusal(&sealed),
+            KIND_RETIRED | KIND_RETIRED_BY_ORPHAN => return self.read_refusal(&sealed),
             _ => {}
         }
         if self.sessions.get(&known).is_some_and(|session| !session.window.is_fresh(sequence(counter))) {

@@ -1,5 +1,6 @@
 //! Tells a machine that its cluster token is retired, which means that a rotation has replaced it. The answer (a
-//! "refusal") states nothing else.
+//! "refusal") states only one more fact, by its kind: whether the sender is an orphan, which knows no live server. A
+//! restore needs that, because a machine with a retired token cannot read which servers are live.
 //!
 //! ```text
 //! greeting: any message or probe, sealed under the retired key
@@ -13,8 +14,8 @@
 use muster_core::types::Instant;
 
 use super::{
-    Datagram, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_WHOLE, Opened, Sealer, SocketAddr,
-    Unsealed, read_header, read_plain, seal_under, unseal,
+    Datagram, HEADER, KIND_FRAGMENT, KIND_PROBE, KIND_RETIRED, KIND_RETIRED_BY_ORPHAN, KIND_WHOLE, Opened,
+    Sealer, SocketAddr, Unsealed, read_header, read_plain, seal_under, unseal,
 };
 
 impl Sealer {
@@ -44,7 +45,7 @@ impl Sealer {
         if !self.refusals.allow(now, from.ip(), false) {
             return Opened::Refused;
         }
-        let mut plain = vec![KIND_RETIRED];
+        let mut plain = vec![if self.is_orphan { KIND_RETIRED_BY_ORPHAN } else { KIND_RETIRED }];
         plain.extend_from_slice(&known.1);
         let sealed =
             self.spend(&plain).and_then(|own| seal_under((&known.0, &key), &self.session, own, &mut plain));
@@ -56,7 +57,12 @@ impl Sealer {
     pub(super) fn read_refusal(&self, sealed: &Unsealed<'_>) -> Opened {
         let own = [Some(&self.session), self.former.as_ref()];
         let meant = own.into_iter().flatten().any(|session| session[..] == *sealed.body);
-        if meant && sealed.known.0 == self.ring.sealing().id { Opened::Retired } else { Opened::Replayed }
+        let by_orphan = sealed.kind == KIND_RETIRED_BY_ORPHAN;
+        if meant && sealed.known.0 == self.ring.sealing().id {
+            Opened::Retired { by_orphan }
+        } else {
+            Opened::Replayed
+        }
     }
 }
 
@@ -96,12 +102,13 @@ mod tests {
     fn an_old_token_hears_that_it_is_retired_and_nothing_else() {
         let (mut old, mut member) = (node(1, OLD, &[], &[]), node(2, NEW, &[], &[OLD]));
         let probe = old.probe(NOW, at(1).ip(), at(2)).unwrap().bytes;
-        for greeting in [greeting(&mut old, at(2)), probe] {
+        for (greeting, by_orphan) in [(greeting(&mut old, at(2)), false), (probe, true)] {
+            member.is_orphan = by_orphan;
             let (opened, mut out) = open(&mut member, at(1), &greeting);
             assert_eq!((opened, out.len(), out[0].to), (Opened::Refused, 1, at(1)));
             let refusal = out.remove(0).bytes;
             assert!(refusal.len() <= greeting.len(), "{} bytes", refusal.len());
-            assert_eq!(open(&mut old, at(2), &refusal), (Opened::Retired, vec![]));
+            assert_eq!(open(&mut old, at(2), &refusal), (Opened::Retired { by_orphan }, vec![]));
         }
         assert_eq!(member.sessions() + old.sessions(), 0, "nobody has met");
     }
@@ -117,7 +124,7 @@ mod tests {
         let mut between = node(2, NEW, &[OLD], &[]);
         assert_eq!(open(&mut between, at(3), &forged).0, Opened::Replayed);
         // A machine that still seals with the old token gets a refusal that is true.
-        assert_eq!(open(&mut victim, at(3), &forged).0, Opened::Retired);
+        assert_eq!(open(&mut victim, at(3), &forged).0, Opened::Retired { by_orphan: false });
         // The refusal applied only to that run.
         let mut next = node(4, OLD, &[], &[]);
         assert_eq!(open(&mut next, at(3), &forged).0, Opened::Replayed);

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use muster_core::gossip::testing::{claim, parameters, signer};
-use muster_core::gossip::{Claim, PeerView};
+use muster_core::gossip::{Claim, PeerView, Role};
 use muster_core::types::{NodeId, lock};
 use muster_gossip::network::Wire;
 use muster_gossip::seal::{Datagram, Opened, Sealer};
@@ -268,6 +268,35 @@ async fn keys_rotate_while_running() {
         }
     }
     assert!(nodes.iter().all(|node| node.counters().dropped_unopened == 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retired_token_learns_from_an_agent_whether_a_server_is_live() {
+    let network = MemoryNetwork::default();
+    let mut members = live_group(&network, 2).await;
+    for (member, role) in members.iter().zip([Role::Agent, Role::Server]) {
+        member.rotate(&GossipKeys { seal: [7; 32], open: Vec::new(), retired: vec![[6; 32]] });
+        member.publish(&Claim { role, ..claim(member.node_id(), 1, 2) }, &parameters()).unwrap();
+    }
+    let (server, agent) = (members.pop().unwrap(), members.pop().unwrap());
+    until(&agent, "the server is known", |view| view.live().any(|claim| claim.role == Role::Server)).await;
+
+    let mut outsiders = Vec::new();
+    for (seed, member) in [(3, &agent), (4, &server)] {
+        let usual = config(seed, Arc::new(network.clone()), memory_address(seed));
+        let old = start(GossipConfig { keys: GossipKeys::single([6; 32]), ..usual }).await;
+        old.meet(member.address());
+        until(&old, "it is refused", |view| view.retired).await;
+        assert_eq!(old.view().borrow().orphan, None);
+        outsiders.push(old);
+    }
+
+    server.shutdown().await;
+    until(&agent, "the server is missed", |view| view.live().next().is_none()).await;
+    outsiders.iter().for_each(|old| old.meet(agent.address()));
+    until(&outsiders[0], "no server is live", |view| view.orphan == Some(agent.address().ip())).await;
+    tokio::time::sleep(10 * INTERVAL).await;
+    assert_eq!(outsiders[1].view().borrow().orphan, None, "an orphan may only be cut off from the server");
 }
 
 #[tokio::test]

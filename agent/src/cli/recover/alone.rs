@@ -24,7 +24,7 @@ use muster_core::identity::BackupKey;
 use muster_core::ledger::{Data, Record};
 use muster_core::order::OrderKind;
 use muster_core::status::Status;
-use muster_core::types::{CaHash, Phase, url_host};
+use muster_core::types::{CaHash, Phase, Rule, Why, url_host};
 use muster_k3s::backup::pack::SNAPSHOT;
 use muster_k3s::backup::verify::verify_database;
 use muster_k3s::backup::{About, BackupDir, snapshot};
@@ -99,7 +99,20 @@ pub(super) fn restore(ctx: &Invocation, args: &RecoverArgs, file: &Path) -> anyh
     refuse_live_server(&status)?;
     let era = order(here, &preparation.about, file, &status)?;
     println!("This machine restores the cluster. To follow it: muster why");
-    follow_founding(here, OrderKind::Recover, era, args.wait)
+    let code = follow_founding(here, OrderKind::Recover, era, args.wait)?;
+    if let Some(why) = find_retired_token(&status) {
+        println!();
+        paragraph!(
+            "The token was rotated after this backup. Machines that have the new token do not follow this server \
+             until it has that token, too. Next: {}",
+            why.next
+        );
+    }
+    Ok(code)
+}
+
+fn find_retired_token(status: &Status) -> Option<&Why> {
+    status.why.iter().find(|why| why.rule == Rule::TokenRetired)
 }
 
 /// Decrypts and verifies the backup, makes sure that no server of its cluster still runs, and plans the changes.
@@ -237,6 +250,12 @@ fn order(ctx: &Invocation, about: &About, file: &Path, status: &Status) -> anyho
 
     request_opening(&settings.run_dir, era, &format!("back to backup {}", about.id), Some(restore))?;
     let has_begun = wait_until(LONE_REQUEST_LIFETIME, || ctx.record().is_ok_and(|record| record.era >= era))?;
+    ensure!(
+        has_begun || find_retired_token(&ctx.status()?).is_none(),
+        "the token was rotated after this backup, and a server with the new token still runs, so nothing was \
+         restored. To go back to the backup, run this command on that server. If it was destroyed just now, run \
+         systemctl restart muster here, and then this command again"
+    );
     ensure!(has_begun, "Muster has not begun the restore. See muster why, then run this command again");
     Ok(era)
 }

@@ -30,6 +30,12 @@ pub(super) fn may_begin(seen: &Observed) -> bool {
     !has_data && !seen.live().any(is_survivor)
 }
 
+/// Whether this machine restores alone, or is about to obey that order.
+pub(in crate::decide) fn is_restorer(seen: &Observed) -> bool {
+    let order = seen.permission.opened.as_ref().filter(|order| order.is_alone && order.restores.is_some());
+    seen.record.restores_alone() || order.is_some_and(|order| order.era > seen.record.era) && may_begin(seen)
+}
+
 /// Why this machine leaves the founding to another restorer. Of two restorers, the one with the later era (the
 /// number of the cluster's incarnation) wins, and then the one with the higher id.
 pub(super) fn find_other_restorer(seen: &Observed) -> Option<Why> {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -19,6 +20,12 @@ pub(super) const SCENARIOS: &[Scenario] = &[
         "restore-file",
         "the only server is destroyed; a bare machine restores a saved file, and the agent continues",
         from_file,
+    )
+    .long(),
+    Scenario::new(
+        "restore-old-token",
+        "a file and a token from before a rotation restore the data once no server runs; the agent follows only with the new token",
+        with_old_token,
     )
     .long(),
     Scenario::new(
@@ -124,6 +131,47 @@ fn from_file(ctx: &mut Context) -> Result<()> {
     run(agent, "muster discarded | grep 'No data'")?;
     ctx.fact("status", run(new, "muster status; muster why; true")?);
     Ok(())
+}
+
+fn with_old_token(ctx: &mut Context) -> Result<()> {
+    let lab = ctx.cluster().agents(2).without_muster().unwatched().off()?;
+    let [first, agent, new] = &lab.hosts[..] else { anyhow::bail!("three hosts") };
+    lab.hosts.iter().try_for_each(|host| boot_bare(ctx, host))?;
+    run(first, "muster up --servers 1")?;
+    join(ctx, first, "", agent)?;
+    Saved::from(first)?.put_on(new)?;
+    let token = run(first, "muster token rotate --wait 2>/dev/null")?;
+    wait_for(ctx, agent, r#"tr -d ' \n' </var/lib/muster/retired-tokens.json | grep -F '"retired":["'"#, 60)?;
+    let cluster = agent.certificate().context("the agent has no cluster")?;
+    let restore = || -> Result<String> {
+        let said = run(new, &format!("{RESTORE} 2>&1; echo exit $?"))?;
+        Ok(Vec::from_iter(said.split_whitespace()).join(" "))
+    };
+
+    // Only the agent can tell that the server runs, as if that had a new address.
+    let hide = format!("ip route add blackhole {}", first.address());
+    run(new, &hide)?;
+    let said = restore()?;
+    ensure!(said.contains("a server with the new token still runs") && said.ends_with("exit 1"), "{said}");
+
+    first.power_cut()?;
+    run(new, &hide.replace("add", "del"))?;
+    let said = restore()?;
+    let advice = format!("from the agent at {}: muster token show", agent.address());
+    ensure!(said.contains(&advice) && said.ends_with("exit 0"), "{said}");
+    ctx.fact("output", said);
+    await_label(ctx, new, "saved")?;
+
+    ctx.says(new, "token-retired", 30)?;
+    std::thread::sleep(Duration::from_secs(20));
+    ensure!(agent.certificate() == Some(cluster), "the agent has followed a retired token");
+    ensure!(run(new, "muster token show")? != token, "the retired token has fetched the new one");
+
+    new.write_mode(conf::TOKEN_FILE, run(agent, "muster token show")?, 0o600)?;
+    run(new, "systemctl restart muster")?;
+    ctx.formed(&lab, &lab.hosts[1..], 1, 240)?;
+    await_label(ctx, new, "saved")?;
+    run(agent, "muster discarded | grep 'No data'").map(drop)
 }
 
 fn over_empty_cluster(ctx: &mut Context) -> Result<()> {

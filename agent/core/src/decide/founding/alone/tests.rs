@@ -1,6 +1,6 @@
 use super::*;
 use crate::config::{FoundingMode, Settings};
-use crate::decide::tests::{alone, claim, hears, record, server, settings};
+use crate::decide::tests::{alone, claim, hears, record, rule, server, settings, view};
 use crate::decide::{Act, Plan, decide};
 use crate::engine::{OwnFacts, build_claim};
 use crate::founding::OpenRequest;
@@ -66,6 +66,35 @@ fn a_live_server_prevents_the_restore_or_ends_it() {
 
         assert!(!restores(&settle(&mut seen, &ours)));
         assert_eq!(seen.record.certificate, Some(certificate(2)));
+    }
+}
+
+#[test]
+fn a_retired_token_restores_only_while_no_member_reports_a_live_server() {
+    let agent = Some([10, 0, 0, 2].into());
+    for (is_refused, orphan, may_restore) in [(true, agent, true), (true, None, false), (false, None, true)] {
+        let (mut seen, ours) = ordered();
+        record(&mut seen).retired_token = Some(ours.token_id());
+        (view(&mut seen).retired, view(&mut seen).orphan) = (is_refused, orphan);
+        let plan = settle(&mut seen, &ours);
+        assert_eq!((restores(&plan), rule(&plan) != "token-retired"), (may_restore, may_restore));
+
+        seen.permission.opened = None;
+        assert_eq!(restores(&settle(&mut seen, &ours)), may_restore, "after a reboot");
+        (view(&mut seen).retired, view(&mut seen).orphan) = (true, None);
+        assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired", "a server has returned");
+    }
+}
+
+#[test]
+fn no_other_order_lets_a_retired_token_create_a_cluster() {
+    let changes: [fn(&mut OpenRequest); 3] =
+        [|order| order.is_alone = false, |order| order.restores = None, |order| order.era = 1];
+    for change in changes {
+        let (mut seen, ours) = ordered();
+        change(seen.permission.opened.as_mut().unwrap());
+        (view(&mut seen).retired, view(&mut seen).orphan) = (true, Some([10, 0, 0, 2].into()));
+        assert_eq!(rule(&settle(&mut seen, &ours)), "token-retired");
     }
 }
 
