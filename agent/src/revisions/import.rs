@@ -110,7 +110,7 @@ mod tests {
         checker.env = checker.env.with_import(Imported { values, at_unix: 0 });
 
         let loaded = checker.check_usable(in_force).unwrap();
-        report_differing_key(&loaded, Duration::from_secs(minutes * 60)).map(|why| why.detail)
+        report_differing_key(&loaded, Duration::from_secs(minutes * 60)).map(|why| why.detail.into())
     }
 
     #[test]
